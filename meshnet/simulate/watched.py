@@ -44,7 +44,7 @@ class WatchedRouting(Routing):
         self._fwmarks = [rule.mark for rule in policy_rules if rule.mark is not None]
 
     def _fwmark_results(self, mark: int) -> tuple[bool, ...]:
-        """Return whether ``mark`` matches, for each policy rule that has an fwmark selector."""
+        """Test ``mark`` against the fwmark of each policy rule, and return the results."""
         return tuple(fwmark.matches(mark) for fwmark in self._fwmarks)
 
     def _split_on_address(self, address: int, cache_key: object, lookup: Callable[[int], Any]) -> None:
@@ -55,7 +55,7 @@ class WatchedRouting(Routing):
         for field in ("source", "destination"):
             if self._tracker.sample.get(field) == address:
                 result = lookup(address)
-                self._tracker.split(field, (cache_key, result), _has_result(lookup, result))
+                self._tracker.split(field, (cache_key, result), _same_result_predicate(lookup, result))
 
     def find(
         self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
@@ -65,7 +65,7 @@ class WatchedRouting(Routing):
         if self._fwmarks:
             results = self._fwmark_results(mark)
             self._tracker.split_on_mark(
-                mark, cache_key=("route", results), predicate=_has_result(self._fwmark_results, results)
+                mark, cache_key=("route", results), predicate=_same_result_predicate(self._fwmark_results, results)
             )
         self._split_on_address(
             destination,
@@ -82,8 +82,8 @@ class WatchedRouting(Routing):
     def martian_reason(self, source: int, destination: int) -> str:
         """Return why the addresses are invalid, or "". Split the region on the source, then on the destination."""
         check = super().martian_reason
-        # The result for one address depends on the other. To keep the cache small, each key holds only the relevant
-        # properties of that other address.
+        # Whether a source is valid depends on the type of destination, and vice versa. The cache keys record only
+        # those types, not the addresses, to keep the cache small.
         source_key = ("martian source", destination == 0, allows_zero_source(destination))
         destination_key = ("martian destination", source == 0, super().address_type(source))
         self._split_on_address(source, source_key, lambda address: check(address, destination))
@@ -121,10 +121,10 @@ class WatchedSockets(Sockets):
 
     def find(self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int) -> Sock | None:
         self._tracker.pin("socket")
-        kind = self._tracker.sample.get("socket", NO_SOCKET)
-        if kind == NO_SOCKET:
+        socket_type = self._tracker.sample.get("socket", NO_SOCKET)
+        if socket_type == NO_SOCKET:
             return None
-        transparent = kind == TRANSPARENT_SOCKET
+        transparent = socket_type == TRANSPARENT_SOCKET
         return Sock(UNNAMED, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent)
 
     def find_receiver(
@@ -141,10 +141,9 @@ class WatchedSockets(Sockets):
             return connected
         self._tracker.pin("listener")
         _, proxy_port = proxy
-        has_listener = self._tracker.sample.get("listener", True)
-        return (
-            Sock(UNNAMED, family, protocol, address=None, port=proxy_port, transparent=True) if has_listener else None
-        )
+        if not self._tracker.sample.get("listener", True):
+            return None
+        return Sock(UNNAMED, family, protocol, address=None, port=proxy_port, transparent=True)
 
 
 class WatchedWorld(World):
@@ -166,7 +165,8 @@ class WatchedWorld(World):
     def can_use_index(self, packet: Packet) -> bool:
         """Return whether a chain may skip the rules for other destination addresses.
 
-        A skipped rule gets no chance to split the region, so all packets in the region must have the same destination.
+        A skipped rule gets no chance to split the region, so skipping is safe only if all of the region's packets have
+        the same destination. After DNAT, they always do.
         """
         has_one_destination = self._tracker.region.get("destination", 0).bit_count() <= 1
         was_translated = packet.destination != self._tracker.sample.get("destination")
@@ -305,6 +305,6 @@ class WatchedPod(Pod):
         return super().translate(packet, rules)
 
 
-def _has_result(lookup: Callable[[int], Any], expected: Any) -> Callable[[int], bool]:
+def _same_result_predicate(lookup: Callable[[int], Any], expected: Any) -> Callable[[int], bool]:
     """Return a predicate that tests whether ``lookup`` returns ``expected`` for a value."""
     return lambda value: bool(lookup(value) == expected)

@@ -12,7 +12,7 @@ from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.netns import fuzz, randomrules
 from tests.saved import format_rule_set
-from tests.unit.simulate.mutations import goldens, rule_indexes, without
+from tests.unit.simulate.mutations import goldens, rule_indexes, without_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +65,7 @@ def test_the_kernel_confirms_the_example(world: FuzzNetwork, golden: tuple[str, 
     host = world.host(SETTINGS)
     tried = 0
     for rule_index in rule_indexes(rule_set):
-        modified = without(rule_set, *rule_index)
+        modified = without_rule(rule_set, *rule_index)
         difference = compare(Side(rule_set, host), Side(modified, host)).difference
         if difference is None or not can_send(difference.flow, difference.conditions) or not is_fully_parsed(rule_set):
             continue

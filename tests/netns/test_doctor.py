@@ -14,7 +14,7 @@ from tests.netns import fuzz, randomrules
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 from tests.saved import format_rule_set
-from tests.unit.simulate.mutations import goldens, without
+from tests.unit.simulate.mutations import goldens, without_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -111,7 +111,7 @@ def test_unreachable_rules_never_match_in_kernel(world: FuzzNetwork, name: str) 
     for table, chain, number in sorted(positions, reverse=True):
         tables = [candidate.name for candidate in pruned.tables]
         chains = [candidate.name for candidate in pruned.tables[tables.index(table)].chains]
-        pruned = without(pruned, tables.index(table), chains.index(chain), number - 1)
+        pruned = without_rule(pruned, tables.index(table), chains.index(chain), number - 1)
     load(world, pruned)
     for flow, outcome in zip(flows, outcomes, strict=True):
         world.port += 1

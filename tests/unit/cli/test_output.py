@@ -14,7 +14,7 @@ from meshnet.diagnosis.finding import Diagnosis, RuleLocation
 from meshnet.model.errors import SpecError, UsageError
 from meshnet.reconciler.changes import Difference
 from tests.unit.cli.commands import HEAD, parse_json
-from tests.unit.simulate.pods import inward
+from tests.unit.simulate.pods import inbound_flow
 
 
 def test_result_as_text_and_json(capsys: Any) -> None:
@@ -31,7 +31,7 @@ def test_json_includes_fields_and_properties() -> None:
     assert fields.items() >= {"rules": "saved", "findings": [], "notes": [], "healthy": True}.items()
     location = output.to_json_value([RuleLocation(4, "nat", "A", 1, "-j DROP")])[0]
     assert (location["rule"], location["comment"]) == ("-j DROP", "")
-    assert output.to_json_value({"a": (inward(), Difference(True, "x"))}) == {"a": [str(inward()), "+ x"]}
+    assert output.to_json_value({"a": (inbound_flow(), Difference(True, "x"))}) == {"a": [str(inbound_flow()), "+ x"]}
 
 
 def test_spec_error_starts_with_file_and_line(capsys: Any) -> None:

@@ -7,7 +7,7 @@ import pytest
 from meshnet import api
 from meshnet.probe.trace import LivePacket, MatchedRule, TraceResult
 from tests.unit.cli.commands import parse_json
-from tests.unit.simulate.pods import inward
+from tests.unit.simulate.pods import inbound_flow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,7 +21,7 @@ def test_different_path_exits_with_1(
 ) -> None:
     def trace(packet: Any, **options: Any) -> TraceResult:
         assert (packet.dport, options) == (81, {"netns": "pod", "pid": None, "peer": "client"})
-        return TraceResult(inward(), "inbound-proxy", "intercepted", (REDIRECT_RULE,), real, ("a note",))
+        return TraceResult(inbound_flow(), "inbound-proxy", "intercepted", (REDIRECT_RULE,), real, ("a note",))
 
     monkeypatch.setattr(api, "trace", trace)
     args = ("trace", "--netns", "pod", "--peer", "client", "--dport", "81")

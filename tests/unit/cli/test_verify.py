@@ -7,7 +7,7 @@ import pytest
 from meshnet import api
 from meshnet.probe.verify import ProbeResult, Verification
 from tests.unit.cli.commands import parse_json
-from tests.unit.simulate.pods import inward
+from tests.unit.simulate.pods import inbound_flow
 
 
 @pytest.mark.parametrize(("observed", "code"), [("direct", 0), ("dropped", 1)])
@@ -17,7 +17,7 @@ def test_failed_probe_exits_with_1(
     def verify(spec: Any, *, progress: Any, **options: Any) -> Verification:
         assert (spec.name, options["netns"], options["peer"]) == ("web", "pod", None)
         progress(1, 1)
-        probe = ProbeResult("inbound", inward(), "direct", "inbound.mode", observed)
+        probe = ProbeResult("inbound", inbound_flow(), "direct", "inbound.mode", observed)
         return Verification((probe,), backend="nftables", notices=("rules differ",))
 
     monkeypatch.setattr(api, "verify", verify)
@@ -25,4 +25,4 @@ def test_failed_probe_exits_with_1(
     assert (exit_code, err) == (code, "note: rules differ\n")
     assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
     report = parse_json(run_cli("verify", spec_file, "--netns", "pod", "-o", "json")[1])
-    assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inward()))
+    assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inbound_flow()))

@@ -34,7 +34,7 @@ def test_not_to_loopback_negates_the_loopback_range():
         ("cidrs: [127.1.0.0/16], mode: none", []),
     ],
 )
-def test_loopback_inclusions(outbound, expected):
+def test_intercepted_loopback_cidrs(outbound, expected):
     spec = load_spec(f"outbound: {{{outbound}}}\n")
     assert [str(cidr) for cidr in common.intercepted_loopback_cidrs(spec)] == expected
 

@@ -33,7 +33,7 @@ def test_the_table_is_part_of_the_id():
     assert [rule.id for rule in draft.finish().rules()] == ["nat.out.x", KEEP_NAT_ID]
 
 
-def test_a_chain_of_nothing_but_returns_is_dropped():
+def test_chain_with_only_returns_is_dropped():
     draft = new_draft()
     draft.add(("nat", PREROUTING_CHAIN), "a", (), Return(), "x")
     assert chains(draft) == []
@@ -73,7 +73,7 @@ def test_family_without_a_redirect_gets_a_conntrack_rule():
 
 
 @pytest.mark.parametrize("families", [(4,), (6,), (4, 6)])
-def test_without_any_redirection_one_rule_is_for_all_families(families):
+def test_one_conntrack_rule_covers_all_families_without_redirects(families):
     (rule,) = new_draft(*families).finish().rules()
     assert (rule.id, rule.family) == (KEEP_NAT_ID, None)
 
@@ -89,6 +89,6 @@ def test_chains_and_entries_are_in_traversal_order():
 
 
 def test_group_by_family_omits_unused_families():
-    four, six = parse_cidr("10.0.0.0/8"), parse_cidr("2001:db8::/32")
-    assert new_draft().group_by_family([six, four]) == [(4, (four,)), (6, (six,))]
-    assert new_draft(4).group_by_family([six]) == []
+    ipv4, ipv6 = parse_cidr("10.0.0.0/8"), parse_cidr("2001:db8::/32")
+    assert new_draft().group_by_family([ipv6, ipv4]) == [(4, (ipv4,)), (6, (ipv6,))]
+    assert new_draft(4).group_by_family([ipv6]) == []

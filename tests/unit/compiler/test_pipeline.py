@@ -16,7 +16,7 @@ from tests.unit.spec.helpers import load_spec
 SERVER = parse_cidr("10.96.0.10")
 FACTS = Facts(resolvers=(SERVER,))
 CAPTURE_RESOLVERS = "dns: {capture: resolvers}\n"
-RICH = """
+FULL_SPEC = """
   sidecar: {uids: [1337, 1338], gids: [1337], mark: 0x77}
   inbound: {mode: MODE}
   outbound:
@@ -30,7 +30,7 @@ RICH = """
   interfaces: {exclude: [eth9], guest: [tap0]}
   dropInvalid: true
 """
-SIDECAR = ["mark", "uid-1337", "uid-1338", "gid-1337"]
+IDENTITIES = ["mark", "uid-1337", "uid-1338", "gid-1337"]
 
 
 def known_paths(section_fields: tuple[fields.Field, ...] = fields.FIELDS, prefix: str = "") -> set[str]:
@@ -47,7 +47,7 @@ def test_auto_families_come_from_the_namespace():
     assert resolve(load_spec("families: [ipv6]\n"), Facts(families=(4,)))[1] == (6,)
 
 
-def test_resolvers_of_the_namespace_fill_an_empty_list():
+def test_empty_resolver_list_uses_resolv_conf():
     assert resolve(load_spec(CAPTURE_RESOLVERS), FACTS)[0].dns.resolvers == (SERVER,)
 
 
@@ -77,7 +77,7 @@ def test_capturing_all_dns_needs_no_resolvers():
 
 
 def test_rule_order_in_nat_output_with_redirect():
-    compiled = program(RICH.replace("MODE", "redirect"))
+    compiled = program(FULL_SPEC.replace("MODE", "redirect"))
     assert ids(compiled, "nat", "MESHNET_OUT") == [
         "out.guard.eth9",
         "out.guard.mid-stream",
@@ -86,9 +86,9 @@ def test_rule_order_in_nat_output_with_redirect():
         "out.exclude.ports",
         "out.exclude.cidrs",
         "out.exclude.groups",
-        # for each identity, before the first identity's return
-        *(f"out.own-pod.{identity}" for identity in SIDECAR),
-        *(f"out.sidecar.{identity}" for identity in SIDECAR),
+        # all own-pod rules come before the sidecar's RETURN rules
+        *(f"out.own-pod.{identity}" for identity in IDENTITIES),
+        *(f"out.sidecar.{identity}" for identity in IDENTITIES),
         "out.groups.others",
         "out.dns.udp",
         "out.dns.tcp",
@@ -101,7 +101,7 @@ def test_rule_order_in_nat_output_with_redirect():
 
 
 def test_rule_order_in_mangle_with_tproxy():
-    compiled = program(RICH.replace("MODE", "tproxy"))
+    compiled = program(FULL_SPEC.replace("MODE", "tproxy"))
     assert ids(compiled, "mangle", "MESHNET_OUT") == [
         "out.guard.eth9",
         "out.passthrough.bypass",
@@ -111,7 +111,10 @@ def test_rule_order_in_mangle_with_tproxy():
         "out.own-pod.enter",
     ]
     excluded = ["self.exclude.ports", "self.exclude.cidrs", "self.exclude.groups"]
-    assert ids(compiled, "mangle", "MESHNET_SELF") == [*excluded, *(f"self.own-pod.{identity}" for identity in SIDECAR)]
+    assert ids(compiled, "mangle", "MESHNET_SELF") == [
+        *excluded,
+        *(f"self.own-pod.{identity}" for identity in IDENTITIES),
+    ]
     assert ids(compiled, "mangle", "MESHNET_PRE") == [
         "in.guard.eth9",
         "in.guard.invalid",
@@ -124,13 +127,13 @@ def test_rule_order_in_mangle_with_tproxy():
 
 
 def test_rule_order_in_raw():
-    compiled = program(RICH.replace("MODE", "redirect"))
+    compiled = program(FULL_SPEC.replace("MODE", "redirect"))
     assert ids(compiled, "raw", "MESHNET_OUT") == [
         "out.guard.eth9",
         # the proxy's replies must get their zone before the sidecar's RETURN rules
         "out.dns.answer-udp",
         "out.dns.answer-tcp",
-        *(f"out.dns.{identity}" for identity in SIDECAR),
+        *(f"out.dns.{identity}" for identity in IDENTITIES),
         "out.exclude.cidrs",
         "out.exclude.groups",
         "out.groups.others",

@@ -26,7 +26,7 @@ from meshnet.simulate.walk import Pod
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 from tests.unit.model.test_layout import terminal
-from tests.unit.simulate.pods import CLIENT, CLIENT6, host, inward, number, table, walk
+from tests.unit.simulate.pods import CLIENT, CLIENT6, host, inbound_flow, number, table, walk
 
 REDIRECT_RULES = table(
     "nat",
@@ -55,7 +55,7 @@ def test_every_result_has_a_description() -> None:
 
 
 def test_each_hop_gets_a_line() -> None:
-    head, *lines = str(describe_trace(walk(REDIRECT_RULES, inward()), subject(REDIRECT_RULES))).splitlines()
+    head, *lines = str(describe_trace(walk(REDIRECT_RULES, inbound_flow()), subject(REDIRECT_RULES))).splitlines()
     assert head == "PREROUTING"
     assert any("PREROUTING:1" in line and "-p tcp -j IN" in line for line in lines)
     assert any("IN:2" in line and "--to-ports 15006" in line for line in lines)
@@ -71,7 +71,7 @@ def test_a_long_rule_is_wrapped_on_a_terminal() -> None:
     rules = table(
         "nat", f"-A PREROUTING -p tcp -m multiport ! --dports {ports} -m mark ! --mark 0x1234/0xffff -j ACCEPT"
     )
-    path = describe_trace(walk(rules, inward()), subject(rules))
+    path = describe_trace(walk(rules, inbound_flow()), subject(rules))
     with terminal(60):
         text = str(path)
     assert max(map(len, text.splitlines())) <= 60
@@ -87,7 +87,7 @@ def test_control_characters_in_a_rule_are_escaped() -> None:
 def test_compiled_rule_shows_its_spec_line() -> None:
     spec = load_text(f"{HEAD}families: [ipv4]\ninbound:\n  mode: redirect\n  excludePorts: [22]\n", "pod.yaml")
     compiled = rules_from_spec(spec, (4,))
-    path = describe_trace(Pod(compiled.rules, host()).walk(inward(port=22)), compiled)
+    path = describe_trace(Pod(compiled.rules, host()).walk(inbound_flow(port=22)), compiled)
     assert "pod.yaml:6" in {hop.location for hop in path.hops}
     assert all(hop.comment.startswith("meshnet:") for hop in path.hops if hop.origin)
     assert "pod.yaml:6" in str(path)
@@ -143,6 +143,6 @@ def test_a_connection_shows_its_result_and_then_numbered_steps() -> None:
 
 def test_a_step_without_rules() -> None:
     path = PacketPath("x", "dropped", 80, None, "dropped", "is gone", "10.0.0.1", "", 0, ())
-    text = str(Explanation(inward(), "saved", "dropped", 0, None, "lost", (path, path)))
+    text = str(Explanation(inbound_flow(), "saved", "dropped", 0, None, "lost", (path, path)))
     step = "x\n   no rule matches\n   => the packet is gone"
-    assert text == f"dropped: lost\npacket: {inward()}\n\n1. {step}\n\n2. {step}"
+    assert text == f"dropped: lost\npacket: {inbound_flow()}\n\n1. {step}\n\n2. {step}"

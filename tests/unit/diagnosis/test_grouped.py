@@ -4,15 +4,15 @@ from meshnet.diagnosis.finding import RuleLocation
 from meshnet.diagnosis.grouped import FailureGroup, group_failures
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
-from tests.unit.simulate.pods import inward
+from tests.unit.simulate.pods import inbound_flow
 
 RULE = RuleLocation(4, "nat", "A", 1, "-j DROP")
-FAILURE = FailureGroup(inward(port=80), SidecarBehaviour(), "route_localnet=0", RULE, "redirect loop", ())
+FAILURE = FailureGroup(inbound_flow(port=80), SidecarBehaviour(), "route_localnet=0", RULE, "redirect loop", ())
 
 
 def test_first_failure_represents_its_group():
     (group,) = group_failures(
-        [FAILURE, replace(FAILURE, flow=inward(port=81)), None, replace(FAILURE, flow=inward(port=82))], 1
+        [FAILURE, replace(FAILURE, flow=inbound_flow(port=81)), None, replace(FAILURE, flow=inbound_flow(port=82))], 1
     )
     assert (group.flow, group.similar_count, group.required_sysctl) == (FAILURE.flow, 2, "")
 

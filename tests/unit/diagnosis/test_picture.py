@@ -7,7 +7,7 @@ import pytest
 from meshnet.diagnosis.explanation import Explanation, Hop, PacketPath
 from meshnet.diagnosis.picture import BLACK, CHARACTER_WIDTH, GREEN, GREY, RED, WIDTH, draw_explanation
 from meshnet.model.value import replace
-from tests.unit.simulate.pods import inward
+from tests.unit.simulate.pods import inbound_flow
 
 SVG = "{http://www.w3.org/2000/svg}"
 PATH = PacketPath("", "direct", 80, None, "delivered", "reaches port 80", "10.1.0.2", "", 0, ())
@@ -15,7 +15,9 @@ PATH = PacketPath("", "direct", 80, None, "delivered", "reaches port 80", "10.1.
 
 def draw(*hops, result="direct", summary="it is delivered", steps=1):
     paths = tuple(replace(PATH, hops=hops, title=f"step {n}" if steps > 1 else "") for n in range(steps))
-    return ElementTree.fromstring(draw_explanation(Explanation(inward(), "saved", result, 80, None, summary, paths)))
+    return ElementTree.fromstring(
+        draw_explanation(Explanation(inbound_flow(), "saved", result, 80, None, summary, paths))
+    )
 
 
 def texts(root, colour=None):

@@ -5,7 +5,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.probe.trace import first_packet_filter, matched_rules, predicted_rules
 from meshnet.rules.iptables import parse_iptables
-from tests.unit.simulate.pods import inward, table, walk
+from tests.unit.simulate.pods import inbound_flow, table, walk
 
 RULES = table("mangle", "-A PREROUTING -j MARK --set-mark 7", "-A PREROUTING -p tcp -j ACCEPT")
 
@@ -34,7 +34,7 @@ def test_nft_marks_are_kept_and_policies_skipped() -> None:
 
 
 def test_predicted_rules_have_the_same_format() -> None:
-    assert [rule.position for rule in predicted_rules(walk(RULES, inward()))] == [
+    assert [rule.position for rule in predicted_rules(walk(RULES, inbound_flow()))] == [
         ("mangle", "PREROUTING", 1),
         ("mangle", "PREROUTING", 2),
     ]

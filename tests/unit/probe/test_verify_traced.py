@@ -11,14 +11,14 @@ from meshnet.probe.flows import Probe
 from meshnet.probe.verify_traced import result_from_trace
 from meshnet.rules.iptables import parse_iptables
 from meshnet.spec.load import load_text
-from tests.unit.simulate.pods import inward, table
+from tests.unit.simulate.pods import inbound_flow, table
 
 RULES = parse_iptables(
     table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 15006", "-A PREROUTING -p tcp -j REDIRECT --to-ports 9"),
     4,
 )
 SPEC = load_text("apiVersion: meshnet/v1\nkind: Interception\n", "")
-PROBE = Probe("inbound", inward(), Prediction("inbound-proxy", "inbound"))
+PROBE = Probe("inbound", inbound_flow(), Prediction("inbound-proxy", "inbound"))
 PROXY = ListeningSocket("tcp", 4, None, 15006)
 
 

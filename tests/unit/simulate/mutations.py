@@ -31,6 +31,7 @@ TERMINAL_TARGETS = (Accept, Drop, Return, Translate, Tproxy)
 
 
 def goldens() -> list[tuple[str, RuleSet]]:
+    """Return (file name, IPv4 rules) for each of the istio-iptables golden files."""
     rule_sets = []
     for path in conformance.files("istio-iptables", "*.golden"):
         if path.exists():
@@ -42,8 +43,8 @@ def host(**settings: bool) -> Host:
     pod = tuple(Address(family, parse_address(text)[1], 24) for family, text in ((4, "192.0.2.2"), (6, "2001:db8::2")))
     routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
     routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
-    lookups = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
-    return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), lookups, forwarding_families=(4, 6))
+    policy_rules = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
+    return Host((LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), policy_rules, forwarding_families=(4, 6))
 
 
 def side(rules: RuleSet) -> Side:
@@ -68,7 +69,7 @@ def rule_indexes(rule_set: RuleSet) -> Iterator[tuple[int, int, int]]:
                 yield table_index, chain_index, number
 
 
-def without(rule_set: RuleSet, table: int, chain: int, number: int) -> RuleSet:
+def without_rule(rule_set: RuleSet, table: int, chain: int, number: int) -> RuleSet:
     """Return the rule set without the rule at these indexes."""
     rules = rule_set.tables[table].chains[chain].rules
     return with_chain_rules(rule_set, table, chain, rules[:number] + rules[number + 1 :])
@@ -101,18 +102,18 @@ def _disjoint(left: Match, right: Match) -> bool:
     return False
 
 
-def constants(rule_set: RuleSet, rng: random.Random) -> dict[str, list[int]]:
+def field_values(rule_set: RuleSet, rng: random.Random) -> dict[str, list[int]]:
     """Return test values for each field: those in the rules, their neighbours, and a few arbitrary ones."""
     values: dict[str, list[int]] = {"address": [], "port": [80, 443, 53], "id": [0, 1000], "mark": [0, MARK, 1338, 7]}
     for table, chain, number in rule_indexes(rule_set):
         rule = rule_set.tables[table].chains[chain].rules[number]
-        for item in rule.matches:
-            if isinstance(item, AddressMatch):
-                values["address"] += [number for first, last in item.spans for number in (first, first + 1, last)]
-            elif isinstance(item, Port):
-                values["port"] += [number for first, last in item.spans for number in (first, last + 1)]
-            elif isinstance(item, Owner):
-                values["id"] += [number for span in item.spans for number in span]
+        for match in rule.matches:
+            if isinstance(match, AddressMatch):
+                values["address"] += [number for first, last in match.spans for number in (first, first + 1, last)]
+            elif isinstance(match, Port):
+                values["port"] += [number for first, last in match.spans for number in (first, last + 1)]
+            elif isinstance(match, Owner):
+                values["id"] += [number for span in match.spans for number in span]
     values["address"] += [rng.getrandbits(32) for _ in range(3)]
     values["address"] += [parse_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
     return values

@@ -20,6 +20,7 @@ POD6, CLIENT6, REMOTE6 = "fd01::2", "fd01::1", "2001:db8::9"
 
 
 def number(text: str) -> int:
+    """Convert an IP address to an integer."""
     return parse_address(text)[1]
 
 
@@ -35,38 +36,39 @@ def link(name: str = "eth0", *addresses: str, **settings: Any) -> Link:
 def host(*links: Link, policy: bool = True, **overrides: Any) -> Host:
     interfaces = links or (link(),)
     routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
-    lookups = []
+    policy_rules = []
     if policy:
         routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
-        lookups = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
-    return Host((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(lookups), **overrides)
+        policy_rules = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
+    return Host((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(policy_rules), **overrides)
 
 
-def pod(rules: str = "", family: int = 4, on: Host | None = None) -> Pod:
-    return Pod([parse_iptables(rules, family)], on or host())
+def pod(rules: str = "", family: int = 4, pod_host: Host | None = None) -> Pod:
+    return Pod([parse_iptables(rules, family)], pod_host or host())
 
 
 def table(name: str, *lines: str) -> str:
     return "\n".join((f"*{name}", *lines, "COMMIT", ""))
 
 
-def inward(to: str = POD, port: int = 80, source: str = CLIENT, **overrides: Any) -> Flow:
+def inbound_flow(to: str = POD, port: int = 80, source: str = CLIENT, **overrides: Any) -> Flow:
     family, destination = parse_address(to)
     flow = Flow("in", family, overrides.pop("transport", "tcp"), number(source), destination, port, "eth0")
     return replace(flow, **overrides)
 
 
-def outward(to: str = REMOTE, port: int = 80, source: str = "", **overrides: Any) -> Flow:
+def outbound_flow(to: str = REMOTE, port: int = 80, source: str = "", **overrides: Any) -> Flow:
     family, destination = parse_address(to)
     source_address = number(source or (POD if family == 4 else POD6))
     flow = Flow("out", family, overrides.pop("transport", "tcp"), source_address, destination, port, "", 0, 0)
     return replace(flow, **overrides)
 
 
-def walk(rules: str, flow: Flow, on: Host | None = None) -> Trace:
-    return pod(rules, flow.family, on).walk(flow)
+def walk(rules: str, flow: Flow, pod_host: Host | None = None) -> Trace:
+    """Simulate a flow through a pod with these iptables rules, and return the trace."""
+    return pod(rules, flow.family, pod_host).walk(flow)
 
 
-def path(trace: Trace) -> list[str]:
+def matched_rules(trace: Trace) -> list[str]:
     """Return the rules that matched, each as "table chain number"."""
     return [f"{hop.table} {hop.chain} {hop.number}" for hop in trace.hops if hop.rule is not None]

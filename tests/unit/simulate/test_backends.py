@@ -27,16 +27,15 @@ from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
-from meshnet.simulate.world import World
-from meshnet.simulate.world import compile_matches as one_test
+from meshnet.simulate.world import World, compile_matches
 from meshnet.spec.check import find_problems
 from meshnet.spec.load import load_text
 from tests import conformance
 from tests.combinations import sample
 from tests.netns.test_istio_iptables import cases as istio_cases
-from tests.netns.test_istio_iptables import inputs
+from tests.netns.test_istio_iptables import spec_and_facts
 from tests.strategies import SLOW, specs
-from tests.unit.simulate.mutations import host, rule_indexes, without
+from tests.unit.simulate.mutations import host, rule_indexes, without_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -53,13 +52,13 @@ RESOLVERS = Facts(resolvers=(parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a
 PROFILES: tuple[Profile, ...] = ("meshnet", "istio")
 
 
-def on_iptables(program: Program, family: Family) -> RuleSet:
+def render_iptables(program: Program, family: Family) -> RuleSet:
     steps = fresh_steps(render(program, sets=False))
     texts = [step.text for step in steps if (step.tool, step.family) == ("restore", family)]
     return iptables.parse_iptables("".join(texts), family)
 
 
-def on_nftables(program: Program, family: Family) -> RuleSet:
+def render_nftables(program: Program, family: Family) -> RuleSet:
     (result,) = (
         rule_set
         for rule_set in nft_ruleset.parse_nftables(format_table(nftables.render(program, "pod")))
@@ -72,13 +71,13 @@ def host_for(program: Program) -> Host:
     """Return a host with the policy routes that the program needs."""
     base = host()
     routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
-    lookups = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
-    return replace(base, routes=(*base.routes[:2], *routes), policy_rules=lookups)
+    policy_rules = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
+    return replace(base, routes=(*base.routes[:2], *routes), policy_rules=policy_rules)
 
 
 def compare_backends(program: Program, family: Family) -> ComparisonResult:
     pod_host = host_for(program)
-    return compare(Side(on_iptables(program, family), pod_host), Side(on_nftables(program, family), pod_host))
+    return compare(Side(render_iptables(program, family), pod_host), Side(render_nftables(program, family), pod_host))
 
 
 def describe_difference(result: ComparisonResult) -> str:
@@ -87,7 +86,7 @@ def describe_difference(result: ComparisonResult) -> str:
     if difference is None:
         return ""
     paths = [
-        [f"{h.table} {h.chain}:{h.number} {h.verdict}" for h in trace.hops]
+        [f"{hop.table} {hop.chain}:{hop.number} {hop.verdict}" for hop in trace.hops]
         for trace in (difference.left, difference.right)
     ]
     return f"{difference.summary}: {difference.flow} {difference.flow.state} {difference.conditions} {paths}"
@@ -101,7 +100,7 @@ def load_case(name: str) -> Spec:
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("name", sample(sorted(path.name for path in CASES_DIRECTORY.iterdir()), every=4))
-def test_each_case(name: str, profile: Profile, family: Family) -> None:
+def test_backends_agree_for_each_case(name: str, profile: Profile, family: Family) -> None:
     program = compile_spec(replace(load_case(name), profile=profile), RESOLVERS)
     assert family in program.families
     assert describe_difference(compare_backends(program, family)) == ""
@@ -110,8 +109,8 @@ def test_each_case(name: str, profile: Profile, family: Family) -> None:
 @pytest.mark.conformance
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("case", sample(istio_cases(), every=6, name=lambda case: case["name"]))
-def test_each_configuration_of_istio(case: dict[str, object], profile: Profile) -> None:
-    spec, facts = inputs(case["config"])  # type: ignore[arg-type]
+def test_backends_agree_for_each_istio_config(case: dict[str, object], profile: Profile) -> None:
+    spec, facts = spec_and_facts(case["config"])  # type: ignore[arg-type]
     try:
         program = compile_spec(replace(spec, profile=profile), facts)
     except SpecError:
@@ -126,7 +125,7 @@ MAX_RULES = 60
 
 @SLOW
 @given(specs(), st.sampled_from((4, 6)), st.sampled_from(PROFILES))
-def test_any_spec(spec: Spec, family: Family, profile: Profile) -> None:
+def test_backends_agree_for_any_spec(spec: Spec, family: Family, profile: Profile) -> None:
     with_profile = replace(spec, profile=profile)
     if find_problems(with_profile):
         return
@@ -143,41 +142,46 @@ def test_a_missing_rule_is_detected(name: str, minimum: int) -> None:
     """Guards against a comparison that always reports equality."""
     program = compile_spec(load_case(name), RESOLVERS)
     pod_host = host_for(program)
-    nft_rules, iptables_rules = on_nftables(program, 4), on_iptables(program, 4)
-    result = [
-        describe_difference(compare(Side(iptables_rules, pod_host), Side(without(nft_rules, *position), pod_host)))
+    nft_rules, iptables_rules = render_nftables(program, 4), render_iptables(program, 4)
+    differences = [
+        describe_difference(compare(Side(iptables_rules, pod_host), Side(without_rule(nft_rules, *position), pod_host)))
         for position in rule_indexes(nft_rules)
     ]
-    assert sum(bool(text) for text in result) >= minimum, result
+    assert sum(bool(text) for text in differences) >= minimum, differences
 
 
 def test_packets_are_dropped_without_a_tproxy_listener() -> None:
     """iptables' TPROXY drops the packet itself. nftables' tproxy continues, so it needs an extra drop rule."""
     program = compile_spec(load_case("tproxy-inbound-ports"), RESOLVERS)
     pod_host = host_for(program)
-    nft_rules = on_nftables(program, 4)
-    (position,) = (at for at in rule_indexes(nft_rules) if isinstance(_rule(nft_rules, at).target, Tproxy))
+    nft_rules = render_nftables(program, 4)
+    (position,) = (
+        indexes for indexes in rule_indexes(nft_rules) if isinstance(_rule(nft_rules, indexes).target, Tproxy)
+    )
     next_position = (*position[:2], position[2] + 1)
     assert _rule(nft_rules, next_position).comment.endswith(".no-listener")
     result = compare(
-        Side(on_iptables(program, 4), pod_host), Side(without(nft_rules, *next_position), pod_host)
+        Side(render_iptables(program, 4), pod_host), Side(without_rule(nft_rules, *next_position), pod_host)
     ).difference
     assert result is not None and result.conditions == ("no listener on the TPROXY port",)
     assert (result.left.disposition, result.right.disposition) == ("dropped", "direct")
 
 
-def _rule(rule_set: RuleSet, at: tuple[int, ...]):
-    return rule_set.tables[at[0]].chains[at[1]].rules[at[2]]
+def _rule(rule_set: RuleSet, indexes: tuple[int, ...]):
+    return rule_set.tables[indexes[0]].chains[indexes[1]].rules[indexes[2]]
 
 
 def test_packets_without_an_owner() -> None:
-    """They match ``! --uid-owner`` but not ``skuid !=``. This affects only istio rules that also match an interface."""
+    """Such packets match ``! --uid-owner`` in iptables, but not ``skuid !=`` in nftables.
+
+    This affects only the istio profile's rules that combine an owner with an interface.
+    """
     all_differing = []
     for path in sorted(CASES_DIRECTORY.iterdir()):
         for profile in PROFILES:
             program = compile_spec(replace(load_case(path.name), profile=profile), RESOLVERS)
             rules = {rule.id: rule for rule in (*program.rules(), *(entry.rule for entry in program.entries))}
-            differing = set(_orphan_differences(program))
+            differing = set(_ownerless_differences(program))
             for rule_id in differing:
                 owners = [match for match in rules[rule_id].matches if isinstance(match, Owner)]
                 assert profile == "istio" and len(rules[rule_id].matches) > 1, rule_id
@@ -186,12 +190,12 @@ def test_packets_without_an_owner() -> None:
     assert all_differing
 
 
-def _orphan_differences(program: Program) -> Iterator[str]:
+def _ownerless_differences(program: Program) -> Iterator[str]:
     """Yield the ids of rules whose owner match accepts an ownerless packet on only one backend."""
     by_family = {side.family: side for side in nft_ruleset.table_rule_sets(nftables.render(program, "pod"))}
-    orphan = Packet(4, 6, 0, 0, 0, 0)
+    ownerless = Packet(4, 6, 0, 0, 0, 0)
     per_backend: list[dict[str, bool]] = []
-    for rules in (on_iptables(program, 4), by_family[4]):
+    for rules in (render_iptables(program, 4), by_family[4]):
         matches_by_id: dict[str, bool] = {}
         for table in rules.tables:
             for chain in table.chains:
@@ -199,8 +203,8 @@ def _orphan_differences(program: Program) -> Iterator[str]:
                     owners = [match for match in rule.matches if isinstance(match, Owner)]
                     name = nftables.base_rule_id(rule.comment.removeprefix("meshnet:"))
                     if owners or name in matches_by_id or rule.comment.endswith(nftables.NO_OWNER_SUFFIX):
-                        test = one_test(owners, World(host(), 4, None, None, None))  # type: ignore[arg-type]
-                        matches_by_id[name] = matches_by_id.get(name, False) or test is None or bool(test(orphan))
+                        test = compile_matches(owners, World(host(), 4, None, None, None))  # type: ignore[arg-type]
+                        matches_by_id[name] = matches_by_id.get(name, False) or test is None or bool(test(ownerless))
         per_backend.append(matches_by_id)
     yield from (
         name for name in per_backend[0] if per_backend[0][name] != per_backend[1].get(name, per_backend[0][name])

@@ -8,7 +8,7 @@ from meshnet.model.errors import RulesError
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.chains import MAX_JUMP_DEPTH, validate_rules
-from tests.unit.simulate.pods import inward, outward, path, table, walk
+from tests.unit.simulate.pods import inbound_flow, matched_rules, outbound_flow, table, walk
 
 
 def problems(*lines):
@@ -51,7 +51,7 @@ def test_two_paths_to_one_chain_are_not_a_loop():
     )
 
 
-def test_too_deep():
+def test_excessive_nesting_is_reported():
     names = [f"C{n}" for n in range(MAX_JUMP_DEPTH + 2)]
     lines = [f":{name} - [0:0]" for name in names] + [f"-A {a} -j {b}" for a, b in pairwise(names)]
     (result,) = problems(*lines)
@@ -62,15 +62,19 @@ def test_return_resumes_after_a_jump_but_not_after_a_goto():
     rules = table(
         "nat", ":A - [0:0]", "-A PREROUTING {} A", "-A PREROUTING -j DROP", "-A A -p tcp -j RETURN", "-A A -j ACCEPT"
     )
-    assert path(walk(rules.format("-j"), inward())) == ["nat PREROUTING 1", "nat A 1", "nat PREROUTING 2"]
-    assert path(walk(rules.format("-g"), inward())) == ["nat PREROUTING 1", "nat A 1"]
+    assert matched_rules(walk(rules.format("-j"), inbound_flow())) == [
+        "nat PREROUTING 1",
+        "nat A 1",
+        "nat PREROUTING 2",
+    ]
+    assert matched_rules(walk(rules.format("-g"), inbound_flow())) == ["nat PREROUTING 1", "nat A 1"]
 
 
 def test_a_policy_decides_at_the_end_of_a_built_in_chain():
-    result = walk(table("filter", ":OUTPUT DROP [0:0]", "-A OUTPUT -p udp -j ACCEPT"), outward())
+    result = walk(table("filter", ":OUTPUT DROP [0:0]", "-A OUTPUT -p udp -j ACCEPT"), outbound_flow())
     assert (result.end, result.hops[-1].verdict) == ("dropped", "policy DROP")
-    assert walk(table("filter", ":OUTPUT DROP [0:0]", "-A OUTPUT -p tcp -j ACCEPT"), outward()).end == "left"
+    assert walk(table("filter", ":OUTPUT DROP [0:0]", "-A OUTPUT -p tcp -j ACCEPT"), outbound_flow()).end == "left"
 
 
 def test_unknown_policy_is_undecided():
-    assert walk(table("filter", ":OUTPUT QUEUE [0:0]"), outward()).end == "undecided"
+    assert walk(table("filter", ":OUTPUT QUEUE [0:0]"), outbound_flow()).end == "undecided"

@@ -11,12 +11,12 @@ from meshnet.model.host import AddressSet, SetMember
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
-from meshnet.simulate import compare as module
+from meshnet.simulate import compare as compare_module
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
 from tests.unit.simulate import mutations
-from tests.unit.simulate.mutations import goldens, host, rule_indexes, side, swaps, without
+from tests.unit.simulate.mutations import goldens, host, rule_indexes, side, swaps, without_rule
 from tests.unit.simulate.pods import table
 
 
@@ -30,11 +30,11 @@ def compare_texts(first: str, other: str, family: int = 4):
 
 def outcome(pod: Pod, flow: Flow):
     pod.reset()
-    return module._outcome(pod.inject(flow))
+    return compare_module._outcome(pod.inject(flow))
 
 
 def random_flows(rule_set: RuleSet, rng: random.Random, count: int) -> list[Flow]:
-    values = mutations.constants(rule_set, rng)
+    values = mutations.field_values(rule_set, rng)
     flows = []
     for _ in range(count):
         direction = rng.choice(("in", "out"))
@@ -76,23 +76,23 @@ def test_random_packets_confirm_reported_equality(golden: tuple[str, RuleSet]) -
     name, rule_set = golden
     rng = random.Random(name)
     flows = random_flows(rule_set, rng, 300)
-    original = Pod([rule_set], module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
+    original = Pod([rule_set], compare_module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
     outcomes = [outcome(original, flow) for flow in flows]
-    different = 0
-    for table_, chain, number in rng.sample(list(rule_indexes(rule_set)), 12):
-        other = without(rule_set, table_, chain, number)
+    difference_count = 0
+    for table_index, chain, number in rng.sample(list(rule_indexes(rule_set)), 12):
+        other = without_rule(rule_set, table_index, chain, number)
         result = compare(side(rule_set), side(other))
         if result.difference is not None:
-            different += 1
+            difference_count += 1
             assert result.difference.summary
             continue
-        rest = Pod([other], module._with_interfaces(host(), side(rule_set), side(other), "eth0"))
+        mutated = Pod([other], compare_module._with_interfaces(host(), side(rule_set), side(other), "eth0"))
         for flow, expected in zip(flows, outcomes, strict=True):
-            actual = outcome(rest, flow)
+            actual = outcome(mutated, flow)
             if "undecided" in (expected[0], actual[0]):
                 continue  # undecided outcomes cannot be compared; compare explores both results instead
             assert actual == expected, f"{name}: rule {number + 1} of chain {chain}: {flow}"
-    assert different
+    assert difference_count
 
 
 def test_simplest_counterexample_is_reported_with_both_paths() -> None:
@@ -111,7 +111,7 @@ def test_simplest_counterexample_is_reported_with_both_paths() -> None:
     assert (difference.left.disposition, difference.right.disposition) == ("direct", "captured")
 
 
-OUT = "-A OUTPUT -p tcp -j REDIRECT --to-ports 1"
+REDIRECT_OUTPUT = "-A OUTPUT -p tcp -j REDIRECT --to-ports 1"
 DIFFERENT = [
     ("mangle", "-A OUTPUT -m owner --uid-owner 7 -j DROP", "-A OUTPUT -m owner --uid-owner 8 -j DROP"),
     ("mangle", "-A OUTPUT -m owner --uid-owner 7-9 -j DROP", "-A OUTPUT -m owner --uid-owner 7-8 -j DROP"),
@@ -160,17 +160,17 @@ def test_small_differences_are_found(name: str, first: str, other: str) -> None:
     assert compare_texts(table(name, first), table(name, first)).equal
 
 
-EIGHT = "-A INPUT -s 8.0.0.0/8 -j DROP"
-F_MARK, AND_MARK = "-A INPUT -j MARK --set-mark 0xff", "-A PREROUTING -j MARK --and-mark 0xf0"
-SAME = [
+DROP_WHOLE_CIDR = "-A INPUT -s 8.0.0.0/8 -j DROP"
+SET_MARK, AND_MARK = "-A INPUT -j MARK --set-mark 0xff", "-A PREROUTING -j MARK --and-mark 0xf0"
+EQUIVALENT = [
     ("filter", ("-A INPUT -p tcp --dport 80 -j DROP",), ("-A INPUT -p tcp -m multiport --dports 80 -j DROP",)),
     ("filter", ("-A INPUT -p tcp -j DROP", "-A INPUT -p tcp --dport 80 -j ACCEPT"), ("-A INPUT -p tcp -j DROP",)),
-    ("filter", ("-A INPUT -s 8.0.0.0/9 -j DROP", "-A INPUT -s 8.128.0.0/9 -j DROP"), (EIGHT,)),
+    ("filter", ("-A INPUT -s 8.0.0.0/9 -j DROP", "-A INPUT -s 8.128.0.0/9 -j DROP"), (DROP_WHOLE_CIDR,)),
     ("filter", ("-A INPUT -j LOG",), ()),
     ("filter", ("-A INPUT -m geoip --cc XX -j DROP",) * 2, ("-A INPUT -m geoip --cc XX -j DROP",)),
     ("filter", (":A - [0:0]", "-A INPUT -j A", "-A A -p udp -j DROP"), ("-A INPUT -p udp -j DROP",)),
     ("filter", (":A - [0:0]", "-A INPUT -g A"), (":A - [0:0]",)),
-    ("mangle", (F_MARK, "-A INPUT -m mark --mark 0x1/0x1 -j DROP"), (F_MARK, "-A INPUT -j DROP")),
+    ("mangle", (SET_MARK, "-A INPUT -m mark --mark 0x1/0x1 -j DROP"), (SET_MARK, "-A INPUT -j DROP")),
     ("mangle", ("-A INPUT -j MARK --xor-mark 1", "-A INPUT -j MARK --xor-mark 1"), ()),
     ("mangle", (AND_MARK, "-A PREROUTING -m mark --mark 0x1/0xf -j DROP"), (AND_MARK,)),
     ("nat", ("-A OUTPUT -p tcp -j REDIRECT --to-ports 9",), ("-A OUTPUT -p tcp -j DNAT --to-destination 127.0.0.1:9",)),
@@ -178,7 +178,7 @@ SAME = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("name", "first", "other"), SAME)
+@pytest.mark.parametrize(("name", "first", "other"), EQUIVALENT)
 def test_equivalent_rules_are_equal(name: str, first: tuple[str, ...], other: tuple[str, ...]) -> None:
     result = compare_texts(table(name, *first), table(name, *other))
     assert result.equal, result.difference
@@ -192,17 +192,17 @@ def test_ipv6() -> None:
     assert difference is not None and difference.flow.destination >> 119 == 0xFD << 1 | 1
 
 
-def test_known_sets() -> None:
+def test_ipset_equals_an_address_match() -> None:
     text = table("filter", "-A INPUT -m set --match-set s src -j DROP")
     cidr_members = [SetMember(cidr) for cidr in (make_cidr("10.0.0.0/8"), make_cidr("192.168.0.0/16"))]
     with_sets = [replace(host(), sets=(AddressSet("s", ("net",), tuple(cidr_members[:count])),)) for count in (1, 2)]
     sides = [Side(rules(text), set_host) for set_host in with_sets]
     assert compare(sides[0], sides[0]).equal
-    spelled = rules(table("filter", "-A INPUT -s 10.0.0.0/8 -j DROP"))
-    assert compare(sides[0], Side(spelled, with_sets[0])).equal
+    without_ipset = rules(table("filter", "-A INPUT -s 10.0.0.0/8 -j DROP"))
+    assert compare(sides[0], Side(without_ipset, with_sets[0])).equal
 
 
-def test_known_sets_of_ports() -> None:
+def test_port_ipsets_are_compared_by_member() -> None:
     """Each side has its own ipset, and a single missing port is detected."""
     text = table("filter", "-A INPUT -p tcp -m set --match-set {} dst -j DROP")
     sides = []
@@ -223,23 +223,25 @@ def make_cidr(text: str):
 def many_exclusions(count: int, kind: str, left_out: int = -1, rng: random.Random | None = None) -> RuleSet:
     lines = [
         f"-A OUT -d 10.{number // 250}.{number % 250}.0/24 -j RETURN"
-        if kind == "block"
+        if kind == "cidr"
         else f"-A OUT -p tcp -m tcp --dport {1000 + 7 * number} -j RETURN"
         for number in range(count)
         if number != left_out
     ]
     if rng is not None:
         rng.shuffle(lines)
-    return rules(table("nat", ":OUT - [0:0]", "-A OUTPUT -p tcp -j OUT", *lines, OUT.replace("OUTPUT", "OUT")))
+    return rules(
+        table("nat", ":OUT - [0:0]", "-A OUTPUT -p tcp -j OUT", *lines, REDIRECT_OUTPUT.replace("OUTPUT", "OUT"))
+    )
 
 
-@pytest.mark.parametrize("kind", ["block", "port"])
+@pytest.mark.parametrize("kind", ["cidr", "port"])
 def test_a_thousand_exclusions(kind: str) -> None:
     original = many_exclusions(1000, kind)
     assert compare(side(original), side(many_exclusions(1000, kind, rng=random.Random(1)))).equal
     difference = compare(side(original), side(many_exclusions(1000, kind, left_out=777))).difference
     assert difference is not None
-    if kind == "block":
+    if kind == "cidr":
         assert difference.flow.destination >> 8 == (10 << 16 | 3 << 8 | 27)
     else:
         assert difference.flow.port == 1000 + 7 * 777
@@ -253,6 +255,6 @@ def test_a_real_rule_set_equals_itself() -> None:
 
 def test_routing_differences_are_detected() -> None:
     rule_set = rules(table("mangle", "-A OUTPUT -m mark --mark 1337 -j ACCEPT"))
-    lost = replace(host(), policy_rules=())
-    difference = compare(side(rule_set), Side(rule_set, lost)).difference
+    without_policy_rules = replace(host(), policy_rules=())
+    difference = compare(side(rule_set), Side(rule_set, without_policy_rules)).difference
     assert difference is not None and difference.flow.mark == 1337

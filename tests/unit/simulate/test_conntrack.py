@@ -56,7 +56,7 @@ def test_unconfirmed_connection_is_not_in_the_table():
 
 
 @pytest.mark.parametrize(("zones", "known"), [(None, False), ((2, 2), True), ((3, 3), False), ((2, 0), True)])
-def test_a_connection_is_known_in_its_zone(zones, known):
+def test_connection_is_found_only_in_its_zone(zones, known):
     table = Connections()
     open_connection(table, protocol=UDP, zones=(2, 2))
     assert track(table, packet(2, 80, 1, 1000, protocol=UDP, zones=zones)).reply is known

@@ -5,7 +5,7 @@ import pytest
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.host import AddressSet, Host, SetMember
 from meshnet.rules.iptables import parse_iptables
-from meshnet.rules.nft_ruleset import parse_nftables as read_nft
+from meshnet.rules.nft_ruleset import parse_nftables
 from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_host, with_matching_addresses
 from tests.unit.simulate.pods import POD, host, number, table
 
@@ -38,7 +38,7 @@ def test_an_address_is_added_for_each_matched_cidr(match: str, address: list[str
 
 
 def test_number_of_added_addresses_is_limited() -> None:
-    (rule_set,) = read_nft("table ip a {\n chain b {\n  ip daddr { 192.0.2.7, 198.51.100.0/24 } drop\n }\n}\n")
+    (rule_set,) = parse_nftables("table ip a {\n chain b {\n  ip daddr { 192.0.2.7, 198.51.100.0/24 } drop\n }\n}\n")
     before = host()
     assert added_addresses(with_matching_addresses(rule_set, before), before) == [number("192.0.2.7")]
     many = parse_iptables(table("nat", *(f"-A OUTPUT -d 192.0.2.{last} -j RETURN" for last in range(1, 60))), 4)

@@ -114,15 +114,15 @@ def test_simulation_matches_prediction_for_any_spec(source_spec: Spec) -> None:
     assert disagreements(source_spec) == []
 
 
-def test_a_wrong_rule_is_noticed() -> None:
+def test_wrong_rules_are_detected() -> None:
     """Guards against a check that cannot fail, by using the rules of a different spec."""
     source_spec, other = spec("inbound: {mode: redirect}\n"), spec("inbound: {mode: none}\n")
     resolved, _ = resolve(source_spec, Facts())
     link = Link("mnprobe0", tuple(Address(f, make_layout().main.pod[f], 24 if f == 4 else 64) for f in (4, 6)))
     pod = build_pod(compile_spec(other, Facts()), resolved, [link])
     result = [
-        (pod.walk(replace(p.flow, transparent=True)).disposition, p.predicted.disposition)
-        for p in generate_probes(resolved, make_layout())
+        (pod.walk(replace(probe.flow, transparent=True)).disposition, probe.predicted.disposition)
+        for probe in generate_probes(resolved, make_layout())
     ]
     assert any(simulated != predicted for simulated, predicted in result)
 
@@ -136,8 +136,8 @@ def case_pod(case: Path) -> tuple[Pod, Spec]:
     for extra in table.get("setup", ()):
         interfaces |= {"eth1": pods.SECOND_POD} if extra == "second" else {"vm0": pods.GUEST_POD}
     links = [
-        Link(name, tuple(Address(f, parse_address(ends[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
-        for name, ends in interfaces.items()
+        Link(name, tuple(Address(f, parse_address(addresses[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
+        for name, addresses in interfaces.items()
     ]
     listeners = (
         Listener("inbound-proxy", "tcp", 15006, transparent=True),
@@ -150,13 +150,13 @@ def case_pod(case: Path) -> tuple[Pod, Spec]:
     return build_pod(compile_spec(source_spec, facts), resolved, links, listeners=listeners), resolved
 
 
-AT_CLIENT = ("client", "remote", "elsewhere", "resolver")
+CLIENT_SIDE_HOSTS = ("client", "remote", "elsewhere", "resolver")
 """Connections from the client to these destinations never pass through the pod."""
 
 
 def load_flows(case: Path) -> list[tuple[dict[str, Any], int]]:
     table = yaml.safe_load((case / "flows.yaml").read_text())
-    flows = [flow for flow in table["flows"] if flow["from"] != "client" or flow["to"] not in AT_CLIENT]
+    flows = [flow for flow in table["flows"] if flow["from"] != "client" or flow["to"] not in CLIENT_SIDE_HOSTS]
     return [(flow, family) for flow in flows for family in flow.get("families", (4, 6))]
 
 
@@ -166,14 +166,16 @@ def build_flow(flow: dict[str, Any], family: int, pod: Pod) -> Flow:
 
     destination = number(flow["to"])
     if flow["from"] != "pod":
-        caller = "second-client" if flow["to"] == "second-pod" else flow["from"]
-        link = {"second-client": "eth1", "guest": "vm0"}.get(caller, "eth0")
-        source = number(flow.get("source") or caller)
+        sender = "second-client" if flow["to"] == "second-pod" else flow["from"]
+        link = {"second-client": "eth1", "guest": "vm0"}.get(sender, "eth0")
+        source = number(flow.get("source") or sender)
         return Flow("in", family, flow.get("transport", "tcp"), source, destination, flow["port"], link)
-    result = pod.routing(family).find(destination, 0, flow.get("mark", 0), "lo", uid=flow.get("uid", 0))
-    link = next((link for link in pod.host.links if result and link.name == result.link), None)
-    own = destination if result is None or result.kind == "local" else (link.primary_address(family) if link else 0)
-    source = number(flow["source"]) if "source" in flow else own
+    route = pod.routing(family).find(destination, 0, flow.get("mark", 0), "lo", uid=flow.get("uid", 0))
+    link = next((link for link in pod.host.links if route and link.name == route.link), None)
+    default_source = (
+        destination if route is None or route.kind == "local" else (link.primary_address(family) if link else 0)
+    )
+    source = number(flow["source"]) if "source" in flow else default_source
     ids = flow.get("uid", 0), flow.get("gid", 0), flow.get("mark", 0)
     return Flow(
         "out", family, flow.get("transport", "tcp"), source, destination, flow["port"], "", *ids, transparent=True
@@ -187,23 +189,23 @@ def test_flows_of_each_case_reach_the_expected_destination(case: Path) -> None:
     for flow, family in load_flows(case):
         sent = build_flow(flow, family, pod)
         trace = pod.walk(sent)
-        ends = {"left": "remote", "forwarded": "remote", "rejected": "refused"}
-        lands = trace.socket or ends.get(trace.end, trace.reason)
+        receiver_by_end = {"left": "remote", "forwarded": "remote", "rejected": "refused"}
+        receiver = trace.socket or receiver_by_end.get(trace.end, trace.reason)
         seen_as = flow.get("seen-as")
-        expected = (
+        expected_source = (
             parse_address(ADDRESSES[seen_as][family] if seen_as in ADDRESSES else seen_as)[1]
             if seen_as
             else trace.source
         )
-        if (lands or "application", trace.source) != (flow["lands"], expected):
-            mismatches.append(f"IPv{family} {flow}: {lands} ({trace.reason})")
+        if (receiver or "application", trace.source) != (flow["lands"], expected_source):
+            mismatches.append(f"IPv{family} {flow}: {receiver} ({trace.reason})")
     assert not mismatches, "\n".join(mismatches)
 
 
 @pytest.mark.parametrize("mode", ["tproxy", "redirect"])
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("original", [True, False])
-def test_a_whole_conversation_under_a_spec(mode: str, family: int, original: bool) -> None:
+def test_conversation_through_compiled_rules(mode: str, family: int, original: bool) -> None:
     """In both modes, the application sees the client's address or the passthrough address, as configured."""
     source_spec = spec(f"inbound: {{mode: {mode}, originalSource: {str(original).lower()}}}\n")
     link = Link("eth0", tuple(Address(f, parse_address(pods.POD[f])[1], 24 if f == 4 else 64) for f in (4, 6)))
@@ -211,7 +213,7 @@ def test_a_whole_conversation_under_a_spec(mode: str, family: int, original: boo
         Listener("sidecar", "tcp", 15006, transparent=True, uid=1337, gid=1337),
         Listener("sidecar", "tcp", 15001, uid=1337, gid=1337),
     ))  # fmt: skip
-    client, pod_address = (parse_address(ends[family])[1] for ends in (pods.CLIENT, pods.POD))
+    client, pod_address = (parse_address(addresses[family])[1] for addresses in (pods.CLIENT, pods.POD))
     passthrough = parse_address(pods.PASSTHROUGH[family])[1]
     sidecar = SidecarBehaviour(
         uses_client_address=original, mark=0x539 if original else 0, bind=None if original else passthrough

@@ -9,7 +9,7 @@ from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 from tests.unit.simulate.pods import table
 
 
-def chain(*rules, family=4, min_length=3):
+def merged_rules(*rules, family=4, min_length=3):
     rule_set = merge_similar_rules(
         parse_iptables(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)), family), min_length
     )
@@ -17,7 +17,7 @@ def chain(*rules, family=4, min_length=3):
 
 
 def test_cidr_rules_are_merged():
-    rules = chain(*(f"-d 10.{n}.0.0/16 -p tcp -j RETURN" for n in range(3)), "-j DROP")
+    rules = merged_rules(*(f"-d 10.{n}.0.0/16 -p tcp -j RETURN" for n in range(3)), "-j DROP")
     assert len(rules) == 2
     (match,) = (item for item in rules[0].matches if isinstance(item, Address))
     assert (match.side, rules[0].line) == ("destination", 2)
@@ -25,7 +25,7 @@ def test_cidr_rules_are_merged():
 
 
 def test_port_rules_are_merged():
-    rules = chain(*(f"-p tcp --dport {n}:{n + 1} -j RETURN" for n in (10, 20, 30)))
+    rules = merged_rules(*(f"-p tcp --dport {n}:{n + 1} -j RETURN" for n in (10, 20, 30)))
     (match,) = (item for item in rules[0].matches if isinstance(item, Port))
     assert (len(rules), match.spans) == (1, ((10, 11), (20, 21), (30, 31)))
 
@@ -43,24 +43,24 @@ def test_port_rules_are_merged():
 )
 def test_unmergeable_rules_are_kept(rules):
     lines = [rule.format(n=n) for n in range(3) for rule in rules]
-    assert len(chain(*lines)) == len(lines)
+    assert len(merged_rules(*lines)) == len(lines)
 
 
 def test_short_runs_are_not_merged():
     pair = ("-d 10.0.0.0/16 -j RETURN", "-d 10.1.0.0/16 -j RETURN")
-    assert [len(chain(*pair)), len(chain(*pair, min_length=2))] == [2, 1]
+    assert [len(merged_rules(*pair)), len(merged_rules(*pair, min_length=2))] == [2, 1]
 
 
 def test_rule_between_two_runs_keeps_its_position():
     runs = [[f"-d 1{run}.{n}.0.0/16 -j RETURN" for n in range(3)] for run in (0, 1)]
-    rules = chain(*runs[0], "-p udp -j DROP", *runs[1])
+    rules = merged_rules(*runs[0], "-p udp -j DROP", *runs[1])
     assert [type(rule.target).__name__ for rule in rules] == ["Return", "Drop", "Return"]
 
 
 def test_comments_do_not_prevent_merging():
-    assert len(chain(*(f'-d 10.{n}.0.0/16 -m comment --comment "{n}" -j RETURN' for n in range(3)))) == 1
+    assert len(merged_rules(*(f'-d 10.{n}.0.0/16 -m comment --comment "{n}" -j RETURN' for n in range(3)))) == 1
 
 
 def test_non_terminal_rule_is_not_mergeable():
-    (rule,) = chain("-d 10.0.0.0/8 -j LOG")
+    (rule,) = merged_rules("-d 10.0.0.0/8 -j LOG")
     assert split_mergeable_match(rule) == (rule.matches, None)

@@ -12,7 +12,7 @@ from meshnet.rules.ruleset import merge_by_family
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.reach import find_unreachable_rules
 from meshnet.simulate.walk import Pod
-from tests.unit.simulate.pods import host, inward, outward, path, table
+from tests.unit.simulate.pods import host, inbound_flow, matched_rules, outbound_flow, table
 
 OWNER = "*raw\n-A OUTPUT -m owner --uid-owner 0 -j ACCEPT\nCOMMIT\n"
 
@@ -25,8 +25,8 @@ def chain(name: str, head: str, *rules: str) -> str:
     return "\n".join((f"chain {name} {{", *([f"type {head}; policy accept;"] if head else []), *rules, "}"))
 
 
-def pod(*chains: str, on=None) -> Pod:
-    return Pod(nft_ruleset.parse_nftables(tables(*chains)), on or host())
+def pod(*chains: str, pod_host=None) -> Pod:
+    return Pod(nft_ruleset.parse_nftables(tables(*chains)), pod_host or host())
 
 
 def test_chains_run_by_priority_and_accept_ends_only_one() -> None:
@@ -35,14 +35,14 @@ def test_chains_run_by_priority_and_accept_ends_only_one() -> None:
         chain("early", "filter hook output priority -300", "meta mark set 0x7 "),
         chain("middle", "route hook output priority -150", "accept", "drop"),
     )
-    trace = simulated.walk(outward())
-    assert path(trace) == ["inet t early 1", "inet t middle 1", "inet t late 1"]
+    trace = simulated.walk(outbound_flow())
+    assert matched_rules(trace) == ["inet t early 1", "inet t middle 1", "inet t late 1"]
     assert trace.reason == "is dropped by rule 1 of inet t late"
 
 
 @pytest.mark.parametrize(("kind", "end"), [("route", "delivered"), ("filter", "left")])
 def test_only_route_chains_reroute_on_a_new_mark(kind: str, end: str) -> None:
-    trace = pod(chain("a", f"{kind} hook output priority -150", "meta mark set 0x539")).walk(outward())
+    trace = pod(chain("a", f"{kind} hook output priority -150", "meta mark set 0x539")).walk(outbound_flow())
     assert trace.end == end
 
 
@@ -50,46 +50,46 @@ def test_nat_chains_run_until_one_translates() -> None:
     first = chain("a", "nat hook output priority -100", "udp dport 53 redirect to :1", "accept")
     second = chain("b", "nat hook output priority -90", "meta l4proto tcp redirect to :2", "")
     third = chain("c", "nat hook output priority -80", "redirect to :3")
-    assert path(pod(third, second, first).walk(outward()))[:3] == ["inet t a 2", "inet t b 1"]
-    assert pod(third, second, first).walk(outward()).port == 2
+    assert matched_rules(pod(third, second, first).walk(outbound_flow()))[:3] == ["inet t a 2", "inet t b 1"]
+    assert pod(third, second, first).walk(outbound_flow()).port == 2
 
 
 @pytest.mark.parametrize(("priority", "end"), [(0, "dropped"), (-150, "delivered")])
 def test_chain_after_nat_sees_the_new_port(priority: int, end: str) -> None:
     captured = chain("a", "nat hook prerouting priority -100", "tcp dport 80 redirect to :15006")
     filtering = chain("b", f"filter hook prerouting priority {priority}", "tcp dport 15006 drop")
-    assert pod(captured, filtering).walk(inward()).end == end
+    assert pod(captured, filtering).walk(inbound_flow()).end == end
 
 
 def test_tproxy_without_a_listener_continues() -> None:
     rules = chain("a", "filter hook prerouting priority -150", "meta l4proto tcp tproxy to :15006 accept", "drop")
     no_listeners = replace(host(), assume_listeners=False)
-    assert pod(rules, on=no_listeners).walk(inward()).reason == "is dropped by rule 2 of inet t a"
+    assert pod(rules, pod_host=no_listeners).walk(inbound_flow()).reason == "is dropped by rule 2 of inet t a"
     listening = replace(no_listeners, listeners=(Listener("sidecar", "tcp", 15006, transparent=True),))
-    assert pod(rules, on=listening).walk(inward()).captured
+    assert pod(rules, pod_host=listening).walk(inbound_flow()).captured
 
 
 def test_owner_matches_fail_without_a_socket() -> None:
     rules = chain("a", "filter hook prerouting priority -150", "meta skuid != 5 drop", "meta skgid 0 drop")
-    assert pod(rules).walk(inward()).end == "delivered"
+    assert pod(rules).walk(inbound_flow()).end == "delivered"
     out = chain("a", "filter hook output priority 0", "meta skuid != 5 drop")
-    assert pod(out).walk(outward(uid=5)).end == "left" and pod(out).walk(outward(uid=6)).end == "dropped"
+    assert pod(out).walk(outbound_flow(uid=5)).end == "left" and pod(out).walk(outbound_flow(uid=6)).end == "dropped"
 
 
 def test_setting_a_zone_overrides_notrack() -> None:
     untracked = chain("a", "filter hook prerouting priority -300", "notrack", "ct zone set 1")
     state = chain("b", "filter hook input priority 0", "ct state new drop")
-    assert pod(untracked, state).walk(inward()).end == "dropped"
+    assert pod(untracked, state).walk(inbound_flow()).end == "dropped"
     iptables_rules = table("raw", "-A PREROUTING -j NOTRACK", "-A PREROUTING -j CT --zone 1")
     iptables_rules += table("filter", "-A INPUT -m conntrack --ctstate NEW -j DROP")
-    assert Pod([iptables.parse_iptables(iptables_rules, 4)], host()).walk(inward()).end == "delivered"
+    assert Pod([iptables.parse_iptables(iptables_rules, 4)], host()).walk(inbound_flow()).end == "delivered"
 
 
 def test_unknown_expressions_are_undecided() -> None:
     rules = chain("a", "filter hook output priority 0", "tcp dport 80 limit rate 5/second drop", "accept")
-    assert pod(rules).walk(outward(port=81)).end == "left"
-    assert pod(rules).walk(outward()).disposition == "undecided"
-    assert pod(chain("a", "filter hook output priority 0", "ct helper set x")).walk(outward()).end == "undecided"
+    assert pod(rules).walk(outbound_flow(port=81)).end == "left"
+    assert pod(rules).walk(outbound_flow()).disposition == "undecided"
+    assert pod(chain("a", "filter hook output priority 0", "ct helper set x")).walk(outbound_flow()).end == "undecided"
 
 
 def test_mixed_with_iptables_tables() -> None:
@@ -97,7 +97,7 @@ def test_mixed_with_iptables_tables() -> None:
     nft_rules = nft_ruleset.parse_nftables(tables(chain("a", "route hook output priority -150", "drop")))
     both = merge_by_family((iptables.parse_iptables(OWNER, 4), *nft_rules))
     assert [rule_set.family for rule_set in both] == [4, 6]
-    assert path(Pod(both, host()).walk(outward())) == ["raw OUTPUT 1", "inet t a 1"]
+    assert matched_rules(Pod(both, host()).walk(outbound_flow())) == ["raw OUTPUT 1", "inet t a 1"]
     tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *nft_rules))
     with pytest.raises(RulesError, match="ambiguous chain order"):
         Pod(tied, host())

@@ -8,13 +8,13 @@ import pytest
 
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
-from meshnet.simulate import compare as module
+from meshnet.simulate import compare as compare_module
 from meshnet.simulate.compare import compare
 from meshnet.simulate.hosts import with_matching_addresses
 from meshnet.simulate.reach import MIN_MERGED_RUN, RulePosition, find_unreachable_rules
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
-from tests.unit.simulate.mutations import goldens, host, side, without
+from tests.unit.simulate.mutations import goldens, host, side, without_rule
 from tests.unit.simulate.pods import table
 from tests.unit.simulate.test_compare import random_flows
 
@@ -25,7 +25,9 @@ def unreachable(text: str, family: int = 4):
 
 
 def shadowed(text: str, family: int = 4) -> list[tuple[RulePosition, tuple[RulePosition, ...]]]:
-    return [(item.position, item.shadowed_by) for item in unreachable(text, family) if not item.undecided_reason]
+    return [
+        (result.position, result.shadowed_by) for result in unreachable(text, family) if not result.undecided_reason
+    ]
 
 
 def at(chain: str, number: int, name: str = "mangle") -> RulePosition:
@@ -118,8 +120,8 @@ def test_marks_that_a_rule_has_set() -> None:
 
 UNKNOWN = [
     ("-A INPUT -m geoip --cc XX -j ACCEPT", "-A INPUT -p tcp -j DROP"),
-    ("-A INPUT -m set --match-set nobody src -j ACCEPT", "-A INPUT -p tcp -j DROP"),
-    ("-A INPUT -m set ! --match-set nobody src -j ACCEPT", "-A INPUT -m set --match-set nobody src -j DROP"),
+    ("-A INPUT -m set --match-set unknown src -j ACCEPT", "-A INPUT -p tcp -j DROP"),
+    ("-A INPUT -m set ! --match-set unknown src -j ACCEPT", "-A INPUT -m set --match-set unknown src -j DROP"),
 ]
 
 
@@ -178,20 +180,20 @@ def test_unreachable_rules_never_match_and_can_be_deleted(golden: tuple[str, Rul
     """Checked with 300 random packets, and exhaustively with ``compare``."""
     name, rule_set = golden
     results = find_unreachable_rules(rule_set, (host(), with_matching_addresses(rule_set, host())))
-    pod = Pod([rule_set], module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
+    pod = Pod([rule_set], compare_module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
     matched = set()
     for flow in random_flows(rule_set, random.Random(name), 300):
         matched |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}
-    for item in results:
-        position = item.position
+    for result in results:
+        position = result.position
         assert (position.table, position.chain, position.number) not in matched
-        if item.undecided_reason:
+        if result.undecided_reason:
             continue
         tables = [entry.name for entry in rule_set.tables]
         chains = [entry.name for entry in rule_set.tables[tables.index(position.table)].chains]
         indexes = tables.index(position.table), chains.index(position.chain), position.number - 1
-        assert compare(side(rule_set), side(without(rule_set, *indexes))).equal, f"{name}: {position}"
-        for blocker in item.shadowed_by:
+        assert compare(side(rule_set), side(without_rule(rule_set, *indexes))).equal, f"{name}: {position}"
+        for blocker in result.shadowed_by:
             assert blocker != position
 
 

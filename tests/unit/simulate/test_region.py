@@ -15,7 +15,7 @@ STATES = [FIRST_PACKET_STATE, ConntrackState("UNTRACKED"), ConntrackState("ESTAB
 def tracker():
     instance = RegionTracker(
         {"port": Dimension("port", PORTS), "mark": Dimension("mark", [0, 1, 2]), "state": Dimension("state", STATES)},
-        False,
+        restores_mark=False,
     )
     instance.start_region({"port": 0b111, "mark": 0b111, "state": 0b111})
     return instance
@@ -28,9 +28,9 @@ def test_sample_is_the_most_typical_packet(tracker):
 
 def test_classes_with_another_result_become_pending(tracker):
     tracker.split("port", "web", lambda port: port in (80, 443))
-    assert (tracker.region["port"], [item["port"] for item in tracker.pending]) == (0b011, [0b100])
+    assert (tracker.region["port"], [region["port"] for region in tracker.pending]) == (0b011, [0b100])
     tracker.split("port", "tls", lambda port: port == 443)
-    assert (tracker.region["port"], [item["port"] for item in tracker.pending]) == (0b001, [0b100, 0b010])
+    assert (tracker.region["port"], [region["port"] for region in tracker.pending]) == (0b001, [0b100, 0b010])
 
 
 def test_redundant_splits_add_no_regions(tracker):

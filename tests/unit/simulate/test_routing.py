@@ -8,11 +8,11 @@ from meshnet.model.marks import Mark
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import POD, POD6, link, number
 
-OUT, OUT6 = number("203.0.113.9"), number("2001:db8::9")
-DEFAULT = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
+REMOTE, REMOTE6 = number("203.0.113.9"), number("2001:db8::9")
+DEFAULT_ROUTES = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
 
 
-def routing(family=4, *links, routes=DEFAULT, policy_rules=(), **overrides):
+def routing(family=4, *links, routes=DEFAULT_ROUTES, policy_rules=(), **overrides):
     return Routing(
         Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(policy_rules), **overrides), family
     )
@@ -29,7 +29,7 @@ def test_implicit_routes(family, local, neighbour):
     assert look_up(router, number(local)) == ("local", "eth0")
     assert look_up(router, number(neighbour)) == ("unicast", "eth0")
     assert look_up(router, number("127.0.0.9" if family == 4 else "::1")) == ("local", "lo")
-    assert look_up(routing(family, routes=()), OUT if family == 4 else OUT6) is None
+    assert look_up(routing(family, routes=()), REMOTE if family == 4 else REMOTE6) is None
 
 
 def test_broadcast_route_needs_a_large_enough_subnet():
@@ -38,19 +38,19 @@ def test_broadcast_route_needs_a_large_enough_subnet():
 
 
 def test_longest_prefix_wins_then_first_added():
-    routes = (*DEFAULT, Route(parse_cidr("203.0.113.0/24"), "net1"), Route(parse_cidr("203.0.113.0/24"), "net2"))
-    assert look_up(routing(routes=routes), OUT) == ("unicast", "net1")
+    routes = (*DEFAULT_ROUTES, Route(parse_cidr("203.0.113.0/24"), "net1"), Route(parse_cidr("203.0.113.0/24"), "net2"))
+    assert look_up(routing(routes=routes), REMOTE) == ("unicast", "net1")
 
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_policy_rule_matches_the_mark(family):
-    everything = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
+    default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
     router = routing(
         family,
-        routes=(*DEFAULT, Route(everything, "lo", 133, "local")),
+        routes=(*DEFAULT_ROUTES, Route(default_cidr, "lo", 133, "local")),
         policy_rules=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
     )
-    remote = OUT if family == 4 else OUT6
+    remote = REMOTE if family == 4 else REMOTE6
     assert look_up(router, remote, 0x1539) == ("local", "lo")
     assert look_up(router, remote, 0x538) == ("unicast", "eth0")
     assert "fwmark" in str(router.find(remote, 0, 0x539, "lo"))
@@ -61,11 +61,11 @@ def test_policy_rules_run_in_priority_order():
     routes = (Route(parse_cidr(f"{POD}/32"), "x", 133), Route(parse_cidr("203.0.113.9/32"), "x", 133))
     router = routing(routes=routes, policy_rules=first)
     assert look_up(router, number(POD)) == ("local", "eth0")
-    assert look_up(router, OUT) == ("unicast", "x")
+    assert look_up(router, REMOTE) == ("unicast", "x")
 
 
 @pytest.mark.parametrize(
-    ("lookup", "matches"),
+    ("policy_rule", "matches"),
     [
         (RoutingRule(4, 5, 133), True),
         (RoutingRule(6, 5, 133), False),
@@ -78,18 +78,19 @@ def test_policy_rules_run_in_priority_order():
         (RoutingRule(4, 5, 133, source=parse_cidr("10.0.0.0/8")), False),
     ],
 )
-def test_policy_rule_selectors(lookup, matches):
-    router = routing(routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "x", 133)), policy_rules=(lookup,))
-    assert (look_up(router, OUT) == ("unicast", "x")) is matches
+def test_policy_rule_selectors(policy_rule, matches):
+    router = routing(routes=(*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "x", 133)), policy_rules=(policy_rule,))
+    assert (look_up(router, REMOTE) == ("unicast", "x")) is matches
 
 
 def test_prohibit_rule_and_throw_route():
     router = routing(policy_rules=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
-    assert (look_up(router, OUT, 1), look_up(router, OUT)) == (("prohibit", ""), ("unicast", "eth0"))
-    thrown = routing(
-        routes=(*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")), policy_rules=(RoutingRule(4, 5, 133),)
+    assert (look_up(router, REMOTE, 1), look_up(router, REMOTE)) == (("prohibit", ""), ("unicast", "eth0"))
+    with_throw_route = routing(
+        routes=(*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")),
+        policy_rules=(RoutingRule(4, 5, 133),),
     )
-    assert look_up(thrown, OUT) == ("unicast", "eth0")
+    assert look_up(with_throw_route, REMOTE) == ("unicast", "eth0")
 
 
 @pytest.mark.parametrize(
@@ -125,11 +126,11 @@ def source(family, destination, *links, via="eth0"):
 
 
 def test_source_address_selection():
-    two = link("eth0", "10.1.0.2/24", "10.2.0.2/24", "fd01::2/64", "fd02::2/64")
-    assert source(4, "10.2.0.9", two) == number("10.2.0.2"), "same subnet"
-    assert source(4, "8.8.8.8", two) == number("10.1.0.2")
-    assert source(6, "fd02::9", two) == number("fd02::2"), "longest common prefix"
-    assert source(4, "8.8.8.8", two, via="lo") == number("10.1.0.2"), "addresses on lo are never used"
+    two_subnets = link("eth0", "10.1.0.2/24", "10.2.0.2/24", "fd01::2/64", "fd02::2/64")
+    assert source(4, "10.2.0.9", two_subnets) == number("10.2.0.2"), "same subnet"
+    assert source(4, "8.8.8.8", two_subnets) == number("10.1.0.2")
+    assert source(6, "fd02::9", two_subnets) == number("fd02::2"), "longest common prefix"
+    assert source(4, "8.8.8.8", two_subnets, via="lo") == number("10.1.0.2"), "addresses on lo are never used"
     assert source(4, "8.8.8.8", Link("eth0", (Address(6, 1, 64),))) is None
 
 
@@ -155,13 +156,13 @@ def test_reverse_path_check(address, settings, error):
 def test_missing_reverse_route_matters_only_with_rp_filter():
     for strict in (0, 1):
         eth0 = link("eth0", f"{POD}/24", rp_filter=strict)
-        assert bool(routing(4, eth0, routes=()).reverse_path_error(OUT, number(POD), 0, eth0)) is bool(strict)
+        assert bool(routing(4, eth0, routes=()).reverse_path_error(REMOTE, number(POD), 0, eth0)) is bool(strict)
 
 
 def test_src_valid_mark_uses_the_mark_for_the_reverse_path():
     """src_valid_mark with TPROXY's mark makes every client a martian."""
-    routes = (*DEFAULT, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
+    routes = (*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
     for enabled, error in ((False, ""), (True, "martian source")):
         eth0 = link("eth0", f"{POD}/24", src_valid_mark=enabled)
         router = routing(4, eth0, routes=routes, policy_rules=(RoutingRule(4, 109, 133, Mark(0x539)),))
-        assert router.reverse_path_error(OUT, number(POD), 0x539, eth0)[: len(error) or None] == error
+        assert router.reverse_path_error(REMOTE, number(POD), 0x539, eth0)[: len(error) or None] == error

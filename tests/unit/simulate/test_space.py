@@ -11,9 +11,9 @@ from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
 
 
-def matched_values(*rules, family=4, on=None):
+def matched_values(*rules, family=4, pod_host=None):
     return MatchedValues(
-        [parse_iptables(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], on or Host(), family
+        [parse_iptables(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], pod_host or Host(), family
     )
 
 
@@ -32,16 +32,16 @@ def test_indistinguishable_values_share_a_class():
 
 @given(st.lists(st.lists(st.tuples(st.integers(0, 50), st.integers(0, 9)), min_size=1, max_size=3), max_size=6))
 def test_classes_agree_with_brute_force(starts_and_sizes):
-    ranges = [tuple((low, low + size) for low, size in item) for item in starts_and_sizes]
+    ranges = [tuple((low, low + size) for low, size in pairs) for pairs in starts_and_sizes]
 
     def membership(number):
-        return tuple(any(low <= number <= high for low, high in item) for item in ranges)
+        return tuple(any(low <= number <= high for low, high in pairs) for pairs in ranges)
 
     values, masks = equivalence_classes(ranges, (7,), 60)
     assert len({membership(number) for number in values}) == len(values)
     assert {membership(number) for number in values} == {membership(number) for number in range(61)}
     for index, mask in enumerate(masks):
-        assert mask == sum(1 << at for at, number in enumerate(values) if membership(number)[index])
+        assert mask == sum(1 << position for position, number in enumerate(values) if membership(number)[index])
 
 
 def test_matching_classes_are_cached():
@@ -55,8 +55,8 @@ def test_ports_on_both_sides_of_each_span():
     representatives = (
         matched_values("-p tcp --dport 80:90", "-p tcp -m multiport --dports 443,1000:").ports("port", [1]).values
     )
-    several = distinct_results(representatives, lambda n: 80 <= n <= 90, lambda n: n == 443 or n >= 1000)
-    assert several == {(False, False), (True, False), (False, True)}
+    results = distinct_results(representatives, lambda n: 80 <= n <= 90, lambda n: n == 443 or n >= 1000)
+    assert results == {(False, False), (True, False), (False, True)}
 
 
 def test_preferred_value_comes_first():
@@ -75,12 +75,12 @@ def test_addresses_inside_and_outside_a_cidr(family, cidr, inside):
 
 def test_ipset_members_get_a_class():
     ipset = AddressSet("s", ("net",), (SetMember(parse_cidr("10.9.0.0/16")),))
-    matched = matched_values("-m set --match-set s dst", on=Host(sets=(ipset,)))
+    matched = matched_values("-m set --match-set s dst", pod_host=Host(sets=(ipset,)))
     assert any(parse_cidr("10.9.0.0/16").contains(4, value) for value in matched.addresses("destination", [1]).values)
 
 
 def test_local_addresses_get_a_class():
-    representatives = matched_values(on=host()).addresses("destination", [number("8.8.8.8")]).values
+    representatives = matched_values(pod_host=host()).addresses("destination", [number("8.8.8.8")]).values
     assert {number("10.1.0.2"), number("127.0.0.0")} & set(representatives)
 
 

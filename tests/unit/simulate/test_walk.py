@@ -17,11 +17,11 @@ from tests.unit.simulate.pods import (
     REMOTE,
     REMOTE6,
     host,
-    inward,
+    inbound_flow,
     link,
+    matched_rules,
     number,
-    outward,
-    path,
+    outbound_flow,
     pod,
     table,
     walk,
@@ -34,48 +34,51 @@ TPROXY = table("mangle", "-A PREROUTING -p tcp -j TPROXY --on-port 15006 --tprox
 
 
 def test_without_rules_everything_is_direct() -> None:
-    assert walk("", inward()).end == "delivered"
-    assert walk("", outward()).link == "eth0"
-    assert {walk("", flow).disposition for flow in (inward(), outward())} == {"direct"}
+    assert walk("", inbound_flow()).end == "delivered"
+    assert walk("", outbound_flow()).link == "eth0"
+    assert {walk("", flow).disposition for flow in (inbound_flow(), outbound_flow())} == {"direct"}
 
 
 @pytest.mark.parametrize(("to", "source", "family"), [(POD, CLIENT, 4), (POD6, CLIENT6, 6)])
 def test_inbound_redirect_uses_the_interface_address(to, source, family) -> None:
-    trace = walk(REDIRECT, inward(to, source=source))
+    trace = walk(REDIRECT, inbound_flow(to, source=source))
     assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("inbound-proxy", 15006, to)
-    assert path(trace) == ["nat PREROUTING 1"]
+    assert matched_rules(trace) == ["nat PREROUTING 1"]
 
 
 @pytest.mark.parametrize(("to", "family", "expected"), [(REMOTE, 4, "127.0.0.1"), (REMOTE6, 6, "::1")])
 def test_redirect_outbound_goes_to_loopback(to, family, expected) -> None:
-    trace = walk(REDIRECT, outward(to))
+    trace = walk(REDIRECT, outbound_flow(to))
     assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("outbound-proxy", 15001, expected)
     assert [hop.hook for hop in trace.hops if hop.table == "nat"] == ["OUTPUT"], "nat doesn't run again on lo"
 
 
 def test_redirect_on_an_interface_without_an_address_drops() -> None:
-    assert walk(REDIRECT, inward(to=POD, interface="tap0"), host(link(), link("tap0", "fd02::1/64"))).end == "dropped"
+    assert (
+        walk(REDIRECT, inbound_flow(to=POD, interface="tap0"), host(link(), link("tap0", "fd02::1/64"))).end
+        == "dropped"
+    )
 
 
 def test_tproxy_keeps_the_destination_and_marks() -> None:
-    trace = walk(TPROXY, inward())
+    trace = walk(TPROXY, inbound_flow())
     assert (trace.disposition, trace.port, trace.mark, trace.to) == ("inbound-proxy", 15006, 0x539, number(POD))
 
 
 def test_tproxy_drops_without_a_transparent_listener() -> None:
     for listeners in ((), (Listener("sidecar", "tcp", 15006),)):
-        assert walk(TPROXY, inward(), host(listeners=listeners, assume_listeners=False)).end == "dropped"
+        assert walk(TPROXY, inbound_flow(), host(listeners=listeners, assume_listeners=False)).end == "dropped"
     transparent = host(listeners=(Listener("sidecar", "tcp", 15006, transparent=True),), assume_listeners=False)
-    assert walk(TPROXY, inward(), transparent).socket == "sidecar"
+    assert walk(TPROXY, inbound_flow(), transparent).socket == "sidecar"
 
 
 def test_tproxy_drops_packets_of_an_ordinary_connection() -> None:
-    trace = walk(TPROXY, inward(state="ESTABLISHED"))
+    trace = walk(TPROXY, inbound_flow(state="ESTABLISHED"))
     assert (trace.end, "not transparent" in trace.hops[-1].verdict) == ("dropped", True)
 
 
 def test_tproxy_to_a_remote_address_needs_the_policy_route() -> None:
-    flow = inward(REMOTE)
+    flow = inbound_flow(REMOTE)
     assert walk(TPROXY, flow).disposition == "inbound-proxy"
     trace = walk(TPROXY, flow, host(policy=False))
     assert (trace.end, trace.reason) == (
@@ -85,7 +88,7 @@ def test_tproxy_to_a_remote_address_needs_the_policy_route() -> None:
 
 
 def test_tproxy_packet_is_never_forwarded() -> None:
-    trace = walk(TPROXY.replace("0x539", "0x1"), inward(REMOTE), host(forwarding_families=(4,)))
+    trace = walk(TPROXY.replace("0x539", "0x1"), inbound_flow(REMOTE), host(forwarding_families=(4,)))
     assert trace.end == "dropped" and "no local route" in trace.reason
 
 
@@ -93,40 +96,40 @@ def test_ipv6_address_types_must_all_match() -> None:
     """As in xt_addrtype.c, every listed type must hold, and a local address is also a unicast address."""
     for types, expected in (("LOCAL,MULTICAST", False), ("LOCAL", True), ("UNICAST", True), ("UNSPEC", False)):
         rules = table("filter", f"-A INPUT -m addrtype --dst-type {types} -j DROP")
-        trace = walk(rules, inward(POD6, source=CLIENT6))
+        trace = walk(rules, inbound_flow(POD6, source=CLIENT6))
         assert (trace.end == "dropped") is expected, types
 
 
 def test_src_valid_mark_makes_a_marked_packet_a_martian() -> None:
-    trace = walk(TPROXY, inward(), host(link(src_valid_mark=True)))
+    trace = walk(TPROXY, inbound_flow(), host(link(src_valid_mark=True)))
     assert trace.end == "dropped" and "martian source" in trace.reason
 
 
 def test_marked_packet_loops_back_with_its_mark() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539", "-A PREROUTING -i lo -m mark --mark 0x539 -j ACCEPT")
-    trace = walk(rules, outward())
+    trace = walk(rules, outbound_flow())
     assert (trace.end, trace.mark) == ("delivered", 0x539)
-    assert path(trace) == ["mangle OUTPUT 1", "mangle PREROUTING 1"]
+    assert matched_rules(trace) == ["mangle OUTPUT 1", "mangle PREROUTING 1"]
 
 
 def test_output_rules_see_the_original_interface() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539") + table(
         "nat", "-A OUTPUT -o lo -p tcp -j REDIRECT --to-ports 1", "-A OUTPUT -o eth0 -p tcp -j REDIRECT --to-ports 2"
     )
-    assert path(walk(rules, outward())) == ["mangle OUTPUT 1", "nat OUTPUT 2"]
+    assert matched_rules(walk(rules, outbound_flow())) == ["mangle OUTPUT 1", "nat OUTPUT 2"]
 
 
 def test_postrouting_sees_the_final_interface() -> None:
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539", "-A POSTROUTING -o lo", "-A POSTROUTING -o eth0")
-    assert path(walk(rules, outward())) == ["mangle OUTPUT 1", "mangle POSTROUTING 1"]
+    assert matched_rules(walk(rules, outbound_flow())) == ["mangle OUTPUT 1", "mangle POSTROUTING 1"]
 
 
 def test_first_route_lookup_uses_the_socket_mark() -> None:
-    assert walk("", outward(mark=0x539)).end == "delivered"
+    assert walk("", outbound_flow(mark=0x539)).end == "delivered"
 
 
 def test_loopback_leaves_only_with_route_localnet() -> None:
-    flow = outward(REMOTE, source="127.0.0.1")
+    flow = outbound_flow(REMOTE, source="127.0.0.1")
     assert walk("", flow).end == "unsent"
     assert walk("", flow, host(link(route_localnet=True))).link == "eth0"
     marked = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539")
@@ -134,20 +137,20 @@ def test_loopback_leaves_only_with_route_localnet() -> None:
 
 
 def test_loopback_comes_in_only_with_route_localnet() -> None:
-    for flow in (inward("127.0.0.1"), inward(source="127.0.0.1")):
+    for flow in (inbound_flow("127.0.0.1"), inbound_flow(source="127.0.0.1")):
         assert walk("", flow).reason.startswith("is dropped: martian")
-    assert walk("", inward("127.0.0.1"), host(link(route_localnet=True))).end == "delivered"
-    assert walk("", inward("::1", source=CLIENT6)).end == "dropped"
+    assert walk("", inbound_flow("127.0.0.1"), host(link(route_localnet=True))).end == "delivered"
+    assert walk("", inbound_flow("::1", source=CLIENT6)).end == "dropped"
 
 
 def test_dnat_cannot_reach_ipv6_loopback_from_outside() -> None:
     rules = table("nat", "-A PREROUTING -p tcp -j DNAT --to-destination [::1]:8080")
-    assert walk(rules, inward(POD6, source=CLIENT6)).reason == "is dropped: there is no route to ::1 from eth0"
+    assert walk(rules, inbound_flow(POD6, source=CLIENT6)).reason == "is dropped: there is no route to ::1 from eth0"
 
 
 def test_reverse_path_filter() -> None:
     links = (link(), link("eth1", "10.2.0.2/24"))
-    flow = inward(source="10.1.0.77", interface="eth1")
+    flow = inbound_flow(source="10.1.0.77", interface="eth1")
     assert walk("", flow, host(*links)).end == "delivered"
     strict = (links[0], replace(links[1], rp_filter=1))
     assert "rp_filter=1" in walk("", flow, host(*strict)).reason
@@ -156,16 +159,16 @@ def test_reverse_path_filter() -> None:
 
 
 def test_local_source_from_outside_is_a_martian() -> None:
-    assert walk("", inward(source=POD)).reason.startswith("is dropped: martian source")
+    assert walk("", inbound_flow(source=POD)).reason.startswith("is dropped: martian source")
 
 
 def test_forwarding() -> None:
     links = (link(), link("vm0", "10.3.0.1/24"))
-    flow = inward(REMOTE, source="10.3.0.2", interface="vm0")
+    flow = inbound_flow(REMOTE, source="10.3.0.2", interface="vm0")
     assert walk("", flow, host(*links)).end == "dropped"
     rules = table("filter", "-A FORWARD -i vm0 -o eth0 -j ACCEPT", ":FORWARD DROP [0:0]", "-A FORWARD -p udp -j ACCEPT")
     trace = walk(table("filter", "-A FORWARD -i vm0 -o eth0"), flow, host(*links, forwarding_families=(4,)))
-    assert (trace.end, trace.link, path(trace)) == ("forwarded", "eth0", ["filter FORWARD 1"])
+    assert (trace.end, trace.link, matched_rules(trace)) == ("forwarded", "eth0", ["filter FORWARD 1"])
     trace = walk(rules, flow, host(*links, forwarding_families=(4,)))
     assert (trace.end, trace.reason) == ("dropped", "is dropped by the policy of filter FORWARD")
 
@@ -186,8 +189,10 @@ OWNERS = [
 
 
 @pytest.mark.parametrize(("options", "uid", "gid", "matches"), OWNERS)
-def test_owners(options, uid, gid, matches) -> None:
-    trace = walk(table("filter", f"-A OUTPUT -m owner {options} -j DROP"), outward(uid=uid, gid=gid, groups=(8, 9)))
+def test_owner_matches(options, uid, gid, matches) -> None:
+    trace = walk(
+        table("filter", f"-A OUTPUT -m owner {options} -j DROP"), outbound_flow(uid=uid, gid=gid, groups=(8, 9))
+    )
     assert (trace.end == "dropped") is matches
 
 
@@ -198,7 +203,7 @@ def test_owners(options, uid, gid, matches) -> None:
 def test_packet_without_a_socket_matches_only_negated_owners(options, matches) -> None:
     rules = table("mangle", f"-A POSTROUTING -m owner {options} -j DROP")
     links = (link(), link("vm0", "10.3.0.1/24"))
-    flow = inward(REMOTE, source="10.3.0.2", interface="vm0")
+    flow = inbound_flow(REMOTE, source="10.3.0.2", interface="vm0")
     assert (walk(rules, flow, host(*links, forwarding_families=(4,))).end == "dropped") is matches
 
 
@@ -217,20 +222,20 @@ STATES = [
 
 
 @pytest.mark.parametrize(("options", "state", "matches"), STATES)
-def test_states(options, state, matches) -> None:
-    trace = walk(table("filter", f"-A INPUT -m conntrack {options} -j DROP"), inward(state=state))
+def test_conntrack_state_matches(options, state, matches) -> None:
+    trace = walk(table("filter", f"-A INPUT -m conntrack {options} -j DROP"), inbound_flow(state=state))
     assert (trace.end == "dropped") is matches
 
 
 def test_nat_is_for_new_connections_only() -> None:
     for state in ("ESTABLISHED", "INVALID", "UNTRACKED"):
-        trace = walk(REDIRECT, inward(state=state))
-        assert (trace.disposition, path(trace)) == ("direct", [])
+        trace = walk(REDIRECT, inbound_flow(state=state))
+        assert (trace.disposition, matched_rules(trace)) == ("direct", [])
 
 
 def test_notrack_skips_nat_and_the_first_ct_target_wins() -> None:
     raw = table("raw", "-A PREROUTING -j CT --notrack", "-A PREROUTING -j CT --zone 3")
-    trace = walk(raw + REDIRECT, inward())
+    trace = walk(raw + REDIRECT, inbound_flow())
     assert (trace.disposition, trace.hops[1].verdict) == ("direct", "already tracked")
 
 
@@ -247,8 +252,8 @@ def test_gotos_returns_and_policies() -> None:
         "-A B -j RETURN",
         "-A B -j ACCEPT",
     )
-    trace = walk(rules, inward())
-    assert path(trace) == ["filter INPUT 1", "filter A 1", "filter B 1", "filter INPUT 2"]
+    trace = walk(rules, inbound_flow())
+    assert matched_rules(trace) == ["filter INPUT 1", "filter A 1", "filter B 1", "filter INPUT 2"]
     assert trace.reason == "is dropped by the policy of filter INPUT"
 
 
@@ -263,49 +268,49 @@ def test_marks_and_connection_marks() -> None:
         "-A PREROUTING -j MARK --set-xmark 0x0/0xffffffff",
         "-A PREROUTING -m connmark --mark 0xe -j CONNMARK --restore-mark",
     )
-    assert [hop.mark for hop in walk(rules, inward()).hops if hop.rule] == [0xF0, 0xF1, 0xF1, 0xE, 0xE, 0, 0xE]
+    assert [hop.mark for hop in walk(rules, inbound_flow()).hops if hop.rule] == [0xF0, 0xF1, 0xF1, 0xE, 0xE, 0, 0xE]
 
 
 def test_dnat_to_a_remote_address_counts_as_intercepted() -> None:
-    trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outward())
+    trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outbound_flow())
     assert (trace.disposition, trace.end, trace.port, trace.link) == ("captured", "left", 8080, "eth0")
     assert format_address(4, trace.to) == "198.51.100.1"
 
 
 def test_masquerade_and_snat() -> None:
     for target in ("MASQUERADE", f"SNAT --to-source {POD}"):
-        trace = walk(table("nat", f"-A POSTROUTING -j {target}"), outward(source="127.0.0.1", to=POD))
-        assert format_address(4, trace.source) == POD, "127.0.0.1 is of no use beyond the host (inet_select_addr)"
+        trace = walk(table("nat", f"-A POSTROUTING -j {target}"), outbound_flow(source="127.0.0.1", to=POD))
+        assert format_address(4, trace.source) == POD, "127.0.0.1 is never chosen as a NAT source (inet_select_addr)"
 
 
-def test_masquerade_on_lo_takes_the_address_of_another_link() -> None:
+def test_masquerade_on_lo_uses_another_interface() -> None:
     """IPv4 uses the first address and IPv6 the longest common prefix. The fuzzer found both cases."""
     links = (link(), link("eth1", "10.2.0.2/24", "fd02::2/64"))
     rules = table("mangle", "-A OUTPUT -j MARK --set-mark 0x539") + table("nat", "-A POSTROUTING -j MASQUERADE")
-    assert format_address(4, walk(rules, outward("10.2.0.1"), host(*links)).source) == POD
-    assert format_address(6, walk(rules, outward("fd02::1"), host(*links)).source) == "fd02::2"
+    assert format_address(4, walk(rules, outbound_flow("10.2.0.1"), host(*links)).source) == POD
+    assert format_address(6, walk(rules, outbound_flow("fd02::1"), host(*links)).source) == "fd02::2"
 
 
-def test_a_port_range_keeps_a_port_that_lies_in_it() -> None:
+def test_redirect_keeps_a_port_that_is_in_range() -> None:
     rules = table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 80-90")
-    assert walk(rules, inward(port=85)).port == 85
-    assert walk(rules, inward(port=99)).port == 80
+    assert walk(rules, inbound_flow(port=85)).port == 85
+    assert walk(rules, inbound_flow(port=99)).port == 80
 
 
 def test_sockets_and_address_types() -> None:
     rules = table("mangle", "-A PREROUTING -m socket -j DROP")
-    assert walk(rules, inward()).end == "delivered"
-    assert walk(rules, inward(state="ESTABLISHED")).end == "dropped"
+    assert walk(rules, inbound_flow()).end == "delivered"
+    assert walk(rules, inbound_flow(state="ESTABLISHED")).end == "dropped"
     bound = host(listeners=(Listener("application", "tcp", 80, address=number(POD), family=4),))
-    assert walk(rules, inward(), bound).end == "dropped"
-    wild = host(listeners=(Listener("application", "tcp", 80),))
-    assert walk(rules, inward(), wild).end == "delivered"
-    assert walk(rules.replace("-m socket", "-m socket --nowildcard"), inward(), wild).end == "dropped"
-    assert walk(rules.replace("-m socket", "-m socket --transparent"), inward(), bound).end == "delivered"
+    assert walk(rules, inbound_flow(), bound).end == "dropped"
+    wildcard = host(listeners=(Listener("application", "tcp", 80),))
+    assert walk(rules, inbound_flow(), wildcard).end == "delivered"
+    assert walk(rules.replace("-m socket", "-m socket --nowildcard"), inbound_flow(), wildcard).end == "dropped"
+    assert walk(rules.replace("-m socket", "-m socket --transparent"), inbound_flow(), bound).end == "delivered"
     local = table(
         "nat", "-A OUTPUT -m addrtype --dst-type LOCAL -j RETURN", "-A OUTPUT -p tcp -j REDIRECT --to-ports 1"
     )
-    assert [walk(local, outward(to)).disposition for to in (POD, "127.0.0.9", REMOTE)] == [
+    assert [walk(local, outbound_flow(to)).disposition for to in (POD, "127.0.0.9", REMOTE)] == [
         "direct",
         "direct",
         "captured",
@@ -313,19 +318,19 @@ def test_sockets_and_address_types() -> None:
 
 
 @pytest.mark.parametrize(
-    ("family", "kinds"),
+    ("family", "state_by_type"),
     [
         (4, {8: "NEW", 13: "NEW", 0: "INVALID", 3: "INVALID", 80: "INVALID"}),
         (6, {128: "NEW", 129: "INVALID", 1: "INVALID", 135: "UNTRACKED", 143: "UNTRACKED"}),
     ],
 )
-def test_only_icmp_requests_start_a_connection(family: int, kinds: dict[int, str]) -> None:
+def test_only_icmp_requests_start_a_connection(family: int, state_by_type: dict[int, str]) -> None:
     to, source = (POD, CLIENT) if family == 4 else (POD6, CLIENT6)
-    for kind, state in kinds.items():
-        flow = inward(to, kind, source, transport="icmp")
+    for icmp_type, state in state_by_type.items():
+        flow = inbound_flow(to, icmp_type, source, transport="icmp")
         for rule_state in ("NEW", "INVALID", "UNTRACKED"):
             rules = table("filter", f"-A INPUT -m conntrack --ctstate {rule_state} -j DROP")
-            assert (walk(rules, flow).end == "dropped") == (rule_state == state), (kind, rule_state)
+            assert (walk(rules, flow).end == "dropped") == (rule_state == state), (icmp_type, rule_state)
 
 
 @pytest.mark.parametrize(
@@ -348,13 +353,15 @@ def test_only_icmp_requests_start_a_connection(family: int, kinds: dict[int, str
 )
 def test_multicast_and_broadcast(source: str, to: str, end: str) -> None:
     """These packets are never forwarded, despite the default route."""
-    listens = Listener("udp", "udp", 53)
-    on = host(forwarding_families=(4, 6), assume_listeners=False, listeners=(listens,))
-    assert walk("", inward(to, 53, source, transport="udp"), on).end == end
+    listener = Listener("udp", "udp", 53)
+    pod_host = host(forwarding_families=(4, 6), assume_listeners=False, listeners=(listener,))
+    assert walk("", inbound_flow(to, 53, source, transport="udp"), pod_host).end == end
 
 
 def test_multicast_membership_is_assumed_with_listeners() -> None:
-    assert walk("", inward("224.0.0.251", 5353, transport="udp"), host(forwarding_families=(4,))).end == "delivered"
+    assert (
+        walk("", inbound_flow("224.0.0.251", 5353, transport="udp"), host(forwarding_families=(4,))).end == "delivered"
+    )
 
 
 @pytest.mark.parametrize(
@@ -369,67 +376,73 @@ def test_multicast_membership_is_assumed_with_listeners() -> None:
         ("fd99::1", POD6),
     ],
 )
-def test_the_source_that_the_kernel_chooses(to: str, source: str) -> None:
+def test_default_source_address(to: str, source: str) -> None:
     family, destination = parse_address(to)
-    on = host(link("eth0", f"{POD}/24", "fe80::2/64", f"{POD6}/64"))
-    assert Routing(on, family).default_source(destination, 0, 0) == number(source)
+    pod_host = host(link("eth0", f"{POD}/24", "fe80::2/64", f"{POD6}/64"))
+    assert Routing(pod_host, family).default_source(destination, 0, 0) == number(source)
 
 
-def test_sets() -> None:
+def test_ipset_matches() -> None:
     rules = table("filter", "-A OUTPUT -m set --match-set far dst,dst -j DROP")
-    assert walk(rules, outward()).disposition == "undecided"
+    assert walk(rules, outbound_flow()).disposition == "undecided"
     members = (SetMember(parse_cidr("203.0.113.0/24"), (80, 90), 6),)
-    known = host(sets=(AddressSet("far", ("net", "port"), members),))
-    assert walk(rules, outward(), known).end == "dropped"
-    assert walk(rules, outward(port=91), known).end == "left"
-    assert walk(rules, outward(to="198.51.100.1"), known).end == "left"
+    with_ipset = host(sets=(AddressSet("far", ("net", "port"), members),))
+    assert walk(rules, outbound_flow(), with_ipset).end == "dropped"
+    assert walk(rules, outbound_flow(port=91), with_ipset).end == "left"
+    assert walk(rules, outbound_flow(to="198.51.100.1"), with_ipset).end == "left"
 
 
 def test_icmp_is_never_in_a_port_set() -> None:
-    known = host(sets=(AddressSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
+    with_ipset = host(sets=(AddressSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
     for negation, outcomes in (("", ("dropped", "delivered")), ("! ", ("delivered", "dropped"))):
         rules = table("filter", f"-A INPUT -m set {negation}--match-set few dst -j DROP")
-        assert (walk(rules, inward(), known).end, walk(rules, inward(port=8, transport="icmp"), known).end) == outcomes
+        assert (
+            walk(rules, inbound_flow(), with_ipset).end,
+            walk(rules, inbound_flow(port=8, transport="icmp"), with_ipset).end,
+        ) == outcomes
 
 
 def test_unknown_matches_and_targets_are_undecided() -> None:
     limited = table("filter", "-A INPUT -p udp -m limit --limit 1/s -j DROP", "-A INPUT -m limit --limit 1/s -j {}")
-    trace = walk(limited.format("DROP"), inward())
-    assert (trace.disposition, path(trace)) == ("undecided", ["filter INPUT 2"])
+    trace = walk(limited.format("DROP"), inbound_flow())
+    assert (trace.disposition, matched_rules(trace)) == ("undecided", ["filter INPUT 2"])
     assert "rule 2 of filter INPUT" in trace.reason
-    assert walk(limited.format("LOG"), inward()).disposition == "direct", "LOG doesn't affect the packet"
-    assert walk(table("filter", "-A INPUT -j NFQUEUE"), inward()).disposition == "undecided"
-    assert walk(table("filter", "-A INPUT -m owner --gid-owner java -j DROP"), inward()).disposition == "undecided"
-
-
-def test_rejected() -> None:
+    assert walk(limited.format("LOG"), inbound_flow()).disposition == "direct", "LOG doesn't affect the packet"
+    assert walk(table("filter", "-A INPUT -j NFQUEUE"), inbound_flow()).disposition == "undecided"
     assert (
-        walk(table("filter", "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"), inward()).disposition == "rejected"
+        walk(table("filter", "-A INPUT -m owner --gid-owner java -j DROP"), inbound_flow()).disposition == "undecided"
+    )
+
+
+def test_reject_target() -> None:
+    assert (
+        walk(table("filter", "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"), inbound_flow()).disposition
+        == "rejected"
     )
 
 
 def test_policy_rule_selectors() -> None:
     extra = Route(parse_cidr("0.0.0.0/0"), "eth1", 7)
     links = (link(), link("eth1", "10.2.0.2/24"))
-    for lookup, leaves in (
+    for policy_rule, interface_by_uid in (
         (RoutingRule(4, 50, 7, uids=(5, 9)), {5: "eth1", 4: "eth0"}),
         (RoutingRule(4, 50, 7, source=parse_cidr(f"{POD}/32")), {5: "eth1"}),
         (RoutingRule(4, 50, 7, destination=parse_cidr("198.51.100.0/24"), negated=True), {5: "eth1"}),
         (RoutingRule(4, 50, 0, kind="prohibit"), {5: ""}),
     ):
-        on = replace(host(*links), routes=(*host().routes, extra), policy_rules=(lookup,))
-        for uid, expected in leaves.items():
-            assert walk("", outward(uid=uid), on).link == expected
+        pod_host = replace(host(*links), routes=(*host().routes, extra), policy_rules=(policy_rule,))
+        for uid, expected in interface_by_uid.items():
+            assert walk("", outbound_flow(uid=uid), pod_host).link == expected
 
 
-def test_a_foreign_source_needs_a_transparent_socket() -> None:
-    assert walk("", outward(POD, source=CLIENT)).end == "unsent"
-    assert walk("", outward(POD, source=CLIENT, transparent=True)).end == "delivered"
+def test_non_local_source_needs_a_transparent_socket() -> None:
+    assert walk("", outbound_flow(POD, source=CLIENT)).end == "unsent"
+    assert walk("", outbound_flow(POD, source=CLIENT, transparent=True)).end == "delivered"
 
 
 def test_broadcast_type_and_interface_wildcard() -> None:
     rules = table("filter", "-A INPUT -i eth+ -m addrtype --dst-type BROADCAST -j DROP")
-    assert walk(rules, inward("10.1.0.255", transport="udp")).end == "dropped"
+    assert walk(rules, inbound_flow("10.1.0.255", transport="udp")).end == "dropped"
 
 
 @pytest.mark.parametrize(
@@ -463,20 +476,20 @@ def test_invalid_rules_are_reported(lines, message) -> None:
 def test_later_packet_reuses_the_conntrack_entry() -> None:
     """Uses ``inject``, because ``walk`` resets the conntrack table."""
     simulated = pod(REDIRECT)
-    first = simulated.inject(inward())
+    first = simulated.inject(inbound_flow())
     assert first.sock is not None
-    again = simulated.inject(inward())
+    again = simulated.inject(inbound_flow())
     assert again.packet.port == 15006
     assert [hop for hop in again.packet.hops if hop[1] == "nat"] == [], "the nat rules run only once"
 
 
 def test_colliding_connections_get_different_source_ports() -> None:
     simulated = pod(REDIRECT)
-    simulated.inject(inward(port=80))
-    second = simulated.inject(inward(port=81))
+    simulated.inject(inbound_flow(port=80))
+    second = simulated.inject(inbound_flow(port=81))
     assert second.packet.source_port != 40000, "one socket can't tell them apart otherwise (nf_nat_core.c)"
 
 
 def test_non_contiguous_mask_is_undecided() -> None:
-    assert walk(table("filter", "-A INPUT -s 10.0.0.1/255.0.0.255 -j DROP"), inward()).end == "undecided"
+    assert walk(table("filter", "-A INPUT -s 10.0.0.1/255.0.0.255 -j DROP"), inbound_flow()).end == "undecided"
     assert Cidr(4, 0, 0).covers_all

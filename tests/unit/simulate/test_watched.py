@@ -8,12 +8,14 @@ from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.space import Dimension
 from meshnet.simulate.watched import WatchedPod
-from tests.unit.simulate.pods import REMOTE, host, number, outward, pod, table
+from tests.unit.simulate.pods import REMOTE, host, number, outbound_flow, pod, table
 
 
 def make_tracker(*ports):
     fields = {"port": ports, "mark": (0,), "state": (FIRST_PACKET_STATE,), "protocol": (6,), "uid": (0,)}
-    tracker = RegionTracker({name: Dimension(name, list(values)) for name, values in fields.items()}, False)
+    tracker = RegionTracker(
+        {name: Dimension(name, list(values)) for name, values in fields.items()}, restores_mark=False
+    )
     tracker.start_region({name: (1 << len(values)) - 1 for name, values in fields.items()})
     return tracker
 
@@ -21,7 +23,7 @@ def make_tracker(*ports):
 def remaining_ports(rules, *ports):
     """Simulate a packet to the first port and return the ports that remain in its region."""
     tracker = make_tracker(*ports)
-    WatchedPod([parse_iptables(rules, 4)], host(), tracker).walk(outward(port=ports[0]))
+    WatchedPod([parse_iptables(rules, 4)], host(), tracker).walk(outbound_flow(port=ports[0]))
     return [port for index, port in enumerate(ports) if tracker.region["port"] >> index & 1]
 
 
@@ -44,7 +46,7 @@ def test_unreached_rule_does_not_split_the_region():
 
 def test_watching_does_not_change_the_path():
     rules = table("nat", "-A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 15001")
-    watched = WatchedPod([parse_iptables(rules, 4)], host(), make_tracker(80, 443)).walk(outward())
-    plain = pod(rules).walk(outward())
+    watched = WatchedPod([parse_iptables(rules, 4)], host(), make_tracker(80, 443)).walk(outbound_flow())
+    plain = pod(rules).walk(outbound_flow())
     assert (watched.port, watched.to, watched.hops) == (plain.port, plain.to, plain.hops)
     assert number(REMOTE) != plain.to

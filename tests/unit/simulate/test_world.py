@@ -7,11 +7,23 @@ import pytest
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.host import AddressSet, Listener, SetMember
 from meshnet.simulate.world import UNSURE
-from tests.unit.simulate.pods import CLIENT, CLIENT6, POD, POD6, host, inward, number, outward, path, table, walk
+from tests.unit.simulate.pods import (
+    CLIENT,
+    CLIENT6,
+    POD,
+    POD6,
+    host,
+    inbound_flow,
+    matched_rules,
+    number,
+    outbound_flow,
+    table,
+    walk,
+)
 
 
-def walk_mangle(*rules, flow=None, on=None):
-    return walk(table("mangle", *(f"-A PREROUTING {rule}" for rule in rules)), flow or inward(), on)
+def walk_mangle(*rules, flow=None, pod_host=None):
+    return walk(table("mangle", *(f"-A PREROUTING {rule}" for rule in rules)), flow or inbound_flow(), pod_host)
 
 
 @pytest.mark.parametrize(
@@ -29,11 +41,11 @@ def test_result_of_each_target(target, end):
 
 
 def test_reject_differs_from_drop():
-    assert walk(table("filter", "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"), inward()).end == "rejected"
+    assert walk(table("filter", "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"), inbound_flow()).end == "rejected"
 
 
 def test_non_terminal_rules_appear_in_the_trace():
-    assert path(walk_mangle("-j LOG", "-p tcp", "-j ACCEPT", "-j DROP")) == [
+    assert matched_rules(walk_mangle("-j LOG", "-p tcp", "-j ACCEPT", "-j DROP")) == [
         f"mangle PREROUTING {n}" for n in (1, 2, 3)
     ]
 
@@ -50,7 +62,7 @@ def test_non_terminal_rules_appear_in_the_trace():
     ],
 )
 def test_marks(target, before, after):
-    assert walk_mangle(f"-j MARK {target}", flow=inward(mark=before)).hops[0].mark == after
+    assert walk_mangle(f"-j MARK {target}", flow=inbound_flow(mark=before)).hops[0].mark == after
 
 
 def test_connmark_save_and_restore_use_both_masks():
@@ -59,13 +71,13 @@ def test_connmark_save_and_restore_use_both_masks():
         "-j MARK --set-mark 0",
         "-j CONNMARK --restore-mark --nfmask 0xf --ctmask 0xf",
         "-m connmark --mark 0x39 -j DROP",
-        flow=inward(mark=0x539),
+        flow=inbound_flow(mark=0x539),
     )
     assert (trace.end, trace.hops[-1].mark) == ("dropped", 9)
 
 
 def test_setting_the_connection_mark_keeps_the_packet_mark():
-    trace = walk_mangle("-j CONNMARK --set-xmark 0x5/0xf", "-m connmark --mark 5 -j DROP", flow=inward(mark=1))
+    trace = walk_mangle("-j CONNMARK --set-xmark 0x5/0xf", "-m connmark --mark 5 -j DROP", flow=inbound_flow(mark=1))
     assert (trace.end, trace.hops[-1].mark) == ("dropped", 1)
 
 
@@ -73,9 +85,9 @@ def test_untracked_packet_has_no_connection():
     rules = table("raw", "-A PREROUTING -j CT --notrack") + table(
         "mangle", "-A PREROUTING -m conntrack --ctstate UNTRACKED -j DROP"
     )
-    assert walk(rules, inward()).end == "dropped"
+    assert walk(rules, inbound_flow()).end == "dropped"
     rules = table("raw", "-A PREROUTING -j NOTRACK") + table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1")
-    assert walk(rules, inward()).port == 80
+    assert walk(rules, inbound_flow()).port == 80
 
 
 TPROXY = "-p tcp -j TPROXY --on-port 15006 --on-ip {} --tproxy-mark 0x539"
@@ -83,15 +95,17 @@ TPROXY = "-p tcp -j TPROXY --on-port 15006 --on-ip {} --tproxy-mark 0x539"
 
 @pytest.mark.parametrize(("to", "any_address"), [(POD, "0.0.0.0"), (POD6, "::")])
 def test_tproxy_assigns_a_socket_and_keeps_the_destination(to, any_address):
-    trace = walk_mangle(TPROXY.format(any_address), flow=inward(to, source="10.1.0.1" if to == POD else "fd01::1"))
+    trace = walk_mangle(
+        TPROXY.format(any_address), flow=inbound_flow(to, source="10.1.0.1" if to == POD else "fd01::1")
+    )
     assert (trace.end, trace.captured, trace.to, trace.mark) == ("delivered", True, number(to), 0x539)
 
 
 def test_tproxy_without_a_listener_drops():
     no_proxy = host(assume_listeners=False, listeners=(Listener("app", "tcp", 80),))
-    assert walk_mangle(TPROXY.format("0.0.0.0"), on=no_proxy).end == "dropped"
+    assert walk_mangle(TPROXY.format("0.0.0.0"), pod_host=no_proxy).end == "dropped"
     plain = host(assume_listeners=False, listeners=(Listener("proxy", "tcp", 15006),))
-    assert walk_mangle(TPROXY.format("0.0.0.0"), on=plain).end in ("dropped", "rejected", "delivered")
+    assert walk_mangle(TPROXY.format("0.0.0.0"), pod_host=plain).end == "dropped"
 
 
 def test_unknown_match_is_undecided_unless_the_target_is_passive():
@@ -102,17 +116,21 @@ def test_unknown_match_is_undecided_unless_the_target_is_passive():
 
 def test_only_the_first_nat_target_applies():
     rules = table("nat", "-A OUTPUT -p tcp -j REDIRECT --to-ports 1", "-A OUTPUT -p tcp -j REDIRECT --to-ports 2")
-    assert (walk(rules, outward()).port, path(walk(rules, outward()))) == (1, ["nat OUTPUT 1"])
+    assert (walk(rules, outbound_flow()).port, matched_rules(walk(rules, outbound_flow()))) == (1, ["nat OUTPUT 1"])
 
 
-def rule_matches(match, flow, on=None):
+def rule_matches(match, flow, pod_host=None):
     """Return whether the rule matches the flow, or None if that is undecided."""
     chain = "OUTPUT" if flow.direction == "out" else "PREROUTING"
-    trace = walk(table("mangle", f"-A {chain} {match} -j DROP"), flow, on)
+    trace = walk(table("mangle", f"-A {chain} {match} -j DROP"), flow, pod_host)
     return None if trace.end == "undecided" else trace.end == "dropped"
 
 
-INBOUND, INBOUND6, OUTBOUND = inward(port=8080), inward(POD6, source=CLIENT6), outward(uid=7, gid=8, groups=(9, 10))
+INBOUND, INBOUND6, OUTBOUND = (
+    inbound_flow(port=8080),
+    inbound_flow(POD6, source=CLIENT6),
+    outbound_flow(uid=7, gid=8, groups=(9, 10)),
+)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +198,7 @@ def test_match_fails(match, flow):
     assert rule_matches(match, flow) is False
 
 
-@pytest.mark.parametrize("match", ["-m limit --limit 5/min", "-m set --match-set nobody dst", "-d example.org"])
+@pytest.mark.parametrize("match", ["-m limit --limit 5/min", "-m set --match-set unknown dst", "-d example.org"])
 def test_unknown_match_is_undecided(match):
     assert rule_matches(match, INBOUND) is None
 
@@ -191,10 +209,10 @@ def test_failed_match_wins_over_an_unknown_match():
 
 def test_known_ipset():
     ipset = AddressSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
-    on = host(sets=(ipset,))
-    assert rule_matches("-m set --match-set s dst", INBOUND, on) is True
-    assert rule_matches("-m set --match-set s src", INBOUND, on) is False
-    assert rule_matches("-m set ! --match-set s src", INBOUND, on) is True
+    pod_host = host(sets=(ipset,))
+    assert rule_matches("-m set --match-set s dst", INBOUND, pod_host) is True
+    assert rule_matches("-m set --match-set s src", INBOUND, pod_host) is False
+    assert rule_matches("-m set ! --match-set s src", INBOUND, pod_host) is True
 
 
 def test_unsure_is_truthy():

@@ -18,20 +18,21 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
     from meshnet.rules.program import Program
 
-NAMES = {option.short: option.name for option in RULE_OPTIONS if option.short}
-BOTH: tuple[Family, ...] = (4, 6)
+LONG_OPTION_NAMES = {option.short: option.name for option in RULE_OPTIONS if option.short}
+DUAL_STACK: tuple[Family, ...] = (4, 6)
 
 
-def spec(families: tuple[Family, ...] = BOTH, **options: str) -> Spec:
-    by_name = {NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
+def spec(families: tuple[Family, ...] = DUAL_STACK, **options: str) -> Spec:
+    """Build a spec from istio-iptables flags, such as ``b="*"`` for ``-b '*'``."""
+    by_name = {LONG_OPTION_NAMES.get(name, name.replace("_", "-")): text for name, text in options.items()}
     return spec_from_options({name: OptionValue(text, name) for name, text in by_name.items()}, families=families)
 
 
-def program(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), **options: str) -> Program:
+def program(families: tuple[Family, ...] = DUAL_STACK, resolvers: tuple[str, ...] = (), **options: str) -> Program:
     return compile_spec(spec(families, **options), Facts(families, resolvers=tuple(map(parse_cidr, resolvers))))
 
 
-def plan(families: tuple[Family, ...] = BOTH, resolvers: tuple[str, ...] = (), **options: str) -> Plan:
+def plan(families: tuple[Family, ...] = DUAL_STACK, resolvers: tuple[str, ...] = (), **options: str) -> Plan:
     return render(program(families, resolvers, **options))
 
 
@@ -42,8 +43,8 @@ def rules(rendered: Plan, table: str, chain: str, family: int = 4) -> list[str]:
         return []
     lines = [rule for item in table_plan.chains if item.name == chain for rule in item.rules]
     entries = [entry for entry in table_plan.entries if entry.hook == chain]
-    first = sorted((entry for entry in entries if entry.position), key=lambda entry: entry.position)
-    lines += [entry.rule for entry in (*first, *(entry for entry in entries if not entry.position))]
+    inserted = sorted((entry for entry in entries if entry.position), key=lambda entry: entry.position)
+    lines += [entry.rule for entry in (*inserted, *(entry for entry in entries if not entry.position))]
     return [re.sub(r'-m comment --comment "[^"]*" ?', "", rule) for rule in lines]
 
 

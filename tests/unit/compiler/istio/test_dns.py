@@ -3,27 +3,27 @@ from __future__ import annotations
 from tests.unit.compiler.istio.helpers import chains, plan, rules
 
 RESOLVERS = ("10.96.0.10/32", "fd00::a/128", "10.96.0.11/32")
-TO = "-j REDIRECT --to-ports 15053"
+REDIRECT = "-j REDIRECT --to-ports 15053"
 
 
 def test_resolver_rules_are_grouped_by_transport() -> None:
     rendered = plan(resolvers=RESOLVERS, redirect_dns="true")
     assert rules(rendered, "nat", "ISTIO_OUTPUT_DNS") == [
-        f"-d {address}/32 -p {transport} -m {transport} --dport 53 {TO}"
+        f"-d {address}/32 -p {transport} -m {transport} --dport 53 {REDIRECT}"
         for transport in ("tcp", "udp")
         for address in ("10.96.0.10", "10.96.0.11")
     ]
     assert rules(rendered, "nat", "ISTIO_OUTPUT_DNS", 6) == [
-        f"-d fd00::a/128 -p {transport} -m {transport} --dport 53 {TO}" for transport in ("tcp", "udp")
+        f"-d fd00::a/128 -p {transport} -m {transport} --dport 53 {REDIRECT}" for transport in ("tcp", "udp")
     ]
 
 
-def test_capturing_all_dns_matches_no_address() -> None:
+def test_capturing_all_dns_needs_no_address_match() -> None:
     rendered = plan(redirect_dns="true", capture_all_dns="true", resolvers=RESOLVERS)
     for family in (4, 6):
         assert rules(rendered, "nat", "ISTIO_OUTPUT_DNS", family) == [
-            f"-p tcp -m tcp --dport 53 {TO}",
-            f"-p udp -m udp --dport 53 {TO}",
+            f"-p tcp -m tcp --dport 53 {REDIRECT}",
+            f"-p udp -m udp --dport 53 {REDIRECT}",
         ]
         assert rules(rendered, "raw", "PREROUTING", family) == ["-j ISTIO_INBOUND"]
         assert rules(rendered, "raw", "ISTIO_INBOUND", family) == ["-p udp -m udp --sport 53 -j CT --zone 1"]
@@ -52,7 +52,7 @@ def test_family_without_a_resolver_gets_only_sidecar_zones() -> None:
     assert "ISTIO_OUTPUT_DNS" not in chains(rendered, "nat", 6)
 
 
-def test_an_ipv4_pod_with_an_ipv6_resolver_too() -> None:
+def test_ipv4_pod_ignores_ipv6_resolvers() -> None:
     rendered = plan((4,), RESOLVERS, redirect_dns="true")
     assert len(rules(rendered, "nat", "ISTIO_OUTPUT_DNS")) == 4
     assert {table.family for table in rendered.tables} == {4}

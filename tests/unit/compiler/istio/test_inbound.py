@@ -5,7 +5,7 @@ import pytest
 from tests.unit.compiler.istio.helpers import chains, plan, rules
 
 
-def test_all_ports_but_those_that_are_excluded() -> None:
+def test_all_ports_with_exclusions() -> None:
     rendered = plan(b="*", d="15090,9000:9100")
     for family in (4, 6):
         assert rules(rendered, "nat", "PREROUTING", family) == ["-p tcp -j ISTIO_INBOUND"]
@@ -33,7 +33,7 @@ def test_redirect_chains_exist_even_if_unused(options: dict[str, str]) -> None:
     assert rules(rendered, "nat", "ISTIO_IN_REDIRECT") == ["-p tcp -j REDIRECT --to-ports 2"]
 
 
-def test_tproxy_has_inbound_traffic_in_mangle() -> None:
+def test_tproxy_uses_the_mangle_table() -> None:
     rendered = plan(b="*", d="22", m="TPROXY", t="2000", istio_outbound_ipv4_loopback_cidr="127.0.0.0/8")
     assert rules(rendered, "nat", "PREROUTING") == []
     assert rules(rendered, "nat", "ISTIO_INBOUND") == ["-p tcp -m tcp --dport 15008 -j RETURN"]
@@ -50,7 +50,7 @@ def test_tproxy_has_inbound_traffic_in_mangle() -> None:
         ]
 
 
-def test_tproxy_with_a_list_of_ports_has_a_pair_for_each() -> None:
+def test_tproxy_adds_two_rules_per_listed_port() -> None:
     assert rules(plan(b="80,81", m="TPROXY"), "mangle", "ISTIO_INBOUND")[3:] == [
         rule
         for port in (80, 81)

@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import Rule
 
 
-def added(base: str, extended: str, facts: Facts | None = None) -> list[str]:
+def added_rule_ids(base: str, extended: str, facts: Facts | None = None) -> list[str]:
     """Return the ids of the rules that only the second spec has. Asserts that it has all rules of the first."""
-    before = [rule.id for rule in program(base, facts).rules()]
-    after = [rule.id for rule in program(extended, facts).rules()]
+    before = [find_rule.id for find_rule in program(base, facts).rules()]
+    after = [find_rule.id for find_rule in program(extended, facts).rules()]
     assert not set(before) - set(after)
     return [name for name in dict.fromkeys(after) if name not in before]
 
 
-def rule(body: str, name: str, facts: Facts | None = None) -> Rule:
+def find_rule(body: str, name: str, facts: Facts | None = None) -> Rule:
     (matching,) = (item for item in program(body, facts).rules() if item.id == name)
     return matching

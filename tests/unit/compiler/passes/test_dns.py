@@ -7,10 +7,10 @@ from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.track import zone
 from tests.unit.compiler.compiling import ids_containing, program
-from tests.unit.compiler.passes.compare import rule
+from tests.unit.compiler.passes.compare import find_rule
 
-ALL = "dns: {capture: all}\n"
-LISTED = "dns: {capture: resolvers, resolvers: [10.96.0.10, 127.0.0.53]}\n"
+CAPTURE_ALL = "dns: {capture: all}\n"
+CAPTURE_LISTED = "dns: {capture: resolvers, resolvers: [10.96.0.10, 127.0.0.53]}\n"
 
 
 def test_without_capture_there_is_no_zone():
@@ -20,27 +20,27 @@ def test_without_capture_there_is_no_zone():
 
 
 def test_an_excluded_port_53_wins():
-    assert not ids_containing(program(ALL + "outbound: {excludePorts: [53]}\n"), "dns")
+    assert not ids_containing(program(CAPTURE_ALL + "outbound: {excludePorts: [53]}\n"), "dns")
 
 
 def test_udp_and_tcp_are_captured_in_a_separate_zone():
     for transport in ("udp", "tcp"):
-        assert rule(ALL, f"nat.out.dns.{transport}").target == redirect_to(PortRange(15053, 15053))
-        assert rule(ALL, f"raw.out.dns.query-{transport}").target == zone(2)
-        assert rule(ALL, f"raw.out.dns.answer-{transport}").target == zone(2)
+        assert find_rule(CAPTURE_ALL, f"nat.out.dns.{transport}").target == redirect_to(PortRange(15053, 15053))
+        assert find_rule(CAPTURE_ALL, f"raw.out.dns.query-{transport}").target == zone(2)
+        assert find_rule(CAPTURE_ALL, f"raw.out.dns.answer-{transport}").target == zone(2)
 
 
 def test_only_listed_resolvers_are_captured():
-    actual = rule(LISTED, "nat.out.dns.udp")
+    actual = find_rule(CAPTURE_LISTED, "nat.out.dns.udp")
     assert actual.family == 4
     assert actual.matches[0] == destination((parse_cidr("10.96.0.10"), parse_cidr("127.0.0.53")))
 
 
-def test_resolvers_of_the_namespace():
+def test_resolvers_default_to_resolv_conf():
     facts = Facts(resolvers=(parse_cidr("2001:db8::a"),))
-    assert rule("dns: {capture: resolvers}\n", "nat.out.dns.udp", facts).family == 6
+    assert find_rule("dns: {capture: resolvers}\n", "nat.out.dns.udp", facts).family == 6
 
 
 def test_guest_rules_omit_loopback_resolvers():
-    actual = rule(LISTED + "interfaces: {guest: [tap0]}\n", "nat.guest.dns.udp")
+    actual = find_rule(CAPTURE_LISTED + "interfaces: {guest: [tap0]}\n", "nat.guest.dns.udp")
     assert actual.matches[0] == destination((parse_cidr("10.96.0.10"),))

@@ -4,7 +4,7 @@ from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Drop
 from tests.unit.compiler.compiling import ids, ids_containing, program
-from tests.unit.compiler.passes.compare import added, rule
+from tests.unit.compiler.passes.compare import added_rule_ids, find_rule
 
 DNS = "dns: {capture: all}\n"
 EXCLUDED = DNS + "interfaces: {exclude: [eth9, tun+]}\n"
@@ -16,13 +16,13 @@ def test_excluded_interfaces_come_first_in_every_chain():
         direction = "in" if entry.hook == "PREROUTING" else "out"
         assert ids(compiled, entry.table, entry.rule.target.chain)[0] == f"{direction}.guard.interfaces"
     assert {entry.table for entry in compiled.entries} == {"raw", "mangle", "nat"}
-    assert rule(EXCLUDED, "nat.out.guard.interfaces").matches == (Interface("out", ("eth9", "tun+")),)
-    assert rule(EXCLUDED, "mangle.in.guard.interfaces").matches == (Interface("in", ("eth9", "tun+")),)
-    assert rule(EXCLUDED, "nat.out.guard.interfaces").origin == "interfaces.exclude"
+    assert find_rule(EXCLUDED, "nat.out.guard.interfaces").matches == (Interface("out", ("eth9", "tun+")),)
+    assert find_rule(EXCLUDED, "mangle.in.guard.interfaces").matches == (Interface("in", ("eth9", "tun+")),)
+    assert find_rule(EXCLUDED, "nat.out.guard.interfaces").origin == "interfaces.exclude"
 
 
 def test_single_excluded_interface_is_named_in_the_rule_id():
-    actual = rule("interfaces: {exclude: [eth9]}\n", "nat.out.guard.eth9")
+    actual = find_rule("interfaces: {exclude: [eth9]}\n", "nat.out.guard.eth9")
     assert (actual.matches, actual.origin) == ((Interface("out", ("eth9",)),), "interfaces.exclude[0]")
 
 
@@ -31,8 +31,8 @@ def test_no_interface_excluded():
 
 
 def test_invalid_packets_are_dropped_only_on_request():
-    assert added("", "dropInvalid: true\n") == ["mangle.in.guard.invalid"]
-    actual = rule("dropInvalid: true\n", "mangle.in.guard.invalid")
+    assert added_rule_ids("", "dropInvalid: true\n") == ["mangle.in.guard.invalid"]
+    actual = find_rule("dropInvalid: true\n", "mangle.in.guard.invalid")
     assert (actual.matches, actual.target) == ((in_state("INVALID"),), Drop())
 
 

@@ -9,7 +9,7 @@ from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.verdicts import Jump
 from tests.unit.compiler.compiling import ids, ids_containing, program, rules
-from tests.unit.compiler.passes.compare import rule
+from tests.unit.compiler.passes.compare import find_rule
 
 REDIRECT = "inbound: {mode: redirect}\n"
 
@@ -38,14 +38,14 @@ def test_tproxy_uses_the_mangle_table():
     assert not rules(compiled, "nat", "MESHNET_PRE")
 
 
-def test_only_listed_ports():
-    actual = rule("inbound: {mode: redirect, ports: [80, 9000-9100]}\n", "nat.in.redirect.capture")
+def test_only_listed_ports_are_intercepted():
+    actual = find_rule("inbound: {mode: redirect, ports: [80, 9000-9100]}\n", "nat.in.redirect.capture")
     assert actual.matches == (TCP, destination_ports((PortRange(80, 80), PortRange(9000, 9100))))
 
 
-def test_a_range_of_listeners():
+def test_listener_port_range():
     body = "inbound: {mode: redirect, port: 15006-15007}\n"
-    assert rule(body, "nat.in.redirect.capture").target == redirect_to(PortRange(15006, 15007))
+    assert find_rule(body, "nat.in.redirect.capture").target == redirect_to(PortRange(15006, 15007))
 
 
 def test_empty_exclusions_add_no_rules():
@@ -68,7 +68,7 @@ def test_inbound_exclusions_apply_to_own_pod_connections():
 
 
 def test_only_the_original_direction_is_marked():
-    assert in_direction("ORIGINAL") in rule("", "mangle.out.own-pod.enter").matches
+    assert in_direction("ORIGINAL") in find_rule("", "mangle.out.own-pod.enter").matches
 
 
 def test_own_pod_false_removes_the_own_pod_rules():

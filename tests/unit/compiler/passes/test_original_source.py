@@ -8,13 +8,13 @@ from meshnet.rules.extensions.conntrack import in_direction
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.protocol import TCP
 from tests.unit.compiler.compiling import ids_containing, program
-from tests.unit.compiler.passes.compare import added, rule
+from tests.unit.compiler.passes.compare import added_rule_ids, find_rule
 
 
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_rules_in_both_modes(mode):
     inbound = f"inbound: {{mode: {mode}, originalSource: %s}}\n"
-    assert added(inbound % "false", inbound % "true") == [
+    assert added_rule_ids(inbound % "false", inbound % "true") == [
         "mangle.out.original-source.save",
         "mangle.out.original-source.done",
         "mangle.out.original-source.restore",
@@ -23,13 +23,13 @@ def test_rules_in_both_modes(mode):
 
 
 def test_only_replies_get_the_mark_back():
-    actual = rule("", "mangle.out.original-source.restore")
+    actual = find_rule("", "mangle.out.original-source.restore")
     assert in_direction("REPLY") in actual.matches
 
 
 def test_custom_mark_is_saved_with_its_mask():
     body = "marks: {inbound: 0x10, outbound: 0x20, mask: 0xff}\n"
-    actual = rule(body, "mangle.out.original-source.save")
+    actual = find_rule(body, "mangle.out.original-source.save")
     assert actual.matches == (TCP, has_mark(Mark(0x10, 0xFF)))
     assert actual.target == SaveMark(0xFF, 0xFF)
 

@@ -9,7 +9,7 @@ from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.track import Track
 from tests.unit.compiler.compiling import ids, ids_containing, program
-from tests.unit.compiler.passes.compare import rule
+from tests.unit.compiler.passes.compare import find_rule
 
 
 def outbound_rule_ids(outbound: str, family: int = 4) -> list[str]:
@@ -38,7 +38,7 @@ def test_ipv4_loopback_cidr_adds_no_ipv6_rule():
 
 
 def test_cidrs_are_redirected_to_the_listener():
-    actual = rule("outbound: {cidrs: [10.0.0.0/8], port: 4000}\n", "nat.out.capture.cidrs")
+    actual = find_rule("outbound: {cidrs: [10.0.0.0/8], port: 4000}\n", "nat.out.capture.cidrs")
     assert actual.matches == (destination((parse_cidr("10.0.0.0/8"),)), TCP)
     assert actual.target == redirect_to(PortRange(4000, 4000))
 
@@ -47,7 +47,9 @@ def test_udp_port_adds_udp_rules():
     actual = program("outbound: {udpPort: 4000, cidrs: [127.1.0.0/16, 10.0.0.0/8], ports: [80]}\n")
     udp = ["out.loopback.capture-udp", "out.capture.ports-udp", "out.capture.cidrs-udp"]
     assert [name for name in ids(actual, "nat", "MESHNET_OUT") if name.endswith("-udp")] == udp
-    assert rule("outbound: {udpPort: 4000}\n", "nat.out.capture.all-udp").target == redirect_to(PortRange(4000, 4000))
+    assert find_rule("outbound: {udpPort: 4000}\n", "nat.out.capture.all-udp").target == redirect_to(
+        PortRange(4000, 4000)
+    )
 
 
 def test_sidecar_udp_gets_a_zone_except_for_replies():
@@ -60,7 +62,7 @@ def test_sidecar_udp_gets_a_zone_except_for_replies():
         "out.udp.uid-1337",
         "out.dns.uid-1337",
     ]
-    assert rule(spec, "raw.out.udp.uid-1337").target == Track(original_zone=3)
+    assert find_rule(spec, "raw.out.udp.uid-1337").target == Track(original_zone=3)
     assert not ids_containing(program("outbound: {udpPort: 4000, mode: none}\n"), "udp")
 
 

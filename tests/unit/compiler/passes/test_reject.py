@@ -7,7 +7,7 @@ from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.reject import PROHIBITED, RESET, Reject
 from meshnet.rules.extensions.verdicts import Jump
 from tests.unit.compiler.compiling import ids, program
-from tests.unit.compiler.passes.compare import added, rule
+from tests.unit.compiler.passes.compare import added_rule_ids, find_rule
 
 REJECTING = "outbound: {otherwise: reject}\n"
 RULES = [
@@ -19,10 +19,10 @@ RULES = [
 
 
 def test_nat_marks_and_filter_rejects():
-    assert added("", REJECTING) == RULES
+    assert added_rule_ids("", REJECTING) == RULES
     assert ids(program(REJECTING), "nat", "MESHNET_OUT")[-1] == "out.otherwise.enter"
-    assert rule(REJECTING, "nat.out.otherwise.mark").target == SetConnectionMark(0x53A, 0xFFF)
-    targets = [rule(REJECTING, name).target for name in RULES[2:]]
+    assert find_rule(REJECTING, "nat.out.otherwise.mark").target == SetConnectionMark(0x53A, 0xFFF)
+    targets = [find_rule(REJECTING, name).target for name in RULES[2:]]
     assert targets == [Reject(RESET), Reject(PROHIBITED)]
 
 
@@ -33,13 +33,13 @@ def test_filter_table_is_used_only_for_rejecting():
 
 @pytest.mark.parametrize("groups", ["[7, 8]", "[]"])
 def test_unlisted_groups_go_straight_to_the_reject_chain(groups):
-    others = rule(f"outbound: {{groups: {groups}, otherwise: reject}}\n", "nat.out.groups.others")
+    others = find_rule(f"outbound: {{groups: {groups}, otherwise: reject}}\n", "nat.out.groups.others")
     assert others.target == Jump("MESHNET_REFUSED", goto=True)
     assert others.matches == (() if groups == "[]" else (not_owned_by(group(7, 8)),))
 
 
 def test_rejecting_works_without_any_redirect():
     """Without a redirect, the kernel runs the nat table only if some rule needs conntrack."""
-    nothing = "inbound: {mode: none}\noutbound: {mode: none, otherwise: reject}\n"
-    names = ids(program(nothing), "nat", "MESHNET_OUT")
+    no_interception = "inbound: {mode: none}\noutbound: {mode: none, otherwise: reject}\n"
+    names = ids(program(no_interception), "nat", "MESHNET_OUT")
     assert names[-2:] == ["out.otherwise.enter", "out.translation.keep"]
