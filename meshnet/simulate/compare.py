@@ -371,6 +371,7 @@ def _collect_rule_values(rule_sets: list[RuleSet], hosts: list[Host], family: Fa
     # MatchedValues takes only one host, so add the address ranges of the other separately.
     for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).spans("source"):
         rule_values.field_test("source", ranges)
+        rule_values.field_test("destination", ranges)
     for policy_rule in (*left_host.policy_rules, *right_host.policy_rules):
         if policy_rule.mark is not None:
             rule_values.field_test("mark", Bits((policy_rule.mark.number,), policy_rule.mark.mask))

@@ -55,7 +55,8 @@ class WatchedRouting(Routing):
         for field in ("source", "destination"):
             if self._tracker.sample.get(field) == address:
                 result = lookup(address)
-                self._tracker.split(field, (cache_key, result), _same_result_predicate(lookup, result))
+                # Each side of a comparison has its own routes, so ``self`` is part of the key.
+                self._tracker.split(field, (self, cache_key, result), _same_result_predicate(lookup, result))
 
     def find(
         self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
@@ -65,7 +66,7 @@ class WatchedRouting(Routing):
         if self._fwmarks:
             results = self._fwmark_results(mark)
             self._tracker.split_on_mark(
-                mark, cache_key=("route", results), predicate=_same_result_predicate(self._fwmark_results, results)
+                mark, cache_key=(self, results), predicate=_same_result_predicate(self._fwmark_results, results)
             )
         self._split_on_address(
             destination,

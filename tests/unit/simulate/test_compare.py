@@ -7,7 +7,7 @@ import random
 import pytest
 
 from meshnet.model.flow import Flow
-from meshnet.model.host import AddressSet, SetMember
+from meshnet.model.host import AddressSet, Route, SetMember
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
@@ -251,6 +251,14 @@ def test_a_thousand_exclusions(kind: str) -> None:
 def test_a_real_rule_set_equals_itself() -> None:
     rule_set = dict(goldens())["tproxy.golden"]
     assert compare(side(rule_set), side(rule_set)).equal
+
+
+def test_extra_route_is_detected_on_either_side() -> None:
+    plain = side(rules(table("mangle", "-A OUTPUT -j ACCEPT")))
+    blackhole = Route(make_cidr("10.9.0.0/16"), "", kind="blackhole")
+    with_route = Side(plain.rules, replace(host(), routes=(*host().routes, blackhole)))
+    assert not compare(plain, with_route).equal
+    assert not compare(with_route, plain).equal
 
 
 def test_routing_differences_are_detected() -> None:
