@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from meshnet.diagnosis.finding import Finding
 from meshnet.diagnosis.mesh import detect_mesh
-from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import replace
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark
 from meshnet.rules.extensions.mark import HasMark, SetMark
@@ -99,7 +98,8 @@ def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                     f"the rules change the bits {mask:#x} of a packet's mark, and {tool} uses {tool_bits:#x}",
                     f"packets that {tool} has already marked lose that mark",
                 ),
-                fix=f"use a mask without these bits, such as {FULL_MASK & 0xFFF:#x} (marks.mask in a meshnet spec)",
+                fix=f"keep the mesh's marks within a mask such as {0xFFF & ~tool_bits:#x} "
+                "(marks.mask in a meshnet spec)",
                 severity="warning",
             )
 

@@ -50,3 +50,8 @@ def test_duplicate_policy_rule() -> None:
     duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.host.policy_rules)
     host = replace(pod.host, policy_rules=pod.host.policy_rules + duplicates)
     assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["duplicate-rule"]
+
+
+def test_suggested_mask_avoids_cilium_bits() -> None:
+    (finding,) = check_marks(pod_with(MANGLE.replace("-A PRE", ":CILIUM_PRE - [0:0]\n-A PRE", 1) + ISTIO))
+    assert "such as 0xff " in finding.fix
