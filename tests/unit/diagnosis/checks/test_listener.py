@@ -24,3 +24,9 @@ def test_bound_to_loopback() -> None:
     loopback = 0x7F000001
     (finding,) = check_listeners(pod_with(ISTIO, socket(15001, address=loopback), socket(15006, address=loopback)))
     assert finding.kind == "listener-address" and "bound to loopback only" in finding.summary
+
+
+def test_outbound_listener_must_accept_localhost() -> None:
+    pod_address = 0xC0000202  # 192.0.2.2
+    (finding,) = check_listeners(pod_with(ISTIO, socket(15001, address=pod_address), socket(15006)))
+    assert finding.details[0] == "outbound traffic is redirected to localhost"
