@@ -185,7 +185,7 @@ class ObservedPod:
             span
             for match in matches
             if isinstance(match, match_type) and match.side == "destination"
-            for span in match.spans
+            for span in match.ranges
         ]
         # The first value of a range may be a network address, so prefer the second.
         return list(dict.fromkeys(min(first + 1, last) for first, last in ranges))

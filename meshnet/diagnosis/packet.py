@@ -94,7 +94,7 @@ class Packet:
                 address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid)
             )
             source = pod_address if preferred_source is None else preferred_source
-        route = routing.find(destination, source, self.mark, in_link="lo", uid=uid)
+        route = routing.find(destination, source, self.mark, in_interface="lo", uid=uid)
         output_interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
             direction,

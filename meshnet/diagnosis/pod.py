@@ -236,8 +236,8 @@ def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
     """
     matches = [match for rule in ruleset.rules() for match in rule.matches]
     owners = [match for match in matches if isinstance(match, Owner)]
-    uid = next((first for match in owners if match.field == "uid" for first, _ in match.spans), names.SIDECAR_ID)
-    gid = next((first for match in owners if match.field == "gid" for first, _ in match.spans), uid)
+    uid = next((first for match in owners if match.field == "uid" for first, _ in match.ranges), names.SIDECAR_ID)
+    gid = next((first for match in owners if match.field == "gid" for first, _ in match.ranges), uid)
     if not any(saves_mark(rule) or restores_mark(rule) for rule in ruleset.rules()):
         return SidecarBehaviour(uid, gid, bind=_passthrough_address(family))
     marks = [mark.number for mark in tproxy_marks(ruleset)]

@@ -73,8 +73,8 @@ class RoutingRule:
     mark: Mark | None = None
     source: Cidr | None = None
     destination: Cidr | None = None
-    in_link: str = ""
-    out_link: str = ""
+    in_interface: str = ""
+    out_interface: str = ""
     uids: tuple[int, int] | None = None
     negated: bool = False
     kind: Literal["", "blackhole", "unreachable", "prohibit"] = ""
@@ -112,12 +112,12 @@ class AddressSet:
     members: tuple[SetMember, ...]
 
     @property
-    def address_spans(self) -> Ranges:
+    def address_ranges(self) -> Ranges:
         """The (first, last) address of each member that has a CIDR."""
         return tuple((member.cidr.network, member.cidr.last) for member in self.members if member.cidr is not None)
 
     @property
-    def port_spans(self) -> Ranges:
+    def port_ranges(self) -> Ranges:
         """The (first, last) port of each member that has ports."""
         return tuple(member.ports for member in self.members if member.ports is not None)
 

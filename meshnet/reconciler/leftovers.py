@@ -187,7 +187,7 @@ def _is_trace_rule(rule: Rule) -> bool:
 
 def _uses_dns_proxy_port(rule: Rule) -> bool:
     """Return whether a rule matches on the DNS proxy's port or redirects to it."""
-    ports = [match.spans for match in rule.matches if isinstance(match, Port)]
+    ports = [match.ranges for match in rule.matches if isinstance(match, Port)]
     return DNS_PROXY_PORTS in ports or rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT))
 
 
@@ -198,7 +198,7 @@ def _is_dns_rule(hook: str, rule: Rule) -> bool:
     if (
         UDP not in rule.matches
         or len(port_matches) != 1
-        or port_matches[0].spans not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
+        or port_matches[0].ranges not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
         or port_matches[0].negated
     ):
         return False

@@ -37,24 +37,24 @@ class SetRegistry:
     def all(self) -> tuple[SetText, ...]:
         return tuple(self._sets.values())
 
-    def ensure_set(self, set_type: str, family: Family, spans: Ranges) -> str:
+    def ensure_set(self, set_type: str, family: Family, ranges: Ranges) -> str:
         """Return the name of the ipset for these address or port ranges, registering the set on first use.
 
         Returns "" if the addresses should be listed in ordinary rules instead.
         """
-        key = (id(spans), family)
+        key = (id(ranges), family)
         if key not in self._name_cache:
-            # Keep a reference to spans, so that its id() cannot be reused.
-            self._name_cache[key] = (spans, self._register(set_type, family, spans))
+            # Keep a reference to ranges, so that its id() cannot be reused.
+            self._name_cache[key] = (ranges, self._register(set_type, family, ranges))
         _, name = self._name_cache[key]
         return name
 
-    def _register(self, set_type: str, family: Family, spans: Ranges) -> str:
+    def _register(self, set_type: str, family: Family, ranges: Ranges) -> str:
         """Register an ipset and return its name. Returns "" if an ipset is unnecessary or cannot hold the addresses."""
         if set_type == "bitmap:port":
-            members, set_family = merge_ranges(spans), 0  # port sets have no family and use "P" in their name
+            members, set_family = merge_ranges(ranges), 0  # port sets have no family and use "P" in their name
         else:
-            members = tuple(_ranges_to_cidrs(merge_ranges(spans), ADDRESS_BITS[family]))
+            members = tuple(_ranges_to_cidrs(merge_ranges(ranges), ADDRESS_BITS[family]))
             set_family = family
             covers_everything = any(prefix == 0 for _, prefix in members)  # hash:net cannot hold a /0
             if len(members) < MIN_SET_ENTRIES or covers_everything:

@@ -53,7 +53,7 @@ def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = 
 def has_long_lists(program: Program) -> bool:
     """Return whether any match in the program has enough entries to need an ipset."""
     rules = [*program.rules(), *(entry.rule for entry in program.entries)]
-    return any(len(getattr(match, "spans", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
+    return any(len(getattr(match, "ranges", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
 
 
 class RuleContext:
@@ -64,11 +64,11 @@ class RuleContext:
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._sets = sets
 
-    def ipset_name(self, set_type: str, spans: Ranges) -> str:
+    def ipset_name(self, set_type: str, ranges: Ranges) -> str:
         """Return the name of an ipset for these ranges, or "" if ipsets are disabled or the list is short."""
-        if self._sets is None or len(spans) < MIN_SET_ENTRIES:
+        if self._sets is None or len(ranges) < MIN_SET_ENTRIES:
             return ""
-        return self._sets.ensure_set(set_type, self.family, spans)
+        return self._sets.ensure_set(set_type, self.family, ranges)
 
 
 def format_rules(

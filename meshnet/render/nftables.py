@@ -182,12 +182,12 @@ class _TableRenderer:
         )
         return [] if rule.family is None or is_implied else [f"meta nfproto ipv{rule.family}"]
 
-    def ensure_set(self, set_type: SetType, spans: Ranges, origin: str) -> str:
+    def ensure_set(self, set_type: SetType, ranges: Ranges, origin: str) -> str:
         """Return the name of the set that holds these ranges, creating the set on first use.
 
         A new set is named after ``origin``, the spec field that the values come from.
         """
-        nft_set = self.sets.get((set_type, spans))
+        nft_set = self.sets.get((set_type, ranges))
         if nft_set is None:
             base_name = "".join(char if char.isalnum() else "_" for char in origin).strip("_")
             if not is_safe_name(base_name):  # it could be an nft keyword
@@ -198,7 +198,7 @@ class _TableRenderer:
                 number += 1
                 name = f"{base_name}_{number}"
             self._set_names.add(name)
-            nft_set = self.sets[set_type, spans] = NftSet(name, set_type, spans)
+            nft_set = self.sets[set_type, ranges] = NftSet(name, set_type, ranges)
         return nft_set.name
 
 
@@ -212,12 +212,12 @@ class RuleContext:
         self.matches = rule.matches
         self.protocol = next((match.name for match in rule.matches if isinstance(match, Protocol)), "")
 
-    def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+    def format_comparison(self, field: str, set_type: SetType, ranges: Ranges, negated: bool) -> str:
         """Return a comparison such as ``tcp dport 80-90``. Several ranges use a named set: ``tcp dport @name``."""
-        spans = merge_ranges(spans)
-        if len(spans) == 1:
-            return f"{field} {nft_negation(negated)}{format_range(set_type, *spans[0])}"
-        set_name = self._renderer.ensure_set(set_type, spans, self._rule.origin)
+        ranges = merge_ranges(ranges)
+        if len(ranges) == 1:
+            return f"{field} {nft_negation(negated)}{format_range(set_type, *ranges[0])}"
+        set_name = self._renderer.ensure_set(set_type, ranges, self._rule.origin)
         return f"{field} {nft_negation(negated)}@{set_name}"
 
     def chain_name(self, name: str) -> str:

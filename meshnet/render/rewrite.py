@@ -95,9 +95,9 @@ class _NftContext:
         self.protocol = next((match.name for match in matches if isinstance(match, Protocol)), "")
         self._set_names = {(nft_set.type, nft_set.ranges): nft_set.name for nft_set in sets.values()}
 
-    def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+    def format_comparison(self, field: str, set_type: SetType, ranges: Ranges, negated: bool) -> str:
         """Return a comparison such as ``tcp dport 80-90``. Several ranges need an existing set: ``tcp dport @name``."""
-        ranges = merge_ranges(spans)
+        ranges = merge_ranges(ranges)
         if len(ranges) == 1:
             return f"{field} {nft_negation(negated)}{format_range(set_type, *ranges[0])}"
         if (set_type, ranges) not in self._set_names:

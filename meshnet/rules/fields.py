@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from meshnet.model.ranges import Ranges
 
     Field = Literal[
-        "protocol", "source", "destination", "source_port", "port", "in_link", "out_link", "mark", "connmark",
+        "protocol", "source", "destination", "source_port", "port", "in_interface", "out_interface", "mark", "connmark",
         "state", "uid", "gid", "groups", "flags", "icmp",
     ]  # fmt: skip
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 
 
 @value
-class Spans:
+class RangeSet:
     """A set of numbers, given as inclusive ``(first, last)`` ranges."""
 
-    spans: Ranges
+    ranges: Ranges
 
     def build_test(self) -> Callable[[int], bool]:
-        return build_range_test(self.spans)
+        return build_range_test(self.ranges)
 
 
 @value
-class Bits:
+class MaskedValues:
     """The set of all numbers ``n`` for which ``n & mask`` is in ``numbers``."""
 
     numbers: tuple[int, ...]
@@ -50,7 +50,7 @@ class Bits:
 
 
 @value
-class Names:
+class InterfaceNames:
     """A set of interface names. A trailing ``+`` is a wildcard, as in iptables."""
 
     names: tuple[str, ...]
@@ -64,12 +64,12 @@ class Names:
         return lambda name: name in exact_names or name.startswith(prefixes)
 
 
-def build_range_test(spans: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
+def build_range_test(ranges: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
     """Return a predicate that tests whether a number is in any of the inclusive ranges."""
     # Imported lazily: only the simulator needs it, and this module is loaded whenever a pod starts.
     from meshnet.model.ranges import merge_ranges
 
-    merged = merge_ranges(spans)
+    merged = merge_ranges(ranges)
     if len(merged) == 1:
         ((low, high),) = merged
         return low.__eq__ if low == high else lambda number: low <= number <= high

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         family: Family
         protocol: str
 
-        def ipset_name(self, set_type: str, spans: Ranges) -> str:
+        def ipset_name(self, set_type: str, ranges: Ranges) -> str:
             """Return the name of an ipset holding these ranges, or "" to list them in rules instead."""
 
     class NftContext(Protocol):
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         protocol: str
         matches: tuple[Match, ...]
 
-        def format_comparison(self, field: str, set_type: SetType, spans: Ranges, negated: bool) -> str:
+        def format_comparison(self, field: str, set_type: SetType, ranges: Ranges, negated: bool) -> str:
             """Return an expression that tests whether ``field`` is in the ranges."""
 
         def chain_name(self, name: str) -> str:
@@ -51,10 +51,12 @@ if TYPE_CHECKING:
         family: Family
         sets: dict[str, AddressSet]
 
-        def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+        def field_test(
+            self, field: Field, values: Values, negated: bool = False, if_missing: bool = False
+        ) -> PacketTest:
             """Return a test for whether a packet's ``field`` is in ``values``.
 
-            ``absent`` is the result for packets that lack the field.
+            ``if_missing`` is the result for packets that lack the field.
             """
 
         def opaque_test(

@@ -82,7 +82,7 @@ class NftTokens:
             raise UnknownSyntax
         return values
 
-    def parse_spans(self, set_type: SetType) -> Ranges:
+    def parse_ranges(self, set_type: SetType) -> Ranges:
         """Parse a value, an anonymous set or an ``@name`` reference into inclusive ranges.
 
         Raises UnknownSyntax if the named set does not exist or has a different type.

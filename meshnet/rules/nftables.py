@@ -265,7 +265,7 @@ class _Parser:
             return name
         try:
             texts = (element.strip() for element in ELEMENT.findall(elements))
-            spans = [parse_element(set_type, text) for text in texts if text]
+            ranges = [parse_element(set_type, text) for text in texts if text]
         except (UnknownSyntax, InvalidValue):
             return name
-        return NftSet(name, set_type, merge_ranges(spans))
+        return NftSet(name, set_type, merge_ranges(ranges))

@@ -92,9 +92,9 @@ class Packet:
     """A simulated packet. Addresses are integers, ``port`` is the destination port, and ``flags`` are TCP flags."""
 
     __slots__ = (
-        "captured", "connection", "destination", "family", "flags", "forced_state", "hook", "hops", "in_link", "mark",
-        "out_link", "port", "protocol", "reply", "route", "sender", "source", "source_port", "state", "tproxy_socket",
-        "zones",
+        "captured", "connection", "destination", "family", "flags", "forced_state", "hook", "hops", "in_interface",
+        "mark", "out_interface", "port", "protocol", "reply", "route", "sender", "source", "source_port", "state",
+        "tproxy_socket", "zones",
     )  # fmt: skip
 
     def __init__(
@@ -116,8 +116,8 @@ class Packet:
         self.port = port
         self.flags = flags
         self.mark = mark
-        self.in_link = ""
-        self.out_link = ""
+        self.in_interface = ""
+        self.out_interface = ""
         self.hook = ""
         self.sender: Sock | None = None
         self.connection: Connection | None = None

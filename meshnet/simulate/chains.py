@@ -68,7 +68,7 @@ class Chain:
             if match is None:
                 self.unindexed.append(position)
             else:
-                address, _ = match.spans[0]
+                address, _ = match.ranges[0]
                 by_destination.setdefault(address, []).append(position)
         if len(self.unindexed) < len(rules) / 4:  # the index only pays off if it covers most rules
             self.by_destination, self.can_use_index = by_destination, can_use_index
@@ -140,9 +140,9 @@ class CompiledRules:
 
 def _is_single_destination(match: Match) -> TypeGuard[Address]:
     """Return whether the match selects exactly one destination address."""
-    if not isinstance(match, Address) or match.side != "destination" or match.negated or len(match.spans) != 1:
+    if not isinstance(match, Address) or match.side != "destination" or match.negated or len(match.ranges) != 1:
         return False
-    first, last = match.spans[0]
+    first, last = match.ranges[0]
     return first == last
 
 

@@ -19,7 +19,7 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import Address, Link, Route
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.connmark import RestoreMark
-from meshnet.rules.fields import Bits
+from meshnet.rules.fields import MaskedValues
 from meshnet.rules.packet import ACK, ICMP, PROTOCOLS_WITH_PORTS, SYN, TCP, UDP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import Hop
@@ -110,7 +110,7 @@ def compare(left: Side, right: Side) -> ComparisonResult:
 def egress_interfaces(left: Side, right: Side) -> list[str]:
     """Return the outgoing interfaces to test: eth0, plus those that the rules mention. ``lo`` is left out."""
     rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
-    names = [name for name in rule_values.interfaces("out_link") if name != "lo"]
+    names = [name for name in rule_values.interfaces("out_interface") if name != "lo"]
     return list(dict.fromkeys(("eth0", *names)))
 
 
@@ -164,8 +164,8 @@ class Exploration:
             "socket": [space.NO_SOCKET, space.PLAIN_SOCKET, space.TRANSPARENT_SOCKET],
         }
         if is_inbound:
-            links = [name for name in rule_values.interfaces("in_link") if name != "lo"]
-            fields["in_link"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
+            links = [name for name in rule_values.interfaces("in_interface") if name != "lo"]
+            fields["in_interface"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
         else:
             fields["uid"], fields["gid"] = rule_values.ids("uid"), rule_values.ids("gid")
             fields["groups"] = [()]  # no supplementary groups
@@ -235,7 +235,7 @@ class Exploration:
         packet.forced_state, packet.reply = state, reply
         pod.connections.forced_mark_and_nat = (sample["connmark"], nat_type)
         if self.direction == "in":
-            return pod.receive(packet, sample["in_link"])
+            return pod.receive(packet, sample["in_interface"])
         return pod.send(packet, self._sending_socket(sample))
 
     def _sending_socket(self, sample: dict[str, Any]) -> Sock:
@@ -308,10 +308,10 @@ class Exploration:
         names = {TCP: "tcp", UDP: "udp"}
         protocol = names.get(sample["protocol"], "icmp")
         is_outbound = self.direction == "out"
-        interface = sample.get("in_link", "")
+        interface = sample.get("in_interface", "")
         if is_outbound:
             routing = self._original_pods[LEFT].routing(self.family)
-            route = routing.find(sample["destination"], source=0, mark=sample["mark"], in_link="lo")
+            route = routing.find(sample["destination"], source=0, mark=sample["mark"], in_interface="lo")
             interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
             self.direction,
@@ -369,12 +369,12 @@ def _collect_rule_values(rule_sets: list[RuleSet], hosts: list[Host], family: Fa
     ipsets = tuple(dict.fromkeys((*left_host.sets, *right_host.sets)))
     rule_values = MatchedValues(rule_sets, replace(left_host, sets=ipsets), family)
     # MatchedValues takes only one host, so add the address ranges of the other separately.
-    for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).spans("source"):
+    for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).range_sets("source"):
         rule_values.field_test("source", ranges)
         rule_values.field_test("destination", ranges)
     for policy_rule in (*left_host.policy_rules, *right_host.policy_rules):
         if policy_rule.mark is not None:
-            rule_values.field_test("mark", Bits((policy_rule.mark.number,), policy_rule.mark.mask))
+            rule_values.field_test("mark", MaskedValues((policy_rule.mark.number,), policy_rule.mark.mask))
     return rule_values
 
 
@@ -389,7 +389,9 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
     The copy's default routes point to ``egress_interface``.
     """
     rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
-    names = dict.fromkeys((*rule_values.interfaces("in_link"), *rule_values.interfaces("out_link"), OTHER_INTERFACE))
+    names = dict.fromkeys(
+        (*rule_values.interfaces("in_interface"), *rule_values.interfaces("out_interface"), OTHER_INTERFACE)
+    )
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
     ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
@@ -411,10 +413,13 @@ def _spare_addresses(family: Family, rule_values: MatchedValues) -> Iterator[Add
     """
     first_subnet = FIRST_SPARE_SUBNET[family]
     subnet_size = 1 << (ADDRESS_BITS[family] - first_subnet.prefix)
-    spans = [
-        span for field in ("source", "destination") for values in rule_values.spans(field) for span in values.spans
+    ranges = [
+        bounds
+        for field in ("source", "destination")
+        for values in rule_values.range_sets(field)
+        for bounds in values.ranges
     ]
-    boundaries = (address for first, last in spans for address in (first - 1, first, last, last + 1))
+    boundaries = (address for first, last in ranges for address in (first - 1, first, last, last + 1))
     used_networks = {address - address % subnet_size for address in boundaries}
     for network in count(first_subnet.network, subnet_size):
         if network not in used_networks:
@@ -435,7 +440,7 @@ def _outcome(result: PacketResult) -> tuple[Any, ...]:
     conntrack_entry = None if connection is None else (connection.mark, connection.zones, connection.reply)
     undecided_reason = Hop(*packet.hops[-1]).verdict if result.end == "undecided" else ""
     endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
-    interface = packet.out_link if result.end in ("left", "forwarded") else ""
+    interface = packet.out_interface if result.end in ("left", "forwarded") else ""
     return result.end, endpoints, interface, packet.mark, socket_state, conntrack_entry, packet.state, undecided_reason
 
 

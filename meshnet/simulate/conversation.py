@@ -164,7 +164,7 @@ class _Conversation:
     def _accept_remotely(self, result: PacketResult, client: _Client) -> _Leg:
         """Simulate a remote server's SYN-ACK. Raises ConversationEnded if it doesn't reach the client's socket."""
         packet = result.packet
-        interface = packet.out_link
+        interface = packet.out_interface
         leg = _Leg(
             client, server_sock=None, server_name="the server", original_destination=(packet.destination, packet.port)
         )

@@ -29,9 +29,9 @@ def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
     family = rule_set.family
     all_addresses = (0, (1 << ADDRESS_BITS[family]) - 1)
     matches = (match for rule in rule_set.rules() for match in rule.matches)
-    spans = (span for match in matches for span in _first_address_range(match, host) if span != all_addresses)
+    ranges = (bounds for match in matches for bounds in _first_address_range(match, host) if bounds != all_addresses)
     # Use the first host address of each CIDR, such as 10.0.0.1 for 10.0.0.0/8.
-    candidates = dict.fromkeys(first if first == last else first + 1 for first, last in spans)
+    candidates = dict.fromkeys(first if first == last else first + 1 for first, last in ranges)
     primary_link = next((link for link in host.links if link.name != "lo"), host.links[0])
     existing = {address.number for link in host.links for address in link.addresses}
     new_addresses = tuple(
@@ -46,10 +46,10 @@ def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
 def _first_address_range(rule_match: Match, host: Host) -> Iterator[tuple[int, int]]:
     """Yield the first address range of an address or ipset match. Yield nothing for other matches."""
     match rule_match:
-        case AddressMatch(spans=spans):
-            yield from spans[:1]
+        case AddressMatch(ranges=ranges):
+            yield from ranges[:1]
         case InSet(name=name):
-            yield from next((ipset.address_spans[:1] for ipset in host.sets if ipset.name == name), ())
+            yield from next((ipset.address_ranges[:1] for ipset in host.sets if ipset.name == name), ())
 
 
 def permissive_host(host: Host) -> Host:

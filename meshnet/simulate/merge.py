@@ -78,5 +78,5 @@ def _merge_run(run: list[tuple[Rule, Address | Port]], min_length: int) -> Itera
         return
     first_rule, varying_match = run[0]
     other_matches, _ = split_mergeable_match(first_rule)
-    spans = tuple(span for _, match in run for span in match.spans)
-    yield replace(first_rule, matches=(*other_matches, replace(varying_match, spans=spans)))
+    ranges = tuple(bounds for _, match in run for bounds in match.ranges)
+    yield replace(first_rule, matches=(*other_matches, replace(varying_match, ranges=ranges)))

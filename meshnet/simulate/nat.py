@@ -128,7 +128,7 @@ def _redirect_address(packet: Packet, routing: Routing) -> int | None:
     """
     if packet.hook == "OUTPUT":
         return LOCALHOST[packet.family]
-    link = routing.links.get(packet.in_link)
+    link = routing.links.get(packet.in_interface)
     if link is None:
         return None
     if packet.family == 4:
@@ -199,7 +199,7 @@ def _set_up_snat(
     """
     address = target.addresses[0] if target.addresses else None
     if target.kind == "MASQUERADE":
-        address = routing.select_source(packet.out_link, packet.destination)
+        address = routing.select_source(packet.out_interface, packet.destination)
         if address is None:
             return NO_INTERFACE_ADDRESS
     elif _has_multiple_values(target.addresses):

@@ -332,9 +332,9 @@ def _range_and_key(rule: Rule) -> tuple[tuple[int, int], object]:
     If the rule doesn't have exactly one range, return a dummy range and use the whole rule as the key.
     """
     other_matches, range_match = split_mergeable_match(rule)
-    if range_match is None or len(range_match.spans) != 1:
+    if range_match is None or len(range_match.ranges) != 1:
         return (0, 0), rule
-    return range_match.spans[0], (other_matches, type(range_match), range_match.side)
+    return range_match.ranges[0], (other_matches, type(range_match), range_match.side)
 
 
 def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:

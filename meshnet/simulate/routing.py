@@ -108,10 +108,10 @@ class Routing:
         return self._tables.setdefault(number, _Table())
 
     def find(
-        self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
+        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str = "", uid: int = 0
     ) -> RouteResult | None:
-        """Return the route for a packet, or None. For locally generated packets, ``in_link`` is "lo"."""
-        key = (destination, source, mark, in_link, out_link, uid)
+        """Return the route for a packet, or None. For locally generated packets, ``in_interface`` is "lo"."""
+        key = (destination, source, mark, in_interface, out_interface, uid)
         if key in self._cache:
             return self._cache[key]
         route = self._find_uncached(*key)
@@ -121,17 +121,17 @@ class Routing:
         return route
 
     def _find_uncached(
-        self, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int
+        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str, uid: int
     ) -> RouteResult | None:
         """Try the policy rules in priority order and return the first route found, or None."""
         for rule in self._policy_rules:
-            if not self._rule_matches(rule, destination, source, mark, in_link, out_link, uid):
+            if not self._rule_matches(rule, destination, source, mark, in_interface, out_interface, uid):
                 continue
             if rule.kind:  # a rule such as "unreachable" or "blackhole", which has no table
                 return RouteResult(rule.kind, link="", table=0, selected_by=f"rule {rule.priority}")
             table = self._tables.get(rule.table)
             route = table.find(destination) if table is not None else None
-            if route is None or route.kind == "throw" or (out_link and route.link != out_link):
+            if route is None or route.kind == "throw" or (out_interface and route.link != out_interface):
                 continue
             if rule.mark is None:
                 return route
@@ -139,12 +139,19 @@ class Routing:
         return None
 
     def _rule_matches(
-        self, rule: RoutingRule, destination: int, source: int, mark: int, in_link: str, out_link: str, uid: int
+        self,
+        rule: RoutingRule,
+        destination: int,
+        source: int,
+        mark: int,
+        in_interface: str,
+        out_interface: str,
+        uid: int,
     ) -> bool:
         """Return whether a policy rule matches a packet."""
         matches = (
-            (not rule.in_link or rule.in_link == in_link)
-            and (not rule.out_link or rule.out_link == out_link)
+            (not rule.in_interface or rule.in_interface == in_interface)
+            and (not rule.out_interface or rule.out_interface == out_interface)
             and (rule.mark is None or rule.mark.matches(mark))
             and (rule.uids is None or rule.uids[0] <= uid <= rule.uids[1])
             and (rule.source is None or rule.source.contains(self.family, source))
@@ -184,7 +191,7 @@ class Routing:
             return True
         if link and "LOCAL" in types and self.address_type(address, link) == "LOCAL":
             return True
-        route = self.find(address, source=0, mark=0, in_link="lo", out_link=link)
+        route = self.find(address, source=0, mark=0, in_interface="lo", out_interface=link)
         if route is None or route.kind == "unreachable":
             return "UNREACHABLE" in types
         return not link and route.kind == "local" and "LOCAL" in types
@@ -204,7 +211,7 @@ class Routing:
         The route's preferred source wins, so a connection to 127.0.0.11 comes from 127.0.0.1. See
         ip_route_output_key_hash_rcu and ipv6_dev_get_saddr in the kernel.
         """
-        route = self.find(destination, source=0, mark=mark, in_link="lo", uid=uid)
+        route = self.find(destination, source=0, mark=mark, in_interface="lo", uid=uid)
         if route is None:
             return None
         if route.source is not None:
@@ -274,7 +281,7 @@ class Routing:
         """Return why an incoming IPv4 packet fails the reverse path check (fib_validate_source), or ""."""
         lookup_mark = mark if link.src_valid_mark else 0
         # Look up the route that a reply would take.
-        route = self.find(destination=source, source=destination, mark=lookup_mark, in_link="lo")
+        route = self.find(destination=source, source=destination, mark=lookup_mark, in_interface="lo")
         if route is None or route.kind == "unreachable":
             return f"no route back to the source, and rp_filter={link.rp_filter}" if link.rp_filter else ""
         if route.kind != "unicast" and not (route.kind == "local" and link.accept_local):

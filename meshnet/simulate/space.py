@@ -14,7 +14,7 @@ from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ranges import merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.rules.fields import Bits, Names, Spans
+from meshnet.rules.fields import InterfaceNames, MaskedValues, RangeSet
 from meshnet.rules.packet import ICMP
 from meshnet.rules.parsing import MAX_OWNER_ID
 
@@ -94,17 +94,17 @@ class MatchedValues:
                 for field, values in rule.target.relevant_values():
                     self.field_test(field, values)
                 self.uses_tproxy |= isinstance(rule.target, Tproxy)
-        for span in _special_ranges(host, family):
-            self.field_test("source", Spans((span,)))
-            self.field_test("destination", Spans((span,)))
+        for bounds in _special_ranges(host, family):
+            self.field_test("source", RangeSet((bounds,)))
+            self.field_test("destination", RangeSet((bounds,)))
 
-    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+    def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
-        del negated, absent
+        del negated, if_missing
         self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None
         if field == "icmp":
             protocol = ICMP[self.family]
-            self.field_test("protocol", Spans(((protocol, protocol),)))
+            self.field_test("protocol", RangeSet(((protocol, protocol),)))
         return _placeholder_test
 
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
@@ -126,22 +126,27 @@ class MatchedValues:
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
         raise NotImplementedError
 
-    def spans(self, field: str) -> list[Spans]:
+    def range_sets(self, field: str) -> list[RangeSet]:
         """Return the numeric ranges that the rules mention for ``field``."""
-        return [values for values in self.by_field.get(field, ()) if isinstance(values, Spans)]
+        return [values for values in self.by_field.get(field, ()) if isinstance(values, RangeSet)]
 
     def interfaces(self, field: str) -> list[str]:
-        """Return the interface names that the rules mention for ``field``, which is "in_link" or "out_link".
+        """Return the interface names that the rules mention for ``field``, which is "in_interface" or "out_interface".
 
         A wildcard is replaced by two example names: eth+ becomes eth0 and eth9.
         """
-        names = [name for values in self.by_field.get(field, ()) if isinstance(values, Names) for name in values.names]
+        names = [
+            name
+            for values in self.by_field.get(field, ())
+            if isinstance(values, InterfaceNames)
+            for name in values.names
+        ]
         expanded = ([f"{name[:-1]}0", f"{name[:-1]}9"] if name.endswith("+") else [name] for name in names)
         return list(dict.fromkeys(name for examples in expanded for name in examples))
 
     def protocols(self) -> set[int]:
         """Return the IP protocol numbers that the rules test for."""
-        return {protocol for values in self.spans("protocol") for protocol, _ in values.spans}
+        return {protocol for values in self.range_sets("protocol") for protocol, _ in values.ranges}
 
     def states(self) -> set[str]:
         """Return the conntrack states that the rules test for."""
@@ -149,8 +154,8 @@ class MatchedValues:
 
     def dimension(self, field: str, preferred: Iterable[int], maximum: int) -> Dimension:
         """Return the dimension of a numeric field, using the ``preferred`` values as representatives where possible."""
-        range_sets = self.spans(field)
-        representatives, masks = equivalence_classes([ranges.spans for ranges in range_sets], preferred, maximum)
+        range_sets = self.range_sets(field)
+        representatives, masks = equivalence_classes([values.ranges for values in range_sets], preferred, maximum)
         return Dimension(field, representatives, mask_cache=dict(zip(range_sets, masks, strict=True)))
 
     def addresses(self, field: str, preferred: Iterable[int]) -> Dimension:
@@ -161,9 +166,11 @@ class MatchedValues:
 
     def ids(self, field: str) -> list[int]:
         """Return the uids or gids to simulate: a typical id such as 1000, then the boundaries of the rules' ranges."""
-        spans = [span for values in self.spans(field) for span in values.spans if span != (0, MAX_OWNER_ID)]
+        ranges = [
+            bounds for values in self.range_sets(field) for bounds in values.ranges if bounds != (0, MAX_OWNER_ID)
+        ]
         boundaries = sorted(
-            {boundary for span in spans for boundary in _boundary_values(*span) if 0 <= boundary <= MAX_OWNER_ID}
+            {boundary for bounds in ranges for boundary in _boundary_values(*bounds) if 0 <= boundary <= MAX_OWNER_ID}
         )
         typical_id = next(number for number in range(1000, 100_000) if number not in boundaries)
         return [typical_id, *boundaries]
@@ -171,7 +178,7 @@ class MatchedValues:
     def marks(self) -> list[int]:
         """Return one representative for each class of marks, starting with 0."""
         all_values = [*self.by_field.get("mark", ()), *self.by_field.get("connmark", ())]
-        mark_values = [values for values in all_values if isinstance(values, Bits)]
+        mark_values = [values for values in all_values if isinstance(values, MaskedValues)]
         rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers}
         masks = {FULL_MASK, *(values.mask for values in mark_values)}
         comparisons = _initial_mark_comparisons(rule_marks, masks)

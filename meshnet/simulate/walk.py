@@ -155,13 +155,13 @@ class Pod:
         if stopped is not None:
             return stopped
         assert packet.route is not None
-        if packet.out_link != "lo":
-            return PacketResult(packet, "left", f"leaves via {packet.out_link}")
+        if packet.out_interface != "lo":
+            return PacketResult(packet, "left", f"leaves via {packet.out_interface}")
         return self.receive(packet, "lo")
 
     def _route_out(self, packet: Packet, sock: Sock, routing: Routing) -> str:
         """Route an outgoing packet (ip_route_output_key). Return "" on success, or the reason why routing failed."""
-        route = routing.find(packet.destination, packet.source, packet.mark, in_link="lo", uid=sock.uid)
+        route = routing.find(packet.destination, packet.source, packet.mark, in_interface="lo", uid=sock.uid)
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return (
@@ -176,7 +176,9 @@ class Pod:
                 packet.note(f"{route}: loopback source not allowed, {link} has route_localnet=0")
                 return f"packets from 127.0.0.0/8 cannot leave via {link} because route_localnet is 0"
         packet.route = route
-        packet.out_link = packet.out_link or link  # after rerouting, OUTPUT rules still see the first interface
+        packet.out_interface = (
+            packet.out_interface or link
+        )  # after rerouting, OUTPUT rules still see the first interface
         packet.note(str(route))
         return ""
 
@@ -240,7 +242,7 @@ class Pod:
         """Run the POSTROUTING hook, which sees the final outgoing interface, and confirm the connection."""
         assert packet.route is not None
         packet.hook = "POSTROUTING"
-        packet.out_link = "lo" if packet.route.kind == "local" else packet.route.link
+        packet.out_interface = "lo" if packet.route.kind == "local" else packet.route.link
         if stopped := self._run_hook(packet, rules):
             return stopped
         self.connections.confirm(packet)
@@ -249,8 +251,8 @@ class Pod:
     def receive(self, packet: Packet, link: str) -> PacketResult:
         """Simulate receiving a packet on the interface ``link``, which may be ``lo``."""
         packet.hook = "PREROUTING"
-        packet.in_link = link
-        packet.out_link = ""
+        packet.in_interface = link
+        packet.out_interface = ""
         packet.sender = None
         routing = self._routing[packet.family]
         is_loopback = routing.is_loopback
@@ -340,7 +342,7 @@ class Pod:
             return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
-        packet.hook, packet.out_link = "FORWARD", route.link
+        packet.hook, packet.out_interface = "FORWARD", route.link
         if rules is not None and (stopped := self._run_stage(packet, rules, "tracked")):
             return stopped
         stopped = self._postrouting(packet, rules)
@@ -364,7 +366,7 @@ class Pod:
             packet.destination,
             port,
             packet.mark,
-            packet.out_link if result.end in ("left", "forwarded") else "",
+            packet.out_interface if result.end in ("left", "forwarded") else "",
             sock.name if sock is not None else "",
             packet.captured,
         )

@@ -59,7 +59,7 @@ class WatchedRouting(Routing):
                 self._tracker.split(field, (self, cache_key, result), _same_result_predicate(lookup, result))
 
     def find(
-        self, destination: int, source: int, mark: int, in_link: str, out_link: str = "", uid: int = 0
+        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str = "", uid: int = 0
     ) -> RouteResult | None:
         """Return the route for a packet, and split off the marks and destinations that would be routed differently."""
         find_route = super().find
@@ -70,10 +70,12 @@ class WatchedRouting(Routing):
             )
         self._split_on_address(
             destination,
-            cache_key=("route", mark, in_link, out_link),
-            lookup=lambda address: find_route(address, source=0, mark=mark, in_link=in_link, out_link=out_link),
+            cache_key=("route", mark, in_interface, out_interface),
+            lookup=lambda address: find_route(
+                address, source=0, mark=mark, in_interface=in_interface, out_interface=out_interface
+            ),
         )
-        return find_route(destination, source, mark, in_link, out_link, uid)
+        return find_route(destination, source, mark, in_interface, out_interface, uid)
 
     def address_type(self, address: int, link: str = "") -> str:
         address_type = super().address_type
@@ -173,9 +175,9 @@ class WatchedWorld(World):
         was_translated = packet.destination != self._tracker.sample.get("destination")
         return has_one_destination or was_translated
 
-    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+    def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Return the usual field test, wrapped so that it also splits the region."""
-        test = super().field_test(field, values, negated, absent)
+        test = super().field_test(field, values, negated, if_missing)
         split = self._field_splitter(field, values)
 
         def wrapper(packet: Packet) -> Any:

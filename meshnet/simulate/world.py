@@ -33,7 +33,7 @@ class Unsure:
 
 UNSURE = Unsure()
 
-REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_link", "out_link", "mark"))
+REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_interface", "out_interface", "mark"))
 """Fields that every packet has. A missing interface is compared as an empty name (ip_packet_match)."""
 
 
@@ -85,10 +85,10 @@ class World:
         del packet
         return True
 
-    def field_test(self, field: Field, values: Values, negated: bool = False, absent: bool = False) -> PacketTest:
+    def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Return a function that tests whether a packet's ``field`` is in ``values``.
 
-        If a packet has no such field (ICMP has no ports, for example), the function returns the value of ``absent``.
+        If a packet has no such field (ICMP has no ports, for example), the function returns ``if_missing``.
         """
         in_values = values.build_test()
         if field in REQUIRED_FIELDS:
@@ -102,7 +102,7 @@ class World:
 
         def test(packet: Packet) -> bool:
             field_value = get_optional_field(packet)
-            return absent if field_value is None else in_values(field_value) != negated
+            return if_missing if field_value is None else in_values(field_value) != negated
 
         return test
 
@@ -150,7 +150,7 @@ class World:
         address of the incoming interface.
         """
         if not address:
-            link = self.routing.links.get(packet.in_link)
+            link = self.routing.links.get(packet.in_interface)
             primary = link.primary_address(packet.family) if link is not None else None
             address = packet.destination if primary is None else primary
         endpoints = (packet.source, packet.source_port, packet.destination, packet.port)

@@ -43,7 +43,7 @@ def exempt_ids(pod: ObservedPod, family: Family) -> list[tuple[str, int]]:
         for match in rule.matches
         if isinstance(match, Owner) and not match.negated and isinstance(rule.target, Return)
     ]
-    return list(dict.fromkeys((match.field, first) for match in owners for first, _ in match.spans))
+    return list(dict.fromkeys((match.field, first) for match in owners for first, _ in match.ranges))
 
 
 def _matching_exemption(pod: ObservedPod, family: Family, process: Process) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.cidr import ADDRESS_BITS, format_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, SortOrder, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_ip, parse_network, parses_iptables_match, parses_nft_match
 
@@ -31,7 +31,7 @@ class Address(Match):
     """Matches packets whose source or destination address is in one of the inclusive ``ranges``."""
 
     side: Side
-    spans: Ranges
+    ranges: Ranges
     negated: bool = False
 
     @property
@@ -40,18 +40,18 @@ class Address(Match):
 
     def covers_all_addresses(self, family: Family) -> bool:
         """Return whether one of the ranges is the whole address space of the IP family."""
-        return (0, (1 << ADDRESS_BITS[family]) - 1) in self.spans
+        return (0, (1 << ADDRESS_BITS[family]) - 1) in self.ranges
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         """Return one ipset match for a long list. Otherwise return one option per range, each for its own rule."""
         option, side = ("-s", "src") if self.side == "source" else ("-d", "dst")
-        if name := context.ipset_name("hash:net", self.spans):
+        if name := context.ipset_name("hash:net", self.ranges):
             return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]
-        if self.negated and len(self.spans) > 1:
+        if self.negated and len(self.ranges) > 1:
             raise UnsupportedError(
-                f"one iptables rule cannot exclude {len(self.spans)} CIDRs: '! {option}' accepts only one"
+                f"one iptables rule cannot exclude {len(self.ranges)} CIDRs: '! {option}' accepts only one"
             )
-        return [self._format_range(option, first, last, context.family) for first, last in self.spans]
+        return [self._format_range(option, first, last, context.family) for first, last in self.ranges]
 
     def _format_range(self, option: str, first: int, last: int, family: Family) -> str:
         """Format a range as a CIDR if possible, otherwise with ``-m iprange``.
@@ -72,10 +72,10 @@ class Address(Match):
     def to_nft(self, context: NftContext) -> str:
         family: Family = 6 if context.family == 6 else 4
         field = f"{'ip6' if family == 6 else 'ip'} {'saddr' if self.side == 'source' else 'daddr'}"
-        return context.format_comparison(field, SET_TYPES[family], self.spans, self.negated)
+        return context.format_comparison(field, SET_TYPES[family], self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test(self.side, Spans(self.spans), self.negated)
+        return simulator.field_test(self.side, RangeSet(self.ranges), self.negated)
 
 
 def source(cidrs: Iterable[Cidr], *, negated: bool = False) -> Address:
@@ -116,4 +116,4 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     tokens.restrict_family(family)
     negated = tokens.parse_negation()
     side: Side = "source" if field == "saddr" else "destination"
-    return [Address(side, tokens.parse_spans(SET_TYPES[family]), negated)]
+    return [Address(side, tokens.parse_ranges(SET_TYPES[family]), negated)]

@@ -56,7 +56,7 @@ class AddressType(Match):
         """Return a packet test that behaves like the kernel's xt_addrtype.c."""
 
         def test(packet: Packet) -> bool:
-            interface = {"in": packet.in_link, "out": packet.out_link}.get(self.limit, "")
+            interface = {"in": packet.in_interface, "out": packet.out_interface}.get(self.limit, "")
             address = packet.source if self.side == "source" else packet.destination
             return simulator.has_address_type(address, self.types, interface) != self.negated
 

@@ -15,7 +15,7 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_match,
     parse_nft_mark_update,
 )
-from meshnet.rules.fields import Bits
+from meshnet.rules.fields import MaskedValues
 from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -62,7 +62,7 @@ class HasConnectionMark(Match):
         return format_nft_mark_match("ct mark", self.numbers, self.mask, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("connmark", Bits(self.numbers, self.mask), self.negated)
+        return simulator.field_test("connmark", MaskedValues(self.numbers, self.mask), self.negated)
 
 
 @value
@@ -73,7 +73,7 @@ class SetConnectionMark(Target):
     mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        return [("connmark", Bits((self.number,), self.mask))]
+        return [("connmark", MaskedValues((self.number,), self.mask))]
 
     def to_iptables(self, family: Family) -> str:
         del family
@@ -98,8 +98,8 @@ class SaveMark(Target):
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Tell the simulator which bits of each mark this target uses."""
         return [
-            ("mark", Bits(numbers=(), mask=self.packet_mask)),
-            ("connmark", Bits(numbers=(), mask=self.connection_mask)),
+            ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
+            ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),
         ]
 
     def to_iptables(self, family: Family) -> str:
@@ -130,8 +130,8 @@ class RestoreMark(Target):
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Tell the simulator which bits of each mark this target uses."""
         return [
-            ("mark", Bits(numbers=(), mask=self.packet_mask)),
-            ("connmark", Bits(numbers=(), mask=self.connection_mask)),
+            ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
+            ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),
         ]
 
     def to_iptables(self, family: Family) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import PROTOCOLS, Protocol
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, iptables_negation, nft_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
@@ -59,7 +59,7 @@ class IcmpType(Match):
         """Return a packet test. Simulated messages always have code 0, so other codes never match."""
         type_ranges = tuple((icmp_type, icmp_type) for icmp_type in self.types) or ((0, 255),)
         lowest_code, _ = self.codes
-        return simulator.field_test("icmp", Spans(type_ranges if lowest_code == 0 else ()), self.negated)
+        return simulator.field_test("icmp", RangeSet(type_ranges if lowest_code == 0 else ()), self.negated)
 
     def unsimulated_feature(self) -> str:
         return "" if self.codes == ANY_CODE else "ICMP codes"

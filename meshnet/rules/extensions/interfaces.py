@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.fields import Names
+from meshnet.rules.fields import InterfaceNames
 from meshnet.rules.match import Match, SortOrder, check_safe_name, iptables_negation, nft_negation
 from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
 
@@ -53,8 +53,8 @@ class Interface(Match):
         field = "iifname" if self.direction == "in" else "oifname"
         exact_names, wildcards = self.split_wildcards()
         encoded_names = [ifname_to_int(check_safe_name(name)) for name in exact_names]
-        spans = tuple((encoded, encoded) for encoded in encoded_names)
-        expressions = [context.format_comparison(field, "ifname", spans, self.negated)] if spans else []
+        ranges = tuple((encoded, encoded) for encoded in encoded_names)
+        expressions = [context.format_comparison(field, "ifname", ranges, self.negated)] if ranges else []
         for wildcard in wildcards:
             prefix = check_safe_name(wildcard).removesuffix("+")
             expressions.append(f'{field} {nft_negation(self.negated)}"{prefix}*"')
@@ -73,7 +73,7 @@ class Interface(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         return simulator.field_test(
-            "in_link" if self.direction == "in" else "out_link", Names(self.names), self.negated
+            "in_interface" if self.direction == "in" else "out_interface", InterfaceNames(self.names), self.negated
         )
 
 
@@ -93,7 +93,7 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     (field,) = tokens.keywords
     negated = tokens.parse_negation()
     if tokens.peek().startswith("@"):
-        names = [int_to_ifname(encoded) for encoded, _ in tokens.parse_spans("ifname")]
+        names = [int_to_ifname(encoded) for encoded, _ in tokens.parse_ranges("ifname")]
     else:
         names = [_parse_name(name) for name in tokens.parse_values()]
     if field in ("iif", "oif") and any(name[:1].isdigit() for name in names):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, check_safe_name, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match
 
@@ -48,12 +48,12 @@ class InSet(Match):
         is_source = self.sides[0] == "src"
         if ipset.dimensions in (("net",), ("ip",)):
             return simulator.field_test(
-                "source" if is_source else "destination", Spans(ipset.address_spans), self.negated
+                "source" if is_source else "destination", RangeSet(ipset.address_ranges), self.negated
             )
         if ipset.dimensions == ("port",):
             field: Field = "source_port" if is_source else "port"
             # A packet without ports is never in the set, so it matches only if the match is negated.
-            return simulator.field_test(field, Spans(ipset.port_spans), self.negated, absent=self.negated)
+            return simulator.field_test(field, RangeSet(ipset.port_ranges), self.negated, if_missing=self.negated)
         return simulator.opaque_test(
             tokens, self.negated, lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
-from meshnet.rules.fields import Bits
+from meshnet.rules.fields import MaskedValues
 from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation, nft_negation
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -49,7 +49,7 @@ class HasMark(Match):
         return format_nft_mark_match("meta mark", self.numbers, self.mask, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("mark", Bits(self.numbers, self.mask), self.negated)
+        return simulator.field_test("mark", MaskedValues(self.numbers, self.mask), self.negated)
 
 
 @value
@@ -60,7 +60,7 @@ class SetMark(Target):
     mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        return [("mark", Bits((self.number,), self.mask))]
+        return [("mark", MaskedValues((self.number,), self.mask))]
 
     def to_iptables(self, family: Family) -> str:
         del family

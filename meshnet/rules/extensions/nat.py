@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.cidr import format_address
 from meshnet.model.value import value
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Target, format_number_range
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -58,14 +58,14 @@ class Translate(Target):
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Yield the addresses and ports that NAT may write, so that the simulator tries packets with these values."""
         for address in self.addresses or ():
-            values = Spans(((address, address),))
+            values = RangeSet(((address, address),))
             yield "source", values
             yield "destination", values
         if self.ports:
             first, last = self.ports
             for port_range in ((first, last), (first, first), (last, last)):
-                yield "source_port", Spans((port_range,))
-                yield "port", Spans((port_range,))
+                yield "source_port", RangeSet((port_range,))
+                yield "port", RangeSet((port_range,))
 
     def to_iptables(self, family: Family) -> str:
         options: list[str] = [self.kind]

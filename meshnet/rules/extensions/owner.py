@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, format_number_range, iptables_negation
 from meshnet.rules.parsing import MAX_OWNER_ID, UnknownSyntax, parse_range, parses_iptables_match, parses_nft_match
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshnet.rules.parsing import Option
 
 
-ANY_ID = Spans(((0, MAX_OWNER_ID),))
+ANY_ID = RangeSet(((0, MAX_OWNER_ID),))
 
 
 @value
@@ -32,7 +32,7 @@ class Owner(Match):
     """
 
     field: Literal["uid", "gid"]
-    spans: Ranges
+    ranges: Ranges
     negated: bool = False
     ownerless: bool = False
     groups: bool = False
@@ -45,21 +45,21 @@ class Owner(Match):
             raise UnsupportedError(f"the iptables backends do not support this owner match: {self}")
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""
-        clauses = [f"{option} {format_number_range(*id_range)}{groups}" for id_range in self.spans]
+        clauses = [f"{option} {format_number_range(*id_range)}{groups}" for id_range in self.ranges]
         return [" ".join(clauses)] if self.negated else clauses
 
     def to_nft(self, context: NftContext) -> str:
         """Return the nft expression. It never matches ownerless packets, so the caller adds a rule for them."""
         if self.groups:
             raise UnsupportedError(["nftables cannot match supplementary groups"], "use an iptables backend")
-        return context.format_comparison(f"meta sk{self.field}", self.field, self.spans, self.negated)
+        return context.format_comparison(f"meta sk{self.field}", self.field, self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        spans = Spans(self.spans)
+        ranges = RangeSet(self.ranges)
         if not self.groups:
-            return simulator.field_test(self.field, spans, self.negated, absent=self.ownerless)
-        in_primary = simulator.field_test("gid", spans)
-        in_supplementary = simulator.field_test("groups", spans)
+            return simulator.field_test(self.field, ranges, self.negated, if_missing=self.ownerless)
+        in_primary = simulator.field_test("gid", ranges)
+        in_supplementary = simulator.field_test("groups", ranges)
         has_owner = simulator.field_test("gid", ANY_ID)
         return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet)) != self.negated
 
@@ -76,7 +76,7 @@ class SocketExists(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a test for whether the packet has a uid, which only packets from a local socket do."""
-        return simulator.field_test("uid", ANY_ID, self.negated, absent=self.negated)
+        return simulator.field_test("uid", ANY_ID, self.negated, if_missing=self.negated)
 
     def unsimulated_feature(self) -> str:
         return "packets without a socket" if self.negated else ""
@@ -94,7 +94,7 @@ def group(*ids: int) -> Owner:
 
 def not_owned_by(owner: Owner) -> Owner:
     """Return a match for packets that ``owner`` did not send. Packets without a socket owner match too."""
-    return Owner(owner.field, owner.spans, negated=True, ownerless=True)
+    return Owner(owner.field, owner.ranges, negated=True, ownerless=True)
 
 
 @parses_iptables_match("owner")
@@ -108,12 +108,12 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         match option.name:
             case "--uid-owner":
-                spans = (parse_range(option.value, "-", MAX_OWNER_ID),)
-                yield Owner("uid", spans, option.negated, ownerless=option.negated)
+                ranges = (parse_range(option.value, "-", MAX_OWNER_ID),)
+                yield Owner("uid", ranges, option.negated, ownerless=option.negated)
             case "--gid-owner":
-                spans = (parse_range(option.value, "-", MAX_OWNER_ID),)
+                ranges = (parse_range(option.value, "-", MAX_OWNER_ID),)
                 yield Owner(
-                    "gid", spans, option.negated, ownerless=option.negated and not suppl_groups, groups=suppl_groups
+                    "gid", ranges, option.negated, ownerless=option.negated and not suppl_groups, groups=suppl_groups
                 )
             case "--socket-exists":
                 yield SocketExists(option.negated)
@@ -127,5 +127,5 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
     negated = tokens.parse_negation()
     if tokens.keywords[0] == "skuid":
-        return [Owner("uid", tokens.parse_spans("uid"), negated)]
-    return [Owner("gid", tokens.parse_spans("gid"), negated)]
+        return [Owner("uid", tokens.parse_ranges("uid"), negated)]
+    return [Owner("gid", tokens.parse_ranges("gid"), negated)]

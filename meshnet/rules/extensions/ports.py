@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, SortOrder, format_number_range, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
@@ -34,7 +34,7 @@ class Port(Match):
     """Matches packets whose port is in one of the inclusive ``ranges``. ``side`` selects which port to check."""
 
     side: Side
-    spans: Ranges
+    ranges: Ranges
     negated: bool = False
 
     @property
@@ -48,13 +48,13 @@ class Port(Match):
         split into several clauses if necessary. Each clause needs its own rule, but negated clauses share one.
         """
         option, negation = OPTIONS[self.side], iptables_negation(self.negated)
-        if name := context.ipset_name("bitmap:port", self.spans):
+        if name := context.ipset_name("bitmap:port", self.ranges):
             return [f"-m set {negation}--match-set {name} {'src' if self.side == 'source' else 'dst'}"]
-        if len(self.spans) == 1 and self.side != "either" and context.protocol in PROTOCOLS_WITH_PORTS:
-            return [f"-m {context.protocol} {negation}{option} {format_number_range(*self.spans[0], ':')}"]
+        if len(self.ranges) == 1 and self.side != "either" and context.protocol in PROTOCOLS_WITH_PORTS:
+            return [f"-m {context.protocol} {negation}{option} {format_number_range(*self.ranges[0], ':')}"]
         groups: list[list[str]] = [[]]
         used_slots = 0
-        for first, last in self.spans:
+        for first, last in self.ranges:
             slots = 1 if first == last else 2
             if used_slots + slots > MULTIPORT_SLOTS:
                 groups.append([])
@@ -72,18 +72,18 @@ class Port(Match):
         if self.side == "either":
             return Match.to_nft(self, context)
         field = f"{context.protocol or 'th'} {'sport' if self.side == 'source' else 'dport'}"
-        return context.format_comparison(field, "inet_service", self.spans, self.negated)
+        return context.format_comparison(field, "inet_service", self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        spans = Spans(self.spans)
+        ranges = RangeSet(self.ranges)
         if self.side != "either":
-            return simulator.field_test("source_port" if self.side == "source" else "port", spans, self.negated)
+            return simulator.field_test("source_port" if self.side == "source" else "port", ranges, self.negated)
         source_matches, destination_matches = (
-            simulator.field_test("source_port", spans),
-            simulator.field_test("port", spans),
+            simulator.field_test("source_port", ranges),
+            simulator.field_test("port", ranges),
         )
         if self.negated:
-            has_ports = simulator.field_test("port", Spans(((0, 65535),)))
+            has_ports = simulator.field_test("port", RangeSet(((0, 65535),)))
             return lambda packet: has_ports(packet) and not source_matches(packet) and not destination_matches(packet)
         return lambda packet: source_matches(packet) or destination_matches(packet)
 
@@ -130,5 +130,5 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     """Parse a port match. ``tcp dport 80`` also adds a match for TCP, whereas ``th dport 80`` allows any protocol."""
     protocol, field = tokens.keywords
     negated = tokens.parse_negation()
-    port_match = Port("source" if field == "sport" else "destination", tokens.parse_spans("inet_service"), negated)
+    port_match = Port("source" if field == "sport" else "destination", tokens.parse_ranges("inet_service"), negated)
     return [port_match] if protocol == "th" else [Protocol((PROTOCOLS_WITH_PORTS[protocol],)), port_match]

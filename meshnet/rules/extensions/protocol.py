@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.fields import Spans
+from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, SortOrder, iptables_negation, nft_negation
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
@@ -62,7 +62,9 @@ class Protocol(Match):
         return f"meta l4proto {nft_negation(self.negated)}{operand}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("protocol", Spans(tuple((number, number) for number in self.numbers)), self.negated)
+        return simulator.field_test(
+            "protocol", RangeSet(tuple((number, number) for number in self.numbers)), self.negated
+        )
 
 
 TCP, UDP = Protocol((6,)), Protocol((17,))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import TCP
-from meshnet.rules.fields import Bits
+from meshnet.rules.fields import MaskedValues
 from meshnet.rules.match import Match, iptables_negation
 from meshnet.rules.parsing import UnknownSyntax, parses_nft_match
 
@@ -44,7 +44,7 @@ class TcpFlags(Match):
         return f"tcp flags & {mask or '0x0'} {'!=' if self.negated else '=='} {flags or '0x0'}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.field_test("flags", Bits((self.expected,), self.mask), self.negated)
+        return simulator.field_test("flags", MaskedValues((self.expected,), self.mask), self.negated)
 
 
 INITIAL_SYN = TcpFlags(SYN_MASK, SYN)

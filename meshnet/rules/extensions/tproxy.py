@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.model.cidr import format_address
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import format_nft_mark_update
-from meshnet.rules.fields import Bits, Spans
+from meshnet.rules.fields import MaskedValues, RangeSet
 from meshnet.rules.match import ACCEPTED, DROPPED, Target
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -48,10 +48,10 @@ class Tproxy(Target):
     differs_by_family = True
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        yield "port", Spans(((self.port, self.port),))
-        yield "mark", Bits((self.mark,), self.mask)
+        yield "port", RangeSet(((self.port, self.port),))
+        yield "mark", MaskedValues((self.mark,), self.mask)
         if self.address:
-            yield "destination", Spans(((self.address, self.address),))
+            yield "destination", RangeSet(((self.address, self.address),))
 
     def to_iptables(self, family: Family) -> str:
         address = format_address(family, self.address)

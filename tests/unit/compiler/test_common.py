@@ -21,8 +21,8 @@ def test_mark_identity_comes_first_and_is_masked():
 
 def test_not_to_loopback_negates_the_loopback_range():
     assert common.not_to_loopback(4).negated
-    assert common.not_to_loopback(4).spans == ((127 << 24, (128 << 24) - 1),)
-    assert common.not_to_loopback(6).spans == ((1, 1),)
+    assert common.not_to_loopback(4).ranges == ((127 << 24, (128 << 24) - 1),)
+    assert common.not_to_loopback(6).ranges == ((1, 1),)
 
 
 @pytest.mark.parametrize(

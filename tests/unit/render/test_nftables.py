@@ -44,7 +44,7 @@ def cidrs(*values):
 
 
 def rule(*matches, target=None, family=None, rule_id="nat.x"):
-    family = next((FAMILIES[match.spans] for match in matches if isinstance(match, Address)), family)
+    family = next((FAMILIES[match.ranges] for match in matches if isinstance(match, Address)), family)
     return SpecRule(rule_id, matches, target or Accept(), "inbound.mode", family)
 
 

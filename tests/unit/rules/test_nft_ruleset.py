@@ -82,7 +82,7 @@ def test_parses_nft_list_output() -> None:
         (25, "meta l4proto udp drop"),
     ]
     first = pre.rules[0].matches[0]
-    assert isinstance(first, Address) and len(first.spans) == 3
+    assert isinstance(first, Address) and len(first.ranges) == 3
     assert isinstance(pre.rules[1].matches[0], UnknownMatch), "a dynamic set cannot be simulated"
     assert isinstance(pre.rules[2].target, UnknownTarget)
     assert [(rule.line, rule.display_text) for rule in ipv6.tables[0].chains[0].rules] == [

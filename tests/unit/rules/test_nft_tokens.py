@@ -81,10 +81,10 @@ def test_bits() -> None:
 
 
 def test_named_set_must_exist_with_the_right_type() -> None:
-    assert tokens("@ports").parse_spans("inet_service") == tokens("{ 80 }").parse_spans("inet_service") == ((80, 80),)
+    assert tokens("@ports").parse_ranges("inet_service") == tokens("{ 80 }").parse_ranges("inet_service") == ((80, 80),)
     for name, set_type in (("@ports", "uid"), ("@others", "inet_service")):
         with pytest.raises(UnknownSyntax):
-            tokens(name).parse_spans(set_type)  # type: ignore[arg-type]
+            tokens(name).parse_ranges(set_type)  # type: ignore[arg-type]
 
 
 def test_family_restrictions_accumulate() -> None:

@@ -97,7 +97,7 @@ def _disjoint(left: Match, right: Match) -> bool:
     if isinstance(left, Protocol) and isinstance(right, Protocol):
         return not (left.negated or right.negated) and left.numbers != right.numbers
     if isinstance(left, Port) and isinstance(right, Port) and left.side == right.side != "either":
-        disjoint = all(a[1] < b[0] or b[1] < a[0] for a in left.spans for b in right.spans)
+        disjoint = all(a[1] < b[0] or b[1] < a[0] for a in left.ranges for b in right.ranges)
         return disjoint and not (left.negated or right.negated)
     return False
 
@@ -109,11 +109,11 @@ def field_values(rule_set: RuleSet, rng: random.Random) -> dict[str, list[int]]:
         rule = rule_set.tables[table].chains[chain].rules[number]
         for match in rule.matches:
             if isinstance(match, AddressMatch):
-                values["address"] += [number for first, last in match.spans for number in (first, first + 1, last)]
+                values["address"] += [number for first, last in match.ranges for number in (first, first + 1, last)]
             elif isinstance(match, Port):
-                values["port"] += [number for first, last in match.spans for number in (first, last + 1)]
+                values["port"] += [number for first, last in match.ranges for number in (first, last + 1)]
             elif isinstance(match, Owner):
-                values["id"] += [number for span in match.spans for number in span]
+                values["id"] += [number for span in match.ranges for number in span]
     values["address"] += [rng.getrandbits(32) for _ in range(3)]
     values["address"] += [parse_address(text)[1] for text in ("192.0.2.2", "192.0.2.1", "127.0.0.1", "203.0.113.9")]
     return values

@@ -21,13 +21,13 @@ def test_cidr_rules_are_merged():
     assert len(rules) == 2
     (match,) = (item for item in rules[0].matches if isinstance(item, Address))
     assert (match.side, rules[0].line) == ("destination", 2)
-    assert match.spans == tuple((10 << 24 | n << 16, 10 << 24 | n << 16 | 0xFFFF) for n in range(3))
+    assert match.ranges == tuple((10 << 24 | n << 16, 10 << 24 | n << 16 | 0xFFFF) for n in range(3))
 
 
 def test_port_rules_are_merged():
     rules = merged_rules(*(f"-p tcp --dport {n}:{n + 1} -j RETURN" for n in (10, 20, 30)))
     (match,) = (item for item in rules[0].matches if isinstance(item, Port))
-    assert (len(rules), match.spans) == (1, ((10, 11), (20, 21), (30, 31)))
+    assert (len(rules), match.ranges) == (1, ((10, 11), (20, 21), (30, 31)))
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ def routing(family=4, *links, routes=DEFAULT_ROUTES, policy_rules=(), **override
 
 
 def look_up(router, destination, mark=0, **overrides):
-    route = router.find(destination, 0, mark, overrides.pop("in_link", "lo"), **overrides)
+    route = router.find(destination, 0, mark, overrides.pop("in_interface", "lo"), **overrides)
     return None if route is None else (route.kind, route.link)
 
 
@@ -69,8 +69,8 @@ def test_policy_rules_run_in_priority_order():
     [
         (RoutingRule(4, 5, 133), True),
         (RoutingRule(6, 5, 133), False),
-        (RoutingRule(4, 5, 133, in_link="eth0"), False),
-        (RoutingRule(4, 5, 133, in_link="lo"), True),
+        (RoutingRule(4, 5, 133, in_interface="eth0"), False),
+        (RoutingRule(4, 5, 133, in_interface="lo"), True),
         (RoutingRule(4, 5, 133, uids=(0, 5)), True),
         (RoutingRule(4, 5, 133, uids=(1, 5)), False),
         (RoutingRule(4, 5, 133, uids=(1, 5), negated=True), True),
