@@ -167,7 +167,7 @@ def examine(
         connections = tuple(simulate_connections(context))
         family = context.rules.family
         undecided_notes = [
-            f"IPv{family}: {connection.flow}: {connection.conversation.sentence}"
+            f"IPv{family}: {connection.flow}: {connection.conversation.summary}"
             for connection in connections
             if is_undecided(connection.conversation)
         ]

@@ -199,10 +199,10 @@ def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) 
     flow, worst, best = flows[worst_localnet], traces[worst_localnet], traces[best_localnet]
     notes = [*_notes(subject, packet.family), sidecar_note]
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
-        notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.sentence}")
+        notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.summary}")
     steps = tuple(describe_trace(step.trace, subject, step.title) for step in worst.steps)
     app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
-    return Explanation(flow, subject.name, worst.disposition, worst.port, app_sees, worst.sentence, steps, tuple(notes))
+    return Explanation(flow, subject.name, worst.disposition, worst.port, app_sees, worst.summary, steps, tuple(notes))
 
 
 def _result_rank(result: Disposition) -> int:

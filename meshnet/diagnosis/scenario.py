@@ -173,14 +173,14 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
         pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), behaviour
     )
     if from_client.disposition == "loop":
-        return "loop", from_client.sentence, "client"
+        return "loop", from_client.summary, "client"
     from_pod = simulate_connection(
         pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", uid=0, gid=0), behaviour
     )
     if from_pod.disposition == "loop":
-        return "loop", from_pod.sentence, "pod"
+        return "loop", from_pod.summary, "pod"
     outcome = "reset" if from_client.app_sees is None else format_address(4, from_client.app_sees)
-    return outcome, from_client.sentence, "client"
+    return outcome, from_client.summary, "client"
 
 
 def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:

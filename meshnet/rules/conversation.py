@@ -50,6 +50,6 @@ class ConversationTrace:
 
     steps: tuple[Step, ...]
     disposition: Disposition
-    sentence: str
+    summary: str
     app_sees: int | None = None
     port: int = 0

@@ -275,7 +275,7 @@ class Pod:
                 if prediction.app_sees is None
                 else f"; the application sees {format_address(family, prediction.app_sees)}"
             )
-            lines = [f"  {prediction.sentence}{source_note}"]
+            lines = [f"  {prediction.summary}{source_note}"]
             for predicted_step in prediction.steps:
                 lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
             return lines

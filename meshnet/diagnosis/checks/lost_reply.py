@@ -49,7 +49,7 @@ def _find_lost_reply(context: CheckContext, connection: SimulatedConnection) -> 
         hops = [hop for hop in conversation.steps[-1].trace.hops if hop.rule is not None]
         location = context.locate_rule(hops[-1].table, hops[-1].chain, hops[-1].number) if hops else None
     return FailureGroup(
-        connection.flow, connection.sidecar, connection.sysctl, location, conversation.sentence, conversation.steps
+        connection.flow, connection.sidecar, connection.sysctl, location, conversation.summary, conversation.steps
     )
 
 

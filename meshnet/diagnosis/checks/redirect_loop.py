@@ -41,7 +41,7 @@ def _find_connection_loop(context: CheckContext, connection: SimulatedConnection
     intercepted = last_intercepted_sidecar_packet(conversation)
     location = find_redirecting_rule(context, intercepted) if intercepted is not None else None
     return FailureGroup(
-        connection.flow, connection.sidecar, connection.sysctl, location, conversation.sentence, conversation.steps
+        connection.flow, connection.sidecar, connection.sysctl, location, conversation.summary, conversation.steps
     )
 
 

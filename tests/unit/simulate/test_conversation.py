@@ -25,7 +25,7 @@ USES_PASSTHROUGH = SidecarBehaviour(bind=number("127.0.0.6"))
 def test_without_a_sidecar_the_application_sees_its_client() -> None:
     conversation = simulate_connection(pod("", pod_host=HOST), inbound_flow(), USES_PASSTHROUGH)
     assert (conversation.disposition, conversation.app_sees) == ("direct", number(CLIENT))
-    assert conversation.sentence == f"the application receives the connection and sees client address {CLIENT}"
+    assert conversation.summary == f"the application receives the connection and sees client address {CLIENT}"
     assert [step.trace.end for step in conversation.steps] == ["delivered", "left", "delivered", "left"]
 
 
@@ -45,7 +45,7 @@ def test_lost_reply_names_the_outgoing_interface() -> None:
         pod(table("nat", REDIRECT_INBOUND), pod_host=HOST), inbound_flow(), PRESERVES_SOURCE
     )
     assert (conversation.disposition, conversation.app_sees) == ("lost-reply", None)
-    assert conversation.sentence == "the reply from the application never reaches the sidecar: it leaves via eth0"
+    assert conversation.summary == "the reply from the application never reaches the sidecar: it leaves via eth0"
 
 
 def test_restoring_the_mark_returns_replies_to_the_sidecar() -> None:
@@ -66,7 +66,7 @@ def test_sidecar_without_an_exclusion_loops() -> None:
         pod(table("nat", redirect_all), pod_host=HOST), outbound_flow(uid=1000), USES_PASSTHROUGH
     )
     assert (conversation.disposition, conversation.app_sees) == ("loop", None)
-    assert "own connection is redirected back" in conversation.sentence
+    assert "own connection is redirected back" in conversation.summary
 
 
 def test_outbound_connection_via_the_sidecar() -> None:
@@ -74,20 +74,20 @@ def test_outbound_connection_via_the_sidecar() -> None:
         pod(table("nat", REDIRECT_OUTBOUND), pod_host=HOST), outbound_flow(uid=1000), USES_PASSTHROUGH
     )
     assert (conversation.disposition, conversation.app_sees) == ("outbound-proxy", None)
-    assert conversation.sentence == f"the sidecar reaches the server at {REMOTE}:80"
+    assert conversation.summary == f"the sidecar reaches the server at {REMOTE}:80"
 
 
 def test_intercepted_server_reply_is_lost() -> None:
     rules = table("mangle", "-A PREROUTING -p tcp -j TPROXY --on-port 15006 --tproxy-mark 0x539")
     conversation = simulate_connection(pod(rules, pod_host=HOST), outbound_flow(uid=1337), USES_PASSTHROUGH)
-    assert conversation.disposition == "lost-reply" and "never reaches the application" in conversation.sentence
+    assert conversation.disposition == "lost-reply" and "never reaches the application" in conversation.summary
 
 
 def test_final_ack_can_be_dropped() -> None:
     rules = table("mangle", "-A PREROUTING -p tcp -m conntrack --ctstate ESTABLISHED -j DROP")
     conversation = simulate_connection(pod(rules, pod_host=HOST), inbound_flow(), USES_PASSTHROUGH)
     assert conversation.disposition == "dropped"
-    assert conversation.sentence.startswith(
+    assert conversation.summary.startswith(
         "the client cannot complete the handshake: its ACK is dropped by rule 1 of mangle"
     )
 

@@ -222,8 +222,8 @@ def test_conversation_through_compiled_rules(mode: str, family: int, original: b
     assert (conversation.disposition, conversation.app_sees) == (
         "inbound-proxy",
         client if original else passthrough,
-    ), conversation.sentence
+    ), conversation.summary
     out = Flow("out", family, "tcp", pod_address, parse_address(pods.REMOTE[family])[1], 443, "eth0", 1000, 1000)
     conversation = simulate_connection(pod, out, sidecar)
-    assert (conversation.disposition, conversation.app_sees) == ("outbound-proxy", None), conversation.sentence
-    assert "reaches the server" in conversation.sentence
+    assert (conversation.disposition, conversation.app_sees) == ("outbound-proxy", None), conversation.summary
+    assert "reaches the server" in conversation.summary
