@@ -1,4 +1,4 @@
-"""Render a lab run as one self-contained HTML page: an overview table, then each problem next to its fix."""
+"""Render the lab's results as a standalone HTML page: an overview table, then each problem next to its fix."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PATH_DESCRIPTIONS = {
 
 
 def render_page(results: Sequence[ScenarioResult]) -> str:
-    """Return the HTML report of a lab run."""
+    """Return the complete HTML report."""
     style = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
     all_variants = [variant for result in results for variant in group_by_variant(result)]
     overview_rows = "".join(_overview_row(result, all_variants) for result in results)
@@ -130,7 +130,7 @@ def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult])
 def _panel(heading: str, description: str, result: VariantResult | str) -> str:
     """Return a panel with the outcomes and packets of one variant.
 
-    If the variant was not part of this run, ``result`` is its name in the format "scenario/variant".
+    If the variant belongs to a scenario that was not run, ``result`` is its name in the format "scenario/variant".
     """
     if isinstance(result, str):
         scenario_name = escape(result.partition("/")[0])

@@ -1,5 +1,7 @@
 """Predict the outcome of each step of a scenario with the simulator, without sending packets.
 
+A *run* is one variant of a scenario, on one backend and address family.
+
 Only single requests to the pod are predicted. Steps that involve open connections, DNS or a service are not.
 """
 

@@ -21,7 +21,7 @@ EXPECTED = RUN.expected["a request"]
 
 
 class FakeTestbed:
-    """A FuzzNetwork that starts nothing. Entering it raises ``error``, if set."""
+    """A Testbed that starts nothing. Entering it raises ``error``, if set."""
 
     error: Exception | None = None
 
@@ -51,7 +51,7 @@ class FakeTestbed:
 @pytest.fixture
 def set_outcomes(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Return a function that sets the outcome of each step."""
-    monkeypatch.setattr(module, "FuzzNetwork", FakeTestbed)
+    monkeypatch.setattr(module, "Testbed", FakeTestbed)
     return lambda **outcomes: monkeypatch.setattr(
         module, "run_step", lambda _, step: outcomes[step.name.replace(" ", "_")]
     )
