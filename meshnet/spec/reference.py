@@ -145,7 +145,8 @@ def _describe_type(field_schema: dict[str, Any], definitions: dict[str, dict[str
     if field_schema.get("type") == "null":
         return "`null`"
     if field_schema.get("type") == "array":
-        return f"list of up to {field_schema['maxItems']} ({_describe_type(field_schema['items'], definitions)})"
+        item_type = _describe_type(field_schema["items"], definitions)
+        return f"list of up to {field_schema['maxItems']} items ({item_type})"
     if "$ref" in field_schema:
         definition = definitions[field_schema["$ref"].removeprefix("#/$defs/")]
         return (
