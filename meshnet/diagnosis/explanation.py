@@ -29,7 +29,7 @@ RESULT_DESCRIPTIONS = {
     "inbound-proxy": "intercepted",
     "outbound-proxy": "intercepted",
     "dns-proxy": "intercepted",
-    "captured": "redirected, but not to the proxy",
+    "redirected": "not sent to the proxy",
     "direct": "not intercepted",
     "dropped": "not delivered",
     "rejected": "the sender gets an error",

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
         "inbound-proxy",
         "outbound-proxy",
         "dns-proxy",
-        "captured",
+        "redirected",
         "direct",
         "dropped",
         "rejected",

@@ -63,9 +63,9 @@ class ProxyPorts:
     udp: int | None = None
 
     def classify(self, port: int) -> Disposition:
-        """Return which proxy listens on ``port``. "captured" means a redirect to a port that no proxy uses."""
+        """Return which proxy listens on ``port``. "redirected" means a redirect to a port that no proxy uses."""
         if self.inbound.covers(port):
             return "inbound-proxy"
         if port in (self.outbound, self.udp):
             return "outbound-proxy"
-        return "dns-proxy" if port == self.dns else "captured"
+        return "dns-proxy" if port == self.dns else "redirected"

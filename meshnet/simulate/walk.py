@@ -386,7 +386,7 @@ class Pod:
             case "delivered":
                 return self.proxies.classify(port) if result.packet.captured else "direct"
             case _:
-                return "captured" if result.packet.captured else "direct"
+                return "redirected" if result.packet.captured else "direct"
 
 
 def _dropped(packet: Packet, reason: str) -> PacketResult:

@@ -54,7 +54,7 @@ def test_json_fields(run_cli: Any, spec_file: str) -> None:
         (("--out", "--uid", "1000", "--dst", "10.9.9.9", "--dport", "443"), "outbound-proxy"),
         (("--out", "--uid", "1337", "--dst", "10.9.9.9", "--dport", "443"), "direct"),
         (("--out", "--dst", "2001:db8::9", "--dport", "443"), "outbound-proxy"),
-        (("--out", "--dst", "10.9.9.9", "--outbound-port", "9"), "captured"),
+        (("--out", "--dst", "10.9.9.9", "--outbound-port", "9"), "redirected"),
         (("--in", "--dport", "15090"), "direct"),
         (("--in", "--proto", "udp"), "direct"),
         (("--in", "--state", "INVALID"), "inbound-proxy"),

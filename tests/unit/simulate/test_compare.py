@@ -108,7 +108,7 @@ def test_simplest_counterexample_is_reported_with_both_paths() -> None:
         0,
         (),
     )
-    assert (difference.left.disposition, difference.right.disposition) == ("direct", "captured")
+    assert (difference.left.disposition, difference.right.disposition) == ("direct", "redirected")
 
 
 REDIRECT_OUTPUT = "-A OUTPUT -p tcp -j REDIRECT --to-ports 1"

@@ -273,7 +273,7 @@ def test_marks_and_connection_marks() -> None:
 
 def test_dnat_to_a_remote_address_counts_as_intercepted() -> None:
     trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outbound_flow())
-    assert (trace.disposition, trace.end, trace.port, trace.link) == ("captured", "left", 8080, "eth0")
+    assert (trace.disposition, trace.end, trace.port, trace.link) == ("redirected", "left", 8080, "eth0")
     assert format_address(4, trace.to) == "198.51.100.1"
 
 
@@ -313,7 +313,7 @@ def test_sockets_and_address_types() -> None:
     assert [walk(local, outbound_flow(to)).disposition for to in (POD, "127.0.0.9", REMOTE)] == [
         "direct",
         "direct",
-        "captured",
+        "redirected",
     ]
 
 
