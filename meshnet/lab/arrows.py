@@ -25,7 +25,7 @@ STEP = "step"
 HEAD_ARROWS, TAIL_ARROWS = 22, 4
 """A long diagram keeps only this many arrows from its start and its end."""
 
-INBOUND_PORTS, OUTBOUND_PORT = range(15006, 15010), 15001
+INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT = range(15006, 15010), 15001, 15053
 
 
 @value
@@ -103,7 +103,7 @@ class _ArrowBuilder:
         self._answered = {
             (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
-        self._intercepts_outbound = any(segment.destination_port == OUTBOUND_PORT for segment in segments)
+        self._intercepts_outbound = any(segment.destination_port in (OUTBOUND_PORT, DNS_PORT) for segment in segments)
 
     def arrows(self) -> list[Arrow]:
         """Return one arrow per packet worth drawing, with TCP retransmissions labelled."""
@@ -158,7 +158,9 @@ class _ArrowBuilder:
             loop = ["the sidecar connects to itself"] if initiator == responder == SIDECAR else []
             unanswered = ["there is no reply"] if (segment.source, segment.source_port) not in self._answered else []
             return ", and ".join((*loop, *unanswered))
-        if segment.kind == "RST" and segment.frame.is_outgoing:
+        # The lab closes some of its own outbound connections with a reset, which is not a problem.
+        is_outbound_connection = syn.kind == "SYN" and responder == CLIENT
+        if segment.kind == "RST" and segment.frame.is_outgoing and not is_outbound_connection:
             return "the pod resets the connection"
         return ""
 
@@ -168,7 +170,7 @@ class _ArrowBuilder:
         sizes = self._traits.segment_sizes
         if syn_ack is not None and syn_ack.segment_size in sizes:
             return SIDECAR
-        if syn.destination_port in (*INBOUND_PORTS, OUTBOUND_PORT) and self._traits.has_sidecar:
+        if syn.destination_port in (*INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT) and self._traits.has_sidecar:
             return SIDECAR
         if syn.frame.interface != "lo" and syn.frame.is_outgoing:
             return CLIENT

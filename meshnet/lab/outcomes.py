@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 Rating = Literal["good", "bad", "neutral"]
 NOT_MEASURED = "not measured"
-FAILURES = (LOOP, "reset", "refused", "timeout", "garbage", "no quorum", NOT_MEASURED)
+FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
 
 
 @value
@@ -74,7 +74,7 @@ def rate(step: Step, outcome: str) -> Rating:
 
     Outcomes that say nothing about the client's address, such as those of outbound connections, are "neutral".
     """
-    if outcome in FAILURES:
+    if outcome in FAILURES or outcome.startswith("status "):  # an HTTP error, such as "status 503"
         return "bad"
     if outcome == "each other":  # ZooKeeper's members see their real peers
         return "good"

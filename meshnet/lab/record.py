@@ -14,6 +14,7 @@ from meshnet.lab.scenario import LOOP
 from meshnet.lab.servers import Counts
 from meshnet.lab.steps import run_step
 from meshnet.lab.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
+from meshnet.lab.zookeeper import is_inbound_election_handshake
 from meshnet.model.errors import EXIT_FAILED, MeshnetError
 
 TYPE_CHECKING = False
@@ -67,7 +68,10 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
         connects_to_loopback=sidecar_settings(run).connect_to == "loopback",
         has_sidecar=sidecar.kind != "none",
     )
-    arrows, omitted = build_arrows(testbed.frames, traits, testbed.step_starts)
+    frames = testbed.frames
+    if run.variant.application.kind == "zookeeper":
+        frames = [frame for frame in frames if is_inbound_election_handshake(frame)]
+    arrows, omitted = build_arrows(frames, traits, testbed.step_starts)
     snapshot = testbed.snapshots[0] if testbed.snapshots else None
     return {
         "name": run.name,

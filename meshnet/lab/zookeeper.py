@@ -12,14 +12,16 @@ import time
 
 from meshnet.lab.client import Endpoints, open_socket
 from meshnet.lab.installed import java_binary, zookeeper_classpath
+from meshnet.lab.packets import parse_frame
 from meshnet.lab.process import Child, wait_until_ready
 from meshnet.lab.servers import is_listening, launch_server
-from meshnet.lab.topology import address
+from meshnet.lab.topology import ADDRESSES, address
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import ToolError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from meshnet.lab.capture import Frame
     from meshnet.lab.testbed import Testbed
 
 MAIN_CLASS = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
@@ -161,3 +163,18 @@ def _failed_rounds(member: Child) -> int:
 
 def _log_tails(children: dict[str, Child]) -> str:
     return "\n".join(child.stderr[-2000:] for child in children.values())
+
+
+def is_inbound_election_handshake(frame: Frame) -> bool:
+    """Return whether a frame is a SYN to the first pod's leader election port, or the reply to such a SYN.
+
+    The report draws only these frames. They show the source address that ZooKeeper sees for the other members.
+    """
+    segment = parse_frame(frame)
+    if segment is None:
+        return False
+    local_addresses = (*ADDRESSES["pod"].values(), *ADDRESSES["loopback"].values())
+    if segment.kind == "SYN":
+        return segment.destination in local_addresses and segment.destination_port == ELECTION_PORT
+    is_reply = segment.kind in ("SYN-ACK", "RST")
+    return is_reply and segment.source in local_addresses and segment.source_port == ELECTION_PORT

@@ -10,6 +10,7 @@ from meshnet.lab.capture import Frame
 from meshnet.lab.packets import ACK, PSH, RST, SYN, tcp_packet
 from meshnet.lab.picture import draw_sequence
 from meshnet.lab.topology import ADDRESSES
+from meshnet.lab.zookeeper import is_inbound_election_handshake
 
 CLIENT, POD = ADDRESSES["client"][4], ADDRESSES["pod"][4]
 TRAITS = SidecarTraits((1386, 1387))
@@ -116,3 +117,18 @@ def test_captured_packets_can_be_drawn() -> None:
     labels = " ".join("".join(text.itertext()) for text in diagram.iter("text"))
     assert labels.count("SYN") == 3
     assert "the sidecar connects to itself" in labels
+
+
+def test_closing_an_outbound_connection_with_a_reset_is_no_problem() -> None:
+    frames = [packet(time, "eth0", (POD, 4000), (CLIENT, 53), flags, out=True) for time, flags in enumerate((SYN, RST))]
+    assert [arrow.problem for arrow in build_arrows(frames, TRAITS)[0]] == ["", ""]
+
+
+def test_zookeeper_diagrams_show_only_inbound_election_handshakes() -> None:
+    frames = [
+        packet(1, "lo", ("127.0.0.6", 4000), (POD, 3888), SYN),
+        packet(2, "lo", (POD, 3888), ("127.0.0.6", 4000), SYN | ACK),
+        packet(3, "lo", ("127.0.0.1", 4001), ("127.0.0.1", 2181), SYN),
+        packet(4, "eth0", (POD, 4002), (CLIENT, 3888), SYN, out=True),
+    ]
+    assert list(filter(is_inbound_election_handshake, frames)) == frames[:2]

@@ -28,6 +28,8 @@ def expected_result(name):
         ("client", "second-pod", "10.244.9.11", "bad"),
         ("pod", "service", "10.244.9.1", "bad"),
         ("pod", "remote", "timeout", "bad"),
+        ("client", "pod", "status 503", "bad"),
+        ("client", "pod", "unreachable", "bad"),
         ("guest", "remote", "10.244.9.10", "neutral"),
         ("pod", "loopback", "127.0.0.1", "neutral"),
         ("pod", "resolver", "dns-proxy", "neutral"),
