@@ -95,8 +95,13 @@ class _ArrowBuilder:
         self._traits = traits
         self._syn_acks: dict[tuple[str, int], Segment] = {}
         self._syns: dict[tuple[str, int], Segment] = {}
+        self._syns_by_interface: dict[tuple[str, str, int], Segment] = {}
         for segment in segments:
-            if segment.kind == "SYN":
+            # UDP has no SYN, so a DNS query counts as one.
+            if segment.kind == "SYN" or (segment.transport == UDP and segment.destination_port in (53, DNS_PORT)):
+                self._syns_by_interface.setdefault(
+                    (segment.frame.interface, segment.source, segment.source_port), segment
+                )
                 self._syns.setdefault((segment.source, segment.source_port), segment)
             if segment.kind == "SYN-ACK":
                 self._syn_acks.setdefault((segment.destination, segment.destination_port), segment)
@@ -123,7 +128,9 @@ class _ArrowBuilder:
         """Build the arrow for one packet. ``time_ms`` is the time since the first packet."""
         sender, receiver = (segment.source, segment.source_port), (segment.destination, segment.destination_port)
         is_reply = receiver in self._syns and (segment.kind == "SYN-ACK" or sender not in self._syns)
-        syn = self._syns.get(receiver if is_reply else sender, segment)
+        origin = receiver if is_reply else sender
+        # Two connections can use the same source address and port, so prefer the one on this packet's interface.
+        syn = self._syns_by_interface.get((segment.frame.interface, *origin)) or self._syns.get(origin, segment)
         initiator, responder = self._initiator(syn), self._responder(syn)
         source, target = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface

@@ -132,3 +132,12 @@ def test_zookeeper_diagrams_show_only_inbound_election_handshakes() -> None:
         packet(4, "eth0", (POD, 4002), (CLIENT, 3888), SYN, out=True),
     ]
     assert list(filter(is_inbound_election_handshake, frames)) == frames[:2]
+
+
+def test_connections_with_the_same_source_port_are_told_apart_by_interface() -> None:
+    frames = [
+        packet(1, "lo", (POD, 5354), ("127.0.0.1", 15053), SYN),
+        packet(2, "eth0", (POD, 5354), (CLIENT, 53), SYN, out=True),
+    ]
+    lanes = [(arrow.source, arrow.target) for arrow in build_arrows(frames, TRAITS)[0]]
+    assert lanes == [("application", "sidecar"), ("sidecar", "client")]
