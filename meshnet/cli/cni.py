@@ -287,13 +287,13 @@ def manifests(
     """
     from meshnet.api import read_text
     from meshnet.cni import manifests as builder
-    from meshnet.cni.node import parse_interception
+    from meshnet.cni.node import parse_spec_fields
 
     cluster = builder.ClusterOptions(
         image,
         namespace,
         PROFILES[profile],
-        parse_interception(*read_text(interception, "spec")) if interception else None,
+        parse_spec_fields(*read_text(interception, "spec")) if interception else None,
         exclude_namespace,
         log_level,
         backend,

@@ -106,10 +106,10 @@ def count_dependent_containers(root: str) -> int:
     When podman or CRI-O stops a container, it calls the plugins that the container started with, even if they have been
     uninstalled since. containerd calls only the currently configured plugins, so its containers are not counted.
     """
-    return sum(_needs_plugin_to_stop(root, cached) for cached in read_cached_results(root))
+    return sum(_container_depends_on_plugin(root, cached) for cached in read_cached_results(root))
 
 
-def _needs_plugin_to_stop(root: str, cached: CachedResult) -> bool:
+def _container_depends_on_plugin(root: str, cached: CachedResult) -> bool:
     """Return whether the runtime will call the plugin when it stops the container in this libcni cache entry."""
     # Replace /var/run with /run: /var/run is a symlink that would lead outside ``root``.
     paths = [root + path.removeprefix("/var") for path in cached.netns_paths]

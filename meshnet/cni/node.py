@@ -43,7 +43,7 @@ def parse_entry(text: str, source: str) -> dict[str, Any]:
     return entry
 
 
-def parse_interception(text: str, source: str) -> dict[str, Any]:
+def parse_spec_fields(text: str, source: str) -> dict[str, Any]:
     """Parse the fields of a spec from YAML or JSON. Raises SpecError, naming ``source``, if they are invalid."""
     fields: dict[str, Any] = parse_yaml(text, source, "spec", convert_scalars=True)
     load_data(fields, f"{source}: interception")

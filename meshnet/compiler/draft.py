@@ -38,7 +38,7 @@ class Draft:
         self.spec = spec
         self.families = families
         self._chains: Chains = {}
-        self._entries: list[Entry] = []
+        self._builtin_chain_rules: list[Entry] = []
         self.policy_rules: list[PolicyRule] = []
         self.local_routes: list[Route] = []
         self.loopback_addresses: list[LoopbackAddress] = []
@@ -75,7 +75,7 @@ class Draft:
     ) -> None:
         """Append a rule to a built-in chain, such as OUTPUT. If ``first`` is true, insert it at the top instead."""
         rule = SpecRule(f"{table}.{rule_id}", tuple(matches), target, spec_field, family)
-        self._entries.append(Entry(table, hook, rule, first))
+        self._builtin_chain_rules.append(Entry(table, hook, rule, first))
 
     def group_by_family(self, cidrs: Iterable[Cidr]) -> list[tuple[Family, tuple[Cidr, ...]]]:
         """Group CIDRs by address family, omitting empty groups and families that the program doesn't cover."""
@@ -105,7 +105,7 @@ class Draft:
 
     def finish_as_written(self) -> Program:
         """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
-        return self._build_program(_sort_chains(self._chains), tuple(self._entries))
+        return self._build_program(_sort_chains(self._chains), tuple(self._builtin_chain_rules))
 
     def _build_program(self, chains: Chains, entries: tuple[Entry, ...]) -> Program:
         return Program(

@@ -91,7 +91,7 @@ APPLICATION = _fields(
     trustedHeader=SingleValue(_literal_type(ClientHeader)),
     uid=SingleValue(ID, optional=True),
 )
-POD = _fields(
+POD_FIELDS = _fields(
     spec=SPEC,
     applied=SingleValue(BOOL),
     sidecar=Section(Sidecar, SIDECAR),
@@ -102,14 +102,14 @@ POD = _fields(
     backends=ScalarList(_literal_type(scenario.LabBackend), 3),
     steps=STEPS,
 )
-VARIANT = Section(_as_overrides, (*_fields(name=TEXT, outcomes=STEPS), *POD))
+VARIANT = Section(_as_overrides, (*_fields(name=TEXT, outcomes=STEPS), *POD_FIELDS))
 TOPOLOGY = _fields(
     shape=SingleValue(_literal_type(Shape)),
     secondInterface=SingleValue(BOOL),
     guest=SingleValue(BOOL),
     thirdPod=SingleValue(BOOL),
 )
-SCENARIO = _fields(
+SCENARIO_FIELDS = _fields(
     about=TEXT,
     symptom=TEXT,
     fix=TEXT,
@@ -131,7 +131,7 @@ def bundled_scenarios() -> tuple[Scenario, ...]:
 def parse_scenario(text: str, name: str) -> Scenario:
     """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
     try:
-        fields = load_document(Section(dict, (*SCENARIO, *POD)), text, name)
+        fields = load_document(Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS)), text, name)
         about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
         layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
         problem_variant, fix_variant = fields.pop("problem_variant", ""), fields.pop("fix_variant", "")

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from meshnet.rules.trace import Trace
 
 NEIGHBOURS = ("client", "node", "second-pod")
-FOREIGN_TABLE, FOREIGN_MARK, FOREIGN_PRIORITY = 133, 1337, 32765
+ISTIO_TABLE, ISTIO_MARK, ISTIO_PRIORITY = 133, 1337, 32765
 """The policy rule used with the measured rule sets. 32765 is the default priority of ``ip rule add``."""
 
 MESHNET_PRIORITY = 109
@@ -107,7 +107,7 @@ def _simulated_pod(run: Run) -> Pod:
     variant, family = run.variant, run.family
     if variant.rules is not None:
         rules = parse_iptables(variant.rules.text, 4, "rules")
-        mark_routes = [(Mark(FOREIGN_MARK), FOREIGN_TABLE, FOREIGN_PRIORITY)] if variant.rules.policy_routing else []
+        mark_routes = [(Mark(ISTIO_MARK), ISTIO_TABLE, ISTIO_PRIORITY)] if variant.rules.policy_routing else []
         return Pod([rules], _simulated_host(run, mark_routes, variant.rules.route_localnet))
     spec = variant.spec
     if spec is None:

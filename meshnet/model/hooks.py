@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     TableName = Literal["raw", "mangle", "nat", "filter"]
     Hook = Literal["PREROUTING", "OUTPUT"]
 
-STEERING_TABLES: tuple[TableName, ...] = ("raw", "mangle", "nat")
+PREROUTING_TABLES: tuple[TableName, ...] = ("raw", "mangle", "nat")
 """The tables that decide where a packet goes."""
 
-TABLES: tuple[TableName, ...] = (*STEERING_TABLES, "filter")
+TABLES: tuple[TableName, ...] = (*PREROUTING_TABLES, "filter")
 """The tables that meshnet writes to, in traversal order. The filter table is only used to reject traffic."""
 
 BUILT_IN_CHAINS = {

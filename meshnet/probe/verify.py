@@ -326,7 +326,7 @@ class ProbeRun:
         elif segment.transport == "udp" and ("udp", segment.family, segment.port) in self._index_by_port:
             self._on_udp_reply(segment)
         elif segment.flags in ("S", ""):  # UDP and ICMP have no flags
-            self._on_departure(segment, raw_socket, veth)
+            self._on_outbound_probe(segment, raw_socket, veth)
 
     def _on_tcp_reply(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
         """Record the outcome of an inbound probe from its SYN-ACK or RST. The MSS identifies the listener."""
@@ -344,7 +344,7 @@ class ProbeRun:
         if self._probes[index].flow.direction == "in":
             self._outcomes.setdefault(index, segment.payload.decode("ascii", "replace"))
 
-    def _on_departure(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
+    def _on_outbound_probe(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
         """Record that an outbound probe reached the peer, which means that it was not intercepted."""
         index = self._index_by_port.get((segment.transport, segment.family, segment.source_port))
         if index is None or self._probes[index].flow.direction != "out":

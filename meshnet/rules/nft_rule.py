@@ -60,7 +60,7 @@ def tokenise(text: str) -> Iterator[str]:
         yield from part.split()
 
 
-def without_comment(text: str) -> str:
+def without_comment_and_counter(text: str) -> str:
     """Return the rule text without its comment and counter."""
     if text.endswith('"') and ' comment "' in text:
         text = text.rpartition(' comment "')[0]

@@ -70,8 +70,17 @@ class Connection:
     """
 
     __slots__ = (
-        "confirmed", "destination_done", "destination_translated", "mark", "original", "related", "reply", "seen_reply",
-        "source_done", "source_translated", "zones",
+        "confirmed",
+        "destination_translated",
+        "dnat_decided",
+        "mark",
+        "original",
+        "related",
+        "reply",
+        "seen_reply",
+        "snat_decided",
+        "source_translated",
+        "zones",
     )  # fmt: skip
 
     def __init__(self, original: FiveTuple, zones: tuple[int, int]) -> None:
@@ -84,7 +93,7 @@ class Connection:
         self.seen_reply = False
         self.related = False
         # "done": the nat table has been consulted for this side. "translated": it changed the address or port.
-        self.source_done = self.destination_done = False
+        self.snat_decided = self.dnat_decided = False
         self.source_translated = self.destination_translated = False
 
 

@@ -39,7 +39,7 @@ class Rule:
 
         if not self.text or self.text[0] in "-!":  # iptables syntax
             return iptables_rule.without_comment(self.text)
-        return nft_rule.without_comment(self.text)
+        return nft_rule.without_comment_and_counter(self.text)
 
 
 @value

@@ -120,7 +120,7 @@ class Connections:
         if packet.reply:
             five_tuple = (packet.protocol, packet.destination, packet.port, packet.source, packet.source_port)
         connection = Connection(five_tuple, packet.zones or DEFAULT_ZONES)
-        connection.confirmed = connection.source_done = connection.destination_done = True
+        connection.confirmed = connection.snat_decided = connection.dnat_decided = True
         connection.seen_reply = state == ESTABLISHED
         connection.related = state == RELATED
         connection.mark, nat_type = self.forced_mark_and_nat

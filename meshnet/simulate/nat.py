@@ -36,7 +36,7 @@ def needs_rule_lookup(packet: Packet) -> bool:
     connection = packet.connection
     if connection is None or packet.state not in (NEW, RELATED):
         return False
-    return not (connection.source_done if packet.hook in SNAT_HOOKS else connection.destination_done)
+    return not (connection.snat_decided if packet.hook in SNAT_HOOKS else connection.dnat_decided)
 
 
 def rewrite_packet(packet: Packet, connections: Connections) -> bool:
@@ -70,9 +70,9 @@ def _set_up_null_binding(packet: Packet, connection: Connection, connections: Co
     The source port is still changed if the tuple collides with another connection's.
     """
     if packet.hook not in SNAT_HOOKS:
-        connection.destination_done = True
+        connection.dnat_decided = True
         return
-    connection.source_done = True
+    connection.snat_decided = True
     if connections.is_tuple_in_use(connection.reply, connection):
         _reassign_source_port(connection, connections)
 
@@ -158,7 +158,7 @@ def _set_up_dnat(
     if translated != invert_tuple(connection.reply):
         connection.reply = invert_tuple(translated)
         connection.destination_translated = True
-    connection.destination_done = True
+    connection.dnat_decided = True
     packet.captured = True
 
 
@@ -215,7 +215,7 @@ def _set_up_snat(
     if translated != invert_tuple(connection.reply):
         connection.reply = invert_tuple(translated)
         connection.source_translated = True
-    connection.source_done = True
+    connection.snat_decided = True
     if connections.is_tuple_in_use(connection.reply, connection):
         _reassign_source_port(connection, connections)
     return ""

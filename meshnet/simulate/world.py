@@ -120,7 +120,7 @@ class World:
             return packet.tproxy_socket
         address, port = packet.destination, packet.port
         connection = packet.connection
-        if connection is not None and packet.state == ESTABLISHED and packet.reply and connection.source_done:
+        if connection is not None and packet.state == ESTABLISHED and packet.reply and connection.snat_decided:
             # With SNAT, the socket is bound to the original source, not to the reply's destination.
             _, address, port, _, _ = connection.original
         return self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)

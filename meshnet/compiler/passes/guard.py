@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.compiler.common import interface_rule_labels, needs_localnet
 from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
 from meshnet.model.cidr import LOOPBACK
-from meshnet.model.hooks import STEERING_TABLES
+from meshnet.model.hooks import PREROUTING_TABLES
 from meshnet.model.routing import Route
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.conntrack import in_state
@@ -42,7 +42,7 @@ def exclude_interfaces(draft: Draft) -> None:
     if not names:
         return
     suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
-    for table in STEERING_TABLES:
+    for table in PREROUTING_TABLES:
         draft.add((table, PREROUTING_CHAIN), f"in.guard.{suffix}", [Interface("in", names)], Return(), spec_field)
         draft.add((table, OUTPUT_CHAIN), f"out.guard.{suffix}", [Interface("out", names)], Return(), spec_field)
 

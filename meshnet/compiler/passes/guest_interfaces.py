@@ -9,7 +9,7 @@ from __future__ import annotations
 from meshnet.compiler.common import TO_DNS_PORT, captures_dns, interface_rule_labels
 from meshnet.compiler.draft import GUEST_CHAIN, PREROUTING_CHAIN
 from meshnet.compiler.passes.dns import resolver_matches
-from meshnet.model.hooks import STEERING_TABLES
+from meshnet.model.hooks import PREROUTING_TABLES
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import UDP
@@ -53,5 +53,5 @@ def _treat_as_outbound(
     """Add a jump to the guest chain for matching packets, followed by a RETURN so that they skip the inbound rules."""
     for table in GUEST_CHAIN_TABLES:
         draft.add((table, PREROUTING_CHAIN), rule_id, matches, Jump(GUEST_CHAIN), spec_field, family)
-    for table in STEERING_TABLES:
+    for table in PREROUTING_TABLES:
         draft.add((table, PREROUTING_CHAIN), f"{rule_id}-done", matches, Return(), spec_field, family)

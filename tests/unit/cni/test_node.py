@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni.kubernetes import Credentials, load_credentials
-from meshnet.cni.node import credentials_path, installed_config, parse_entry, parse_interception, why_not_ready
+from meshnet.cni.node import credentials_path, installed_config, parse_entry, parse_spec_fields, why_not_ready
 from meshnet.kernel.run import CommandResult
 from meshnet.model.errors import CniError, MissingToolError, SpecError, ToolError
 from tests.unit.cni.nodes import CONFLIST, Node
@@ -63,14 +63,14 @@ def test_invalid_entry(text: object, message: str) -> None:
 
 
 def test_interception_in_yaml_or_json() -> None:
-    assert parse_interception("dns: {capture: all}", "x") == {"dns": {"capture": "all"}}
-    assert parse_interception('{"dns": {"capture": "all"}}', "x") == {"dns": {"capture": "all"}}
+    assert parse_spec_fields("dns: {capture: all}", "x") == {"dns": {"capture": "all"}}
+    assert parse_spec_fields('{"dns": {"capture": "all"}}', "x") == {"dns": {"capture": "all"}}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "a: [", "outbond: {}", "a: " + "9" * 5000, "[" * 5000])
 def test_invalid_interception(text: str) -> None:
     with pytest.raises(SpecError):
-        parse_interception(text, "x")
+        parse_spec_fields(text, "x")
 
 
 def test_installed_config_comes_from_the_entry(node: Node) -> None:

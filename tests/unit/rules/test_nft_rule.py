@@ -23,7 +23,7 @@ from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.nft_rule import parse_rule, tokenise, without_comment
+from meshnet.rules.nft_rule import parse_rule, tokenise, without_comment_and_counter
 
 PORTS = ((80, 80), (9000, 9100))
 ADDRESS_RANGES = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
@@ -150,7 +150,9 @@ def test_tokenise_and_strip_comment() -> None:
     assert list(tokenise('tcp dport {80,443} log prefix "a {b" accept')) == [
         *("tcp", "dport", "{", "80", ",", "443", "}", "log", "prefix", '"a {b"', "accept"),
     ]
-    assert without_comment("counter accept") == without_comment('accept comment "x"') == "accept"
+    assert (
+        without_comment_and_counter("counter accept") == without_comment_and_counter('accept comment "x"') == "accept"
+    )
 
 
 UNKNOWN = [
