@@ -264,7 +264,11 @@ def doctor(
         subject, active_rules = _read_namespace(namespace)
         observed = _observe_pod(namespace, subject, active_rules, envoy_config)
     return diagnose_pod(
-        observed, pod, active_rules.intercepting, thorough=thorough, prefix=namespace_ref(netns, pid).command_prefix
+        observed,
+        pod,
+        active_rules.interception_counts,
+        thorough=thorough,
+        prefix=namespace_ref(netns, pid).command_prefix,
     )
 
 

@@ -49,7 +49,7 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
         # Keep CAP_DAC_OVERRIDE until the exec, in case the program is in a root-only directory such as /root.
         exec_capabilities = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
         drop_privileges(config["uid"], config["gid"], (*config["capabilities"], *exec_capabilities))
-        set_ambient_capabilities(config["capabilities"], until_exec=exec_capabilities)
+        set_ambient_capabilities(config["capabilities"], keep_until_exec=exec_capabilities)
     die_with_parent()
     if os.getppid() != config["parent"]:  # the parent exited before die_with_parent took effect
         sys.exit("not starting the server: the lab has already exited")

@@ -21,7 +21,7 @@ ConversationEnded (stops a simulated conversation)
 NotAllowed (the embedded proxy denies a connection)
 IncompleteHello (a TLS ClientHello is truncated)
 AmbiguousHello (servers could parse a ClientHello in different ways)
-ConnectRefused (a ConnectionRefusedError)
+TunnelForbidden (a ConnectionRefusedError)
 SandboxInterrupted (a signal arrived during sandbox setup)
 DeadlineExceeded (a BaseException)
 """
@@ -231,7 +231,7 @@ class AmbiguousHello(ValueError):
     """A TLS ClientHello is malformed, so a lenient server might read a different server name from it than meshnet."""
 
 
-class ConnectRefused(ConnectionRefusedError):
+class TunnelForbidden(ConnectionRefusedError):
     """The proxy doesn't allow CONNECT to this host and port."""
 
 

@@ -33,7 +33,7 @@ class ActiveRules:
     ``rules``: the rule sets to simulate, one per family.
     ``notes``: messages about rules that could not be read.
     ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
-    ``intercepting``: by family and backend, the number of interception rules. For nftables, tables are counted instead.
+    ``interception_counts``: for each family, how many interception rules (nftables: tables) each backend has.
     ``tables``: the nftables tables of meshnet and Istio.
     ``has_legacy_rules``: whether iptables-legacy has any rules.
     ``foreign_tables``: the names of all other nftables tables.
@@ -42,7 +42,7 @@ class ActiveRules:
     rules: tuple[RuleSet, ...]
     notes: tuple[str, ...]
     order_warnings: tuple[str, ...]
-    intercepting: Mapping[Family, Mapping[str, int]]
+    interception_counts: Mapping[Family, Mapping[str, int]]
     tables: tuple[ListedTable, ...]
     has_legacy_rules: bool
     foreign_tables: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
     ]
     foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
     notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
-    intercepting: dict[Family, dict[str, int]] = {
+    interception_counts: dict[Family, dict[str, int]] = {
         state.family: {
             f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in state.variants
         }
@@ -93,7 +93,7 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
         dump.variant == "legacy" and "-A " in dump.text for state in family_states for dump in state.variants
     )
     return ActiveRules(
-        tuple(rules), tuple(notes), tuple(order_warnings), intercepting, tables, has_legacy_rules, foreign_tables
+        tuple(rules), tuple(notes), tuple(order_warnings), interception_counts, tables, has_legacy_rules, foreign_tables
     )
 
 

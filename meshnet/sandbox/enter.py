@@ -143,7 +143,7 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
     try:
         _map_ids(sandbox, channel)
         # The nft subprocess needs CAP_NET_ADMIN. Unless it runs as root, it inherits only ambient capabilities.
-        set_ambient_capabilities((CAP_NET_ADMIN,), until_exec=ALL_CAPABILITIES)
+        set_ambient_capabilities((CAP_NET_ADMIN,), keep_until_exec=ALL_CAPABILITIES)
         network = SandboxNetwork(sandbox)
         network.set_up()
         isolation.hide_resolvers()

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import socket
 
-from meshnet.model.errors import ConnectRefused
+from meshnet.model.errors import TunnelForbidden
 from meshnet.model.text import printable
 from meshnet.sandbox.proxy_address import join_host_port
 from meshnet.sandbox.receive import wait_readable
@@ -22,7 +22,7 @@ END_OF_HEADERS = b"\r\n\r\n"
 async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str, port: int) -> None:
     """Send a CONNECT request for ``host`` and ``port`` over ``tunnel``, and wait for the proxy to accept it.
 
-    Raises ConnectRefused if the proxy forbids the request (403 or 405), and another OSError for other failures.
+    Raises TunnelForbidden if the proxy forbids the request (403 or 405), and another OSError for other failures.
     """
     target = join_host_port(host, port)
     lines = [f"CONNECT {target} HTTP/1.1".encode(), f"Host: {target}".encode(), *auth_headers(proxy)]
@@ -39,7 +39,7 @@ async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str
         raise ConnectionRefusedError(f"{refusal} ({advice})")
     if status.startswith(("403", "405")):
         advice = "" if port == 443 else " (many proxies allow CONNECT to port 443 only)"
-        raise ConnectRefused(refusal + advice)
+        raise TunnelForbidden(refusal + advice)
     raise ConnectionRefusedError(refusal)
 
 

@@ -7,7 +7,7 @@ import os
 import socket
 from itertools import chain, zip_longest
 
-from meshnet.model.errors import ConnectRefused
+from meshnet.model.errors import TunnelForbidden
 from meshnet.sandbox.http_tunnel import open_http_tunnel
 from meshnet.sandbox.lookup import look_up
 from meshnet.sandbox.plain_http import forward_request
@@ -100,7 +100,7 @@ async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> s
     except BaseException as error:
         reset_on_close(tunnel)  # a normal close would wait for the proxy to close its side
         tunnel.close()
-        if not isinstance(error, ConnectRefused) or port != HTTP_PORT:
+        if not isinstance(error, TunnelForbidden) or port != HTTP_PORT:
             raise
     return forward_request(await _connect_to_proxy(proxy), proxy, host, port)
 

@@ -51,13 +51,13 @@ def limit_capabilities(capabilities: Iterable[int]) -> None:
     _capset(tuple(capabilities))
 
 
-def set_ambient_capabilities(capabilities: Iterable[int], *, until_exec: Iterable[int] = ()) -> None:
+def set_ambient_capabilities(capabilities: Iterable[int], *, keep_until_exec: Iterable[int] = ()) -> None:
     """Make ``capabilities`` ambient, so that a non-root process keeps them across exec.
 
-    The process also keeps the capabilities in ``until_exec``, but loses them on exec. All others are dropped now.
+    The process also keeps the capabilities in ``keep_until_exec``, but loses them on exec. All others are dropped now.
     """
     ambient = tuple(capabilities)
-    _capset((*ambient, *until_exec), inheritable=ambient)
+    _capset((*ambient, *keep_until_exec), inheritable=ambient)
     for capability in ambient:
         _prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability)
 

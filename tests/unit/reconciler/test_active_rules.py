@@ -61,7 +61,7 @@ def table_names(active: ActiveRules, family: int) -> list[str]:
 def test_empty_namespace(pod: FakePod) -> None:
     active = pod.read()
     assert [rules.family for rules in active.rules] == [4, 6]
-    assert (active.intercepting[4], active.order_warnings, active.tables, active.has_legacy_rules) == (
+    assert (active.interception_counts[4], active.order_warnings, active.tables, active.has_legacy_rules) == (
         {"nftables": 0},
         (),
         (),
@@ -75,7 +75,7 @@ def test_nftables_table_is_merged_with_iptables_rules(pod: FakePod) -> None:
     active = pod.read()
     assert table_names(active, 4) == ["nat", "inet meshnet"]
     assert table_names(active, 6) == ["inet meshnet"]
-    assert active.intercepting == {4: {"iptables-nft": 1, "nftables": 1}, 6: {"nftables": 1}}
+    assert active.interception_counts == {4: {"iptables-nft": 1, "nftables": 1}, 6: {"nftables": 1}}
 
 
 def test_rules_are_numbered_per_family(pod: FakePod) -> None:
