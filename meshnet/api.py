@@ -502,9 +502,9 @@ def _local_facts(spec: Spec) -> Facts:
 
         facts = Facts(resolvers=gather_facts(namespace_ref()).resolvers)
     if spec.inbound.excludes_node:
-        from meshnet.kernel.node import with_local_host_as_node
+        from meshnet.kernel.node import with_this_machine_as_node
 
-        facts = with_local_host_as_node(facts)
+        facts = with_this_machine_as_node(facts)
     return facts
 
 

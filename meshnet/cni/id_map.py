@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from meshnet.model.spec import Spec
 
 
-def require_mapped_ids(spec: Spec) -> None:
+def require_mapped_uids_and_gids(spec: Spec) -> None:
     """Raise UnsupportedError listing every uid and gid in the spec that this user namespace does not map."""
     problems = []
     for kind in ("uid", "gid"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.cni import result
 from meshnet.cni.attachments import Attachment, AttachmentStore
-from meshnet.cni.id_map import require_mapped_ids
+from meshnet.cni.id_map import require_mapped_uids_and_gids
 from meshnet.cni.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE
 from meshnet.model.errors import CniError
@@ -45,7 +45,7 @@ def add(request: Request, config: Config, logger: Logger) -> str:
     spec = decision.spec
     store = AttachmentStore(config.state_dir)
     with open_pod_netns(request.netns) as namespace:
-        _reject_foreign_namespace(request, config, store, namespace)
+        _reject_namespace_of_other_container(request, config, store, namespace)
         store.save(
             Attachment(
                 config.network,
@@ -80,7 +80,7 @@ def check(request: Request, config: Config, logger: Logger) -> str:
             raise CniError(
                 BAD_NAMESPACE, f"CNI_NETNS differs from the namespace that container {request.container} was set up in"
             )
-        _reject_foreign_namespace(request, config, store, namespace)
+        _reject_namespace_of_other_container(request, config, store, namespace)
         drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
     if drift:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
@@ -114,7 +114,7 @@ HANDLERS: dict[str, Handler] = {"ADD": add, "CHECK": check, "GC": gc, "STATUS": 
 
 def _apply_spec(session: Session, spec: Spec) -> list[str]:
     """Apply the spec and return lines for the debug log."""
-    require_mapped_ids(spec)
+    require_mapped_uids_and_gids(spec)
     receipt = session.apply(spec)
     log_lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
     change_count = len(receipt.changes.differences)
@@ -137,7 +137,9 @@ def _expected_spec(request: Request, config: Config, record: Attachment | None) 
     return decision.spec, decision.reason
 
 
-def _reject_foreign_namespace(request: Request, config: Config, store: AttachmentStore, namespace: Namespace) -> None:
+def _reject_namespace_of_other_container(
+    request: Request, config: Config, store: AttachmentStore, namespace: Namespace
+) -> None:
     """Raise CniError if the network namespace is recorded for a different container.
 
     The kernel reuses inode numbers, so both the inode and the path have to match.

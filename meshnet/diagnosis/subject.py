@@ -83,21 +83,21 @@ def rules_from_spec(
     """
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.model.host import to_address_set
-    from meshnet.reconciler.reconcile import fresh_steps
+    from meshnet.reconciler.reconcile import steps_for_empty_namespace
     from meshnet.render.plan import render
     from meshnet.rules.iptables import parse_iptables
 
     program = compile_spec(spec, facts)
     name = spec.source.file or spec.name
-    notes = (facts.node_notice,) if spec.inbound.excludes_node else ()
+    notes = (facts.node_addresses_notice,) if spec.inbound.excludes_node else ()
     if backend == "nftables":
         from meshnet.rules.nft_ruleset import parse_nftables
 
-        (text,) = (step.text for step in fresh_steps(render(program, backend)) if step.tool == "nft")
+        (text,) = (step.text for step in steps_for_empty_namespace(render(program, backend)) if step.tool == "nft")
         rulesets = tuple(rules for rules in parse_nftables(text) if rules.family in program.families)
         return Subject(name, rulesets, spec, program, notes)
     plan = render(program)
-    steps = fresh_steps(plan)
+    steps = steps_for_empty_namespace(plan)
     rulesets = ()
     for family in program.families:
         if family in families:

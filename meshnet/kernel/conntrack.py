@@ -84,7 +84,7 @@ def list_entries(family: Family) -> tuple[Entry, ...]:
     """
     try:
         with Netlink(NETFILTER, "conntrack entries") as netlink:
-            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), read_twice=False)
+            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), repeat_until_stable=False)
     except OSError as error:
         if error.errno in UNSUPPORTED_ERRNOS:
             return ()

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     Backend = Literal["iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
-RULE_MARKER = "] -A "
+COUNTERS_RULE_SEPARATOR = "] -A "
 """Separates a rule's counters from its chain in ``iptables-save -c`` output."""
 MAX_SYMLINKS = 40
 """The kernel's own limit (MAXSYMLINKS in linux/namei.h)."""
@@ -219,7 +219,7 @@ def _count_managed_rules(text: str) -> int:
     candidate_lines = _lines_containing(text, names.CHAIN_PREFIX) | _lines_containing(text, names.COMMENT_PREFIX)
     count = 0
     for line in candidate_lines.values():
-        counters, _, rule = line.partition(RULE_MARKER)
+        counters, _, rule = line.partition(COUNTERS_RULE_SEPARATOR)
         if counters.startswith("[") and is_managed_rule(rule):
             count += 1
     return count
@@ -304,7 +304,7 @@ def _variant_state(family: Family, variant: Variant, output: str | MeshnetError 
     if isinstance(output, MeshnetError):
         return VariantState(variant, installed=True, problem="; ".join(line.strip() for line in output.lines()))
     managed = _count_managed_rules(output)
-    foreign = output.count(RULE_MARKER) - managed
+    foreign = output.count(COUNTERS_RULE_SEPARATOR) - managed
     if not managed:
         # An interrupted removal can leave empty meshnet chains. Count them, so this variant is chosen and cleaned up.
         managed = output.count(f"\n:{names.CHAIN_PREFIX}")

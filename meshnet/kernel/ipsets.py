@@ -69,7 +69,7 @@ def read_sets(prefix: str) -> tuple[SetText, ...]:
         with Netlink(NETFILTER, "ipsets") as netlink:
             request = attribute(PROTOCOL, bytes((VERSION,)))
             request += attribute(FLAGS | NLA_F_NET_BYTEORDER, struct.pack("!I", NAMES_ONLY))
-            replies = netlink.dump(LIST, nfgenmsg(INET) + request, read_twice=False)
+            replies = netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False)
             names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in replies]
             matching = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
             return tuple(_read_set(netlink, name) for name in matching)
@@ -112,7 +112,7 @@ def _read_set(netlink: Netlink, name: str) -> SetText:
     """Read one set's type, family and members, which may span several messages."""
     request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
     set_type, family, members = "", 0, []
-    for body in netlink.dump(LIST, nfgenmsg(INET) + request, read_twice=False):
+    for body in netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False):
         attrs = parse_attributes(body, NFGENMSG_SIZE)
         if TYPE in attrs:
             set_type = decode_string(attrs[TYPE])

@@ -30,21 +30,21 @@ class _Netlink:
     Netlink errors become a ToolError of the form "cannot <action> in <namespace>: <reason>".
     """
 
-    __slots__ = ("_error_prefix", "_socket", "_switch")
+    __slots__ = ("_error_prefix", "_namespace_switch", "_socket")
 
     def __init__(self, namespace: Namespace, action: str) -> None:
-        self._switch = NamespaceSwitch(namespace)
+        self._namespace_switch = NamespaceSwitch(namespace)
         self._error_prefix = f"cannot {action} in {namespace.ref}"
         self._socket: Any = None
 
     def __enter__(self) -> Any:
         from pyroute2 import IPRoute
 
-        self._switch.__enter__()
+        self._namespace_switch.__enter__()
         try:
             self._socket = IPRoute()
         except BaseException:
-            self._switch.__exit__(None, None, None)
+            self._namespace_switch.__exit__(None, None, None)
             raise
         return self._socket
 
@@ -54,7 +54,7 @@ class _Netlink:
         try:
             self._socket.close()
         finally:
-            self._switch.__exit__(kind, error, trace)
+            self._namespace_switch.__exit__(kind, error, trace)
         code = getattr(error, "code", None)  # the errno of a pyroute2 NetlinkError
         if isinstance(error, Exception) and isinstance(code, int) and not isinstance(error, ToolError):
             raise ToolError(f"{self._error_prefix}: {os.strerror(code)}") from error

@@ -80,18 +80,18 @@ class Netlink:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    def dump(self, message_type: int, body: bytes, *, read_twice: bool = True) -> list[bytes]:
+    def dump(self, message_type: int, body: bytes, *, repeat_until_stable: bool = True) -> list[bytes]:
         """Request a dump and return its message payloads. Raises OSError if the kernel rejects the request.
 
         The dump is retried if the kernel reports that the data changed meanwhile. The kernel does not always report
-        this, so with ``read_twice``, a dump that spans several datagrams is repeated until two results agree.
+        this, so with ``repeat_until_stable``, a dump that spans several datagrams is repeated until two results agree.
         """
         previous: list[bytes] | None = None
         for _ in range(MAX_DUMP_ATTEMPTS):
             self._sequence += 1
             self._socket.send(message(message_type, REQUEST | DUMP, self._sequence, body))
             payloads, datagram_count, consistent = self._receive_dump()
-            needs_confirmation = read_twice and datagram_count > 1 and payloads != previous
+            needs_confirmation = repeat_until_stable and datagram_count > 1 and payloads != previous
             if consistent and not needs_confirmation:
                 return payloads
             previous = payloads

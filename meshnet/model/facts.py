@@ -37,7 +37,7 @@ class Facts:
     node_from: str = ""
 
     @property
-    def node_notice(self) -> str:
+    def node_addresses_notice(self) -> str:
         """A message that shows which addresses ``inbound.excludeSources: [node]`` expands to."""
         addresses = ", ".join(cidr.address for cidr in self.node)
         return f"inbound.excludeSources: node is {addresses} ({self.node_from})"

@@ -68,7 +68,7 @@ Replies have no zone, because they cannot be distinguished from other incoming p
 ISTIO_ZONE_SIDECAR = 1
 """Conntrack zone for the sidecar's DNS queries and their replies. Only the istio profile uses it."""
 
-INBOUND_PORT, OUTBOUND_PORT, TUNNEL_PORT, DNS_PORT = 15006, 15001, 15008, 15053
+INBOUND_PORT, OUTBOUND_PORT, TUNNEL_PORT, DNS_PROXY_PORT = 15006, 15001, 15008, 15053
 SIDECAR_AGENT_PORTS = (15020, 15021, 15090)
 """The sidecar agent's metrics, readiness and statistics ports. They are excluded from interception by default."""
 

@@ -160,7 +160,7 @@ class Outbound:
 @value
 class Dns:
     capture: DnsCapture = "off"
-    port: int = names.DNS_PORT
+    port: int = names.DNS_PROXY_PORT
     resolvers: tuple[Cidr, ...] = ()
 
 

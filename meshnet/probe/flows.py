@@ -197,8 +197,8 @@ class FlowGenerator:
         passthrough = self.spec.passthrough.for_family(self.family).network  # 127.0.0.6 or ::6 by default
         for name, identity in self._sidecar_identities():
             to_outside = replace(self._app_flow(outside, self.unlisted_port), **identity)
-            to_own_pod = replace(self._local_flow(self.pod_address, port), **identity)
-            to_loopback = replace(self._local_flow(self._loopback_address(), port), **identity)
+            to_own_pod = replace(self._app_flow_via_lo(self.pod_address, port), **identity)
+            to_loopback = replace(self._app_flow_via_lo(self._loopback_address(), port), **identity)
             yield f"sidecar {name}: to outside", to_outside
             yield f"sidecar {name}: to its own pod", to_own_pod
             yield f"sidecar {name}: to loopback", to_loopback
@@ -216,19 +216,19 @@ class FlowGenerator:
 
     def loopback(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows to localhost and to the pod's own address."""
-        yield "application: to its own pod", self._local_flow(self.pod_address, self.unlisted_port)
-        yield "application: to loopback", self._local_flow(self._loopback_address(), self.unlisted_port)
+        yield "application: to its own pod", self._app_flow_via_lo(self.pod_address, self.unlisted_port)
+        yield "application: to loopback", self._app_flow_via_lo(self._loopback_address(), self.unlisted_port)
         for port in boundary_ports(self.spec.outbound.loopback_ports):
-            flow = self._local_flow(self._loopback_address(), port)
+            flow = self._app_flow_via_lo(self._loopback_address(), port)
             yield f"application: listed loopback port {port}", flow
-            yield f"application: its own pod, loopback port {port}", self._local_flow(self.pod_address, port)
+            yield f"application: its own pod, loopback port {port}", self._app_flow_via_lo(self.pod_address, port)
             for name, identity in self._sidecar_identities():
                 yield f"sidecar {name}: listed loopback port {port}", replace(flow, **identity)
         if self.spec.outbound.cidrs == "*":
             return
         for cidr in sample(self.spec.outbound.cidrs):
             if cidr.family == self.family and LOOPBACK[self.family].covers(cidr):
-                yield f"application: listed loopback CIDR {cidr}", self._local_flow(cidr.last, self.unlisted_port)
+                yield f"application: listed loopback CIDR {cidr}", self._app_flow_via_lo(cidr.last, self.unlisted_port)
 
     def dns(self) -> Iterator[tuple[str, Flow]]:
         """Yield DNS queries over UDP and TCP, if DNS capture is enabled."""
@@ -236,7 +236,7 @@ class FlowGenerator:
             return
         resolvers = self._resolvers()
         for transport in TRANSPORTS:
-            direct = replace(self._local_flow(self._loopback_address(), self.spec.dns.port), transport=transport)
+            direct = replace(self._app_flow_via_lo(self._loopback_address(), self.spec.dns.port), transport=transport)
             yield f"DNS over {transport}: application queries the proxy directly", direct
             for address in resolvers:
                 query = self._dns_query(address, transport)
@@ -281,7 +281,7 @@ class FlowGenerator:
         flow = Flow("out", self.family, "tcp", self.pod_address, destination, port, self.layout.main.interface)
         return replace(flow, uid=self.unlisted_id, gid=self.app_gid)
 
-    def _local_flow(self, destination: int, port: int) -> Flow:
+    def _app_flow_via_lo(self, destination: int, port: int) -> Flow:
         """Return a TCP flow that the application sends over ``lo``, to localhost or to the pod's own address."""
         is_loopback = LOOPBACK[self.family].contains(self.family, destination)
         source = self._loopback_address() if is_loopback else self.pod_address
@@ -290,7 +290,7 @@ class FlowGenerator:
     def _dns_query(self, resolver: int, transport: Transport) -> Flow:
         """Return a DNS query from the application to a resolver."""
         is_loopback = LOOPBACK[self.family].contains(self.family, resolver)
-        flow = self._local_flow(resolver, 53) if is_loopback else self._app_flow(resolver, 53)
+        flow = self._app_flow_via_lo(resolver, 53) if is_loopback else self._app_flow(resolver, 53)
         return replace(flow, transport=transport)
 
     def _loopback_address(self) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.value import replace, value
 from meshnet.reconciler.changes import tool_inputs
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.iptables import render_rule
 from meshnet.render.plan import render
 
@@ -59,8 +59,8 @@ def compile_for_backend(spec: Spec, facts: Facts, backend: str, families: tuple[
     program = replace(program, families=tuple(family for family in program.families if family in families))
     plan = render(program, backend)
     rules = tuple(_nft_rules(spec, program, plan) if plan.nft else _iptables_rules(spec, program))
-    steps = (step for step in fresh_steps(plan) if step.family in (*families, "inet"))
-    notices = (facts.node_notice,) if spec.inbound.excludes_node else ()
+    steps = (step for step in steps_for_empty_namespace(plan) if step.family in (*families, "inet"))
+    notices = (facts.node_addresses_notice,) if spec.inbound.excludes_node else ()
     return CompileResult(program.name, backend, program.families, rules, tool_inputs(backend, steps), notices)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import (
-    DNS_PORT,
+    DNS_PROXY_PORT,
     INBOUND_MARK,
     ISTIO_PREFIX,
     OUTBOUND_MARK,
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 RESERVED_TABLES = (0, 253, 254, 255)
 DIRECTION_BY_HOOK: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}
-DNS_SERVER_PORTS, DNS_PROXY_PORTS = ((53, 53),), ((DNS_PORT, DNS_PORT),)
+DNS_SERVER_PORT_RANGES, DNS_PROXY_PORT_RANGES = ((53, 53),), ((DNS_PROXY_PORT, DNS_PROXY_PORT),)
 TO_LOOPBACK = Interface("out", ("lo",))
 NO_OP_RULE = Rule((), Continue())
 NFLOG_GROUP = 1337
@@ -188,7 +188,7 @@ def _is_trace_rule(rule: Rule) -> bool:
 def _uses_dns_proxy_port(rule: Rule) -> bool:
     """Return whether a rule matches on the DNS proxy's port or redirects to it."""
     ports = [match.ranges for match in rule.matches if isinstance(match, Port)]
-    return DNS_PROXY_PORTS in ports or rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT))
+    return DNS_PROXY_PORT_RANGES in ports or rule.target == redirect_to(PortRange(DNS_PROXY_PORT, DNS_PROXY_PORT))
 
 
 def _is_dns_rule(hook: str, rule: Rule) -> bool:
@@ -198,7 +198,7 @@ def _is_dns_rule(hook: str, rule: Rule) -> bool:
     if (
         UDP not in rule.matches
         or len(port_matches) != 1
-        or port_matches[0].ranges not in (DNS_SERVER_PORTS, DNS_PROXY_PORTS)
+        or port_matches[0].ranges not in (DNS_SERVER_PORT_RANGES, DNS_PROXY_PORT_RANGES)
         or port_matches[0].negated
     ):
         return False
@@ -208,7 +208,10 @@ def _is_dns_rule(hook: str, rule: Rule) -> bool:
         return False
     if isinstance(rule.target, Return):
         return Owner in other_match_types and other_match_types <= {Address, Owner}
-    return rule.target == redirect_to(PortRange(DNS_PORT, DNS_PORT)) and other_match_types <= {Address, Owner}
+    return rule.target == redirect_to(PortRange(DNS_PROXY_PORT, DNS_PROXY_PORT)) and other_match_types <= {
+        Address,
+        Owner,
+    }
 
 
 def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:

@@ -11,7 +11,7 @@ from meshnet.model.names import (
     AMBIENT_POD_CHAIN,
     CHAIN_PREFIX,
     COMMENT_PREFIX,
-    DNS_PORT,
+    DNS_PROXY_PORT,
     ISTIO_PREFIX,
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 HOOKS = ("PREROUTING", "OUTPUT")
 USER_CHAIN_POLICY = "-"  # what iptables-save prints as the policy of a user-defined chain
-DNS_PROXY_PORT_MATCH = f"--sport {DNS_PORT} "
+DNS_PROXY_PORT_MATCH = f"--sport {DNS_PROXY_PORT} "
 
 
 def find_managed_rules(

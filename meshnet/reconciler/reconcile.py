@@ -75,7 +75,7 @@ def _localnet_step(*, enable: bool) -> Step:
     return Step("sysctl", family=4, text=f"{ROUTE_LOCALNET}={int(enable)}\n")
 
 
-def fresh_steps(plan: Plan) -> tuple[Step, ...]:
+def steps_for_empty_namespace(plan: Plan) -> tuple[Step, ...]:
     """Return the steps that apply a plan to an empty namespace."""
     return reconcile(plan, Observed()).steps
 

@@ -264,7 +264,7 @@ class Session:
 
             self.facts = with_node_addresses(self.facts, self._node_netlink)
             if self.facts.node:
-                self._add_notices(self.facts.node_notice)
+                self._add_notices(self.facts.node_addresses_notice)
         return self.facts
 
     def _build_plan(self, spec: Spec, facts: Facts) -> Plan:

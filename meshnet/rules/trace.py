@@ -59,7 +59,7 @@ class ProxyPorts:
 
     inbound: PortRange = PortRange(names.INBOUND_PORT, names.INBOUND_PORT)
     outbound: int = names.OUTBOUND_PORT
-    dns: int = names.DNS_PORT
+    dns: int = names.DNS_PROXY_PORT
     udp: int | None = None
 
     def classify(self, port: int) -> Disposition:

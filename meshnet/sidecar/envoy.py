@@ -319,7 +319,7 @@ def _clusters(options: EnvoyOptions) -> list[Config]:
         ]
         for family in settings.families:
             cluster = _original_dst_cluster(options, f"InboundPassthroughClusterIpv{family}")
-            clusters.append(_with_passthrough_source(cluster, options, family))
+            clusters.append(_with_source_address(cluster, options, family))
     if settings.listens_outbound:
         clusters.append(_with_sidecar_mark(_original_dst_cluster(options, "PassthroughCluster"), options))
     return clusters
@@ -333,7 +333,7 @@ def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Fam
         if not options.settings.original_source:  # the mark prevents this connection from being intercepted
             cluster = _with_sidecar_mark(cluster, options)
     else:
-        cluster = _with_passthrough_source(_original_dst_cluster(options, name), options, family)
+        cluster = _with_source_address(_original_dst_cluster(options, name), options, family)
     if options.address_header == "proxy-protocol":
         raw = {"@type": TYPE_URL_PREFIX + "extensions.transport_sockets.raw_buffer.v3.RawBuffer"}
         config = {
@@ -364,7 +364,7 @@ def _cluster_timeouts(options: EnvoyOptions) -> Config:
     return {"connect_timeout": f"{options.settings.connect_seconds:g}s"}
 
 
-def _with_passthrough_source(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
+def _with_source_address(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
     """Make the cluster connect from 127.0.0.6 or ::6 (by default), unless the client's address is preserved.
 
     These are the spec's ``passthrough`` addresses. Connections from them are not intercepted.

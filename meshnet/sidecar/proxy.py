@@ -75,7 +75,7 @@ class Proxy:
             for listener in listeners:
                 configure_socket(listener.socket)
                 self._watch_listener(listener)
-            await self._expire_idle_forever()
+            await self._close_idle_periodically()
         finally:
             self._accepting = False
             for listener in listeners:
@@ -83,7 +83,7 @@ class Proxy:
             await self._close_all()
             self._relay.close()
 
-    async def _expire_idle_forever(self) -> None:
+    async def _close_idle_periodically(self) -> None:
         """Close idle connections periodically, until cancelled."""
         idle_timeout, half_closed_timeout = self.settings.idle_seconds, self.settings.half_closed_seconds
         interval = min(idle_timeout, half_closed_timeout) / CHECKS_PER_TIMEOUT

@@ -10,7 +10,7 @@ from __future__ import annotations
 from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Sock
 from meshnet.simulate.region import FIRST_PACKET_STATE, is_new
 from meshnet.simulate.routing import Routing, allows_zero_source
-from meshnet.simulate.sockets import UNNAMED, Sockets
+from meshnet.simulate.sockets import NO_SOCKET_NAME, Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
 from meshnet.simulate.walk import Pod
 from meshnet.simulate.world import World, conntrack_state
@@ -128,7 +128,9 @@ class WatchedSockets(Sockets):
         if socket_type == NO_SOCKET:
             return None
         transparent = socket_type == TRANSPARENT_SOCKET
-        return Sock(UNNAMED, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent)
+        return Sock(
+            NO_SOCKET_NAME, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent
+        )
 
     def find_receiver(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int
@@ -146,7 +148,7 @@ class WatchedSockets(Sockets):
         _, proxy_port = proxy
         if not self._tracker.sample.get("listener", True):
             return None
-        return Sock(UNNAMED, family, protocol, address=None, port=proxy_port, transparent=True)
+        return Sock(NO_SOCKET_NAME, family, protocol, address=None, port=proxy_port, transparent=True)
 
 
 class WatchedWorld(World):

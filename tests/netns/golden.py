@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.plan import render
 from tests.netns.snapshot import normalise_rules, run
 
@@ -56,7 +56,7 @@ def load_golden(namespace: Namespace, variant: str, path: Path) -> None:
 
 def load_compiled(namespace: Namespace, variant: str, spec: Spec, facts: Facts) -> None:
     """Load the rules that ``meshnet compile`` prints for a spec, without the routes."""
-    for step in fresh_steps(render(compile_spec(spec, facts))):
+    for step in steps_for_empty_namespace(render(compile_spec(spec, facts))):
         if step.tool == "restore":
             load(namespace, variant, step.family, step.text)
 

@@ -11,7 +11,7 @@ from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.facts import Facts
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.plan import render
 from meshnet.spec.dialects.istio import spec_from_options
 from meshnet.spec.dialects.istio_options import OptionValue
@@ -76,7 +76,7 @@ def add_istio_leftovers(
     """Simulate runs of istio-iptables: the istio profile's rules without comments, and one policy rule per run."""
     values = {name: OptionValue(text, name) for name, text in options.items()}
     plan = render(compile_spec(spec_from_options(values, families=(4, 6)), FACTS), traced=traced)
-    for step in fresh_steps(plan):
+    for step in steps_for_empty_namespace(plan):
         text = re.sub(r' -m comment --comment "meshnet:[^"]*"', "", step.script)
         text = re.sub(r" pref \d+ protocol \d+", "", text).replace(" proto 109", "")
         if step.tool == "restore":

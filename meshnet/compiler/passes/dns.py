@@ -59,7 +59,7 @@ def assign_query_zone(draft: Draft) -> None:
     if not captures_dns(draft.spec) or excludes_all_groups(draft.spec):
         return
     for transport in DNS_TRANSPORTS:
-        _add_direct_query_rule(draft, transport)
+        _add_proxy_port_zone_rule(draft, transport)
     _add_zone_rules(draft, OUTPUT_CHAIN, "out")
 
 
@@ -86,7 +86,7 @@ def _add_zone_rules(draft: Draft, chain: str, id_prefix: str) -> None:
             draft.add(("raw", chain), rule_id, query, zone(ZONE_CAPTURED), "dns.capture", family)
 
 
-def _add_direct_query_rule(draft: Draft, transport: Transport) -> None:
+def _add_proxy_port_zone_rule(draft: Draft, transport: Transport) -> None:
     """Add a capture zone rule for queries that are addressed to the DNS proxy's own port instead of port 53.
 
     All of the proxy's replies are in the capture zone, and conntrack needs a query and its reply in the same zone.

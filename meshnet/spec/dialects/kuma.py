@@ -7,7 +7,7 @@ are rejected, and settings that do not affect interception are ignored.
 from __future__ import annotations
 
 from meshnet.model.errors import InvalidValue
-from meshnet.model.names import DNS_PORT, INBOUND_PORT, OUTBOUND_PORT
+from meshnet.model.names import DNS_PROXY_PORT, INBOUND_PORT, OUTBOUND_PORT
 from meshnet.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.model.spec import (
     ALL,
@@ -185,7 +185,7 @@ def _build_dns(config: _Config) -> Dns:
         config.report(
             f"{section}.resolvConfigPath", f"custom resolv.conf path is not supported ({printable(path)})", hint
         )
-    return Dns(capture, config.get_port(f"{section}.port", default=DNS_PORT))
+    return Dns(capture, config.get_port(f"{section}.port", default=DNS_PROXY_PORT))
 
 
 def _build_networks(config: _Config) -> tuple[InterfaceNetwork, ...]:

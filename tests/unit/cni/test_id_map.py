@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.cni import id_map
-from meshnet.cni.id_map import require_mapped_ids
+from meshnet.cni.id_map import require_mapped_uids_and_gids
 from meshnet.model.errors import UnsupportedError
 from tests.unit.spec.helpers import load_spec
 
@@ -25,7 +25,7 @@ MIDDLE_OUTSIDE = [(0, 1000, 1), (1, 90000, 9), (10, 2000, 100)]
 def mapping_problems(spec: Spec, monkeypatch: pytest.MonkeyPatch, uid: object, gid: object = POD) -> tuple[str, ...]:
     monkeypatch.setattr(id_map, "_read_id_map", lambda kind: uid if kind == "uid" else gid)
     try:
-        require_mapped_ids(spec)
+        require_mapped_uids_and_gids(spec)
     except UnsupportedError as error:
         assert "hostUsers" in error.hint
         return error.problems

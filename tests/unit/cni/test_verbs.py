@@ -63,7 +63,7 @@ def pods(monkeypatch: pytest.MonkeyPatch) -> Pods:
     fake = Pods()
     monkeypatch.setattr(verbs, "open_pod_netns", fake.open)
     monkeypatch.setattr(verbs, "run_in_netns", fake.run_in_netns)
-    monkeypatch.setattr(verbs, "require_mapped_ids", lambda _: None)
+    monkeypatch.setattr(verbs, "require_mapped_uids_and_gids", lambda _: None)
     return fake
 
 

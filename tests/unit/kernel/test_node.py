@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.kernel import links, netns
 from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.node import with_local_host_as_node, with_node_addresses
+from meshnet.kernel.node import with_node_addresses, with_this_machine_as_node
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import NODE_VARIABLE, Facts
 
@@ -59,7 +59,7 @@ def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
     monkeypatch.setenv(NODE_VARIABLE, "192.0.2.7,2001:db8::7")
     facts = with_node_addresses(Facts(), None)
     assert node_addresses(facts) == ["192.0.2.7", "2001:db8::7", "10.9.0.1"]
-    assert "default gateway" in facts.node_notice
+    assert "default gateway" in facts.node_addresses_notice
 
 
 @pytest.mark.parametrize(
@@ -69,5 +69,5 @@ def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
 def test_invalid_variable_is_reported(monkeypatch: pytest.MonkeyPatch, text: str, problem: str) -> None:
     monkeypatch.setenv(NODE_VARIABLE, text)
     with pytest.raises(SpecError) as raised:
-        with_local_host_as_node(Facts())
+        with_this_machine_as_node(Facts())
     assert f"{NODE_VARIABLE}: {problem}" in str(raised.value)

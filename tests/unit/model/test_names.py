@@ -17,7 +17,13 @@ def test_foreign_comment_has_no_rule_id() -> None:
 def test_constants_do_not_collide() -> None:
     assert names.INBOUND_MARK != names.OUTBOUND_MARK
     assert (names.INBOUND_MARK | names.OUTBOUND_MARK) & ~names.MARK_MASK == 0
-    ports = (names.INBOUND_PORT, names.OUTBOUND_PORT, names.TUNNEL_PORT, names.DNS_PORT, *names.SIDECAR_AGENT_PORTS)
+    ports = (
+        names.INBOUND_PORT,
+        names.OUTBOUND_PORT,
+        names.TUNNEL_PORT,
+        names.DNS_PROXY_PORT,
+        *names.SIDECAR_AGENT_PORTS,
+    )
     assert len(set(ports)) == len(ports)
     assert names.ROUTE_TABLE not in (0, 253, 254, 255)
     assert 0 < names.RULE_PRIORITY < 512

@@ -7,7 +7,7 @@ from meshnet.model.errors import ToolError
 from meshnet.model.nft import NftChain, NftSet, NftTable
 from meshnet.model.plan import Observed, Plan
 from meshnet.model.routing import Route
-from meshnet.reconciler.reconcile import fresh_steps, reconcile
+from meshnet.reconciler.reconcile import reconcile, steps_for_empty_namespace
 
 BASE_DECLARATION = "type nat hook output priority -100; policy accept;"
 SET = NftSet("in_ports", "inet_service", ((80, 80), (90, 95)))
@@ -35,7 +35,7 @@ def test_table_is_written_between_adding_and_deleting_routes():
     assert [(step.tool, step.family) for step in result.steps] == [("ip", 4), ("nft", "inet"), ("ip", 6)]
     with pytest.raises(ValueError, match="both IPv4 and IPv6"):
         _ = result.steps[1].one_family
-    assert fresh_steps(Plan(nft=(TABLE,)))[0].text == result.steps[1].text
+    assert steps_for_empty_namespace(Plan(nft=(TABLE,)))[0].text == result.steps[1].text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from meshnet.model.plan import ChainText, EntryText, Observed, Plan, SetText, Ta
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.spec import Inbound, Spec, port
 from meshnet.model.value import replace
-from meshnet.reconciler.reconcile import fresh_steps, reconcile, table_differences
+from meshnet.reconciler.reconcile import reconcile, steps_for_empty_namespace, table_differences
 from meshnet.render.plan import render
 from tests.unit.reconciler.test_apply import REDIRECT, TPROXY
 
@@ -51,7 +51,7 @@ def test_policy_rule_is_deleted_before_its_route():
 
 
 def test_a_new_ipv6_address_can_be_bound_at_once():
-    (step,) = fresh_steps(Plan(routing=(ADDRESS, ROUTE)))
+    (step,) = steps_for_empty_namespace(Plan(routing=(ADDRESS, ROUTE)))
     assert list(map(str, step.routing)) == [
         "ip -6 route add local ::6 dev lo table 133 proto 109",
         "ip -6 addr add ::6/128 dev lo nodad",

@@ -8,7 +8,7 @@ from meshnet.model.facts import Facts
 from meshnet.model.marks import Mark
 from meshnet.model.names import COMMENT_PREFIX
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render import iptables
 from meshnet.render.plan import render, routing_entries
 from meshnet.rules.program import LoopbackAddress, Program
@@ -34,7 +34,7 @@ def test_plan_has_tagged_rules_and_routes(spec):
 def test_every_plan_can_be_loaded(spec):
     """The fake rejects targets in the wrong table, inbound owner matches, jumps to missing chains, and loops."""
     tables = FakeXtables()
-    for step in fresh_steps(render(compile_spec(spec, FACTS))):
+    for step in steps_for_empty_namespace(render(compile_spec(spec, FACTS))):
         if step.tool == "restore":
             tables.restore(step.family, step.text)
 

@@ -18,7 +18,7 @@ from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
 from meshnet.model.host import Route, RoutingRule
 from meshnet.model.value import replace
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render import nftables
 from meshnet.render.nft_text import format_table
 from meshnet.render.plan import render
@@ -53,7 +53,7 @@ PROFILES: tuple[Profile, ...] = ("meshnet", "istio")
 
 
 def render_iptables(program: Program, family: Family) -> RuleSet:
-    steps = fresh_steps(render(program, sets=False))
+    steps = steps_for_empty_namespace(render(program, sets=False))
     texts = [step.text for step in steps if (step.tool, step.family) == ("restore", family)]
     return iptables.parse_iptables("".join(texts), family)
 

@@ -19,7 +19,7 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
 from meshnet.model.value import replace
 from meshnet.probe.flows import generate_probes
-from meshnet.reconciler.reconcile import fresh_steps
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.plan import render
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables import parse_iptables
@@ -53,7 +53,7 @@ ADDRESSES = {
 
 
 def parse_rendered_rules(program: Program) -> list[Any]:
-    steps = fresh_steps(render(program))
+    steps = steps_for_empty_namespace(render(program))
     return [
         parse_iptables("".join(step.text for step in steps if (step.tool, step.family) == ("restore", family)), family)
         for family in program.families
