@@ -137,7 +137,7 @@ class Installer:
         self._log = log
         self._paths = desired.paths
         self._conf_dir = desired.paths.mounted_conf_dir
-        self._bin_dir = desired.paths.mounted_bin_dir
+        self._mounted_bin_dir = desired.paths.mounted_bin_dir
 
     def install_with_retry(self, seconds: float) -> Plan:
         """Call ``install``, retrying for up to ``seconds`` while it raises NotReady."""
@@ -240,18 +240,20 @@ class Installer:
             if name in (KUBECONFIG, LEADER_FILE) or name.startswith(TEMP_PREFIX)
         ]
         binary_files = [
-            name for name in list_directory(self._bin_dir) if name == BINARY_NAME or name.startswith(VERSION_DIR_PREFIX)
+            name
+            for name in list_directory(self._mounted_bin_dir)
+            if name == BINARY_NAME or name.startswith(VERSION_DIR_PREFIX)
         ]
         container_count = count_dependent_containers(self._paths.root) if binary_files else 0
         notices: tuple[str, ...] = ()
         if container_count:
             containers = f"{container_count} running container{'s' if container_count > 1 else ''}"
             notices = (
-                f"{self._bin_dir}/{BINARY_NAME} was not removed: {containers} cannot be stopped without it. "
+                f"{self._mounted_bin_dir}/{BINARY_NAME} was not removed: {containers} cannot be stopped without it. "
                 "Stop the containers, then run uninstall again",
             )
         else:
-            support_files += [f"{self._bin_dir}/{name}" for name in binary_files]
+            support_files += [f"{self._mounted_bin_dir}/{name}" for name in binary_files]
         support_steps = () if blocker else tuple(Remove(path, f"remove {path}") for path in support_files)
         return Plan(support_steps, tuple(entry_steps), blocker, notices)
 
@@ -260,7 +262,7 @@ class Installer:
         paths = [f"{self._conf_dir}/{network.file}" for network in list_networks(self._conf_dir)]
         if self._desired.account_dir:
             paths += [f"{self._desired.account_dir}/token", f"{self._conf_dir}/{KUBECONFIG}"]
-        paths.append(f"{self._bin_dir}/{BINARY_NAME}")
+        paths.append(f"{self._mounted_bin_dir}/{BINARY_NAME}")
         return tuple((path, _file_fingerprint(path)) for path in paths)
 
     def _execute(self, steps: tuple[Step, ...]) -> None:
@@ -274,11 +276,13 @@ class Installer:
         if not build_dir:
             return ()
         digest = directory_digest(build_dir)
-        installed_dir = version_in_use(self._bin_dir)
+        installed_dir = version_in_use(self._mounted_bin_dir)
         # Compare the contents: after a power cut, the symlink may point to empty files.
-        if installed_dir and directory_digest(f"{self._bin_dir}/{installed_dir}") == digest:
+        if installed_dir and directory_digest(f"{self._mounted_bin_dir}/{installed_dir}") == digest:
             return ()
-        return (CopyPlugin(build_dir, self._bin_dir, f"copy {BINARY_NAME} {digest} to {self._bin_dir}"),)
+        return (
+            CopyPlugin(build_dir, self._mounted_bin_dir, f"copy {BINARY_NAME} {digest} to {self._mounted_bin_dir}"),
+        )
 
     def _kubeconfig_steps(self) -> tuple[Step, ...]:
         """Return the step that writes the kubeconfig, or () if it is up to date or not needed.
@@ -369,17 +373,17 @@ class Installer:
         # If the network's other plugins are in bin_dir, its runtime evidently looks there. podman searches all the
         # usual directories.
         runtime_uses_bin_dir = network.owner == "podman" or any(
-            os.path.lexists(f"{self._bin_dir}/{name}") for name in other_plugins
+            os.path.lexists(f"{self._mounted_bin_dir}/{name}") for name in other_plugins
         )
         if containerd_dirs and bin_dir not in containerd_dirs and not runtime_uses_bin_dir:
             return NotReady(
                 f"containerd looks for plugins in {containerd_dirs[0]} instead of {bin_dir}",
                 f"add --binaries {containerd_dirs[0]}",
             )
-        if self._desired.build_dir or os.path.exists(f"{self._bin_dir}/{BINARY_NAME}"):
+        if self._desired.build_dir or os.path.exists(f"{self._mounted_bin_dir}/{BINARY_NAME}"):
             return None
         return NotReady(
-            f"plugin binary {self._bin_dir}/{BINARY_NAME} not found",
+            f"plugin binary {self._mounted_bin_dir}/{BINARY_NAME} not found",
             "run `make cni-binary`, then pass --packed dist/meshnet-cni",
         )
 

@@ -85,7 +85,7 @@ def choose_target_network(paths: NodePaths) -> Network:
     try:
         network = find_network(directory, paths.network)
     except NotReady as error:
-        raise NotReady(error.message, "\n".join(_profile_hints(paths)) or error.hint) from None
+        raise NotReady(error.message, "\n".join(_other_distribution_hints(paths)) or error.hint) from None
     if paths.network or not network.unsuitable_reason:
         return network
     hints = [f"to intercept {network.owner}'s containers, add --network {network.name}"] if network.owner else []
@@ -96,7 +96,7 @@ def choose_target_network(paths: NodePaths) -> Network:
             f"pods use the network whose file name sorts first. To put {pod_network.name} first, run: {command}"
         )
     else:
-        hints += _profile_hints(paths) or [SETUP_HINT]
+        hints += _other_distribution_hints(paths) or [SETUP_HINT]
     raise NotReady(f"{directory}/{network.file} is {network.unsuitable_reason} and was not changed", "\n".join(hints))
 
 
@@ -165,7 +165,7 @@ def _first_pod_network(directory: str) -> Network | None:
     )
 
 
-def _profile_hints(paths: NodePaths) -> list[str]:
+def _other_distribution_hints(paths: NodePaths) -> list[str]:
     """Suggest a --profile if there is a pod network in the CNI directory of another distribution, such as k3s."""
     profile_by_directory = {
         other.conf_dir: name for name, other in PROFILES.items() if other.conf_dir != paths.conf_dir

@@ -171,14 +171,14 @@ class ObservedPod:
 
     def _ports_in_rules(self, family: Family) -> list[int]:
         """Return one port from each destination port range in the rules."""
-        return self._sample_destination_ranges(family, Port)[:MAX_SAMPLES]
+        return self._sample_matched_values(family, Port)[:MAX_SAMPLES]
 
     def _addresses_in_rules(self, family: Family) -> list[int]:
         """Return one address from each destination CIDR in the rules, omitting loopback addresses."""
-        addresses = self._sample_destination_ranges(family, Address)
+        addresses = self._sample_matched_values(family, Address)
         return [address for address in addresses if address not in LOOPBACK_ADDRESSES[family]][:MAX_SAMPLES]
 
-    def _sample_destination_ranges(self, family: Family, match_type: type[Address | Port]) -> list[int]:
+    def _sample_matched_values(self, family: Family, match_type: type[Address | Port]) -> list[int]:
         """Return one value from each range in the rules' ``-d`` matches (Address) or ``--dport`` matches (Port)."""
         matches = (match for rule in self.subject.ruleset(family).rules() for match in rule.matches)
         ranges = [

@@ -22,7 +22,7 @@ SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
 """The packet kinds to draw. Plain ACKs and FINs are left out."""
 
 STEP = "step"
-HEAD_ARROWS, TAIL_ARROWS = 22, 4
+ARROWS_BEFORE_GAP, ARROWS_AFTER_GAP = 22, 4
 """A long diagram keeps only this many arrows from its start and its end."""
 
 INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT = range(15006, 15010), 15001, 15053
@@ -81,9 +81,9 @@ def build_arrows(
     ]
     if len(headings) > 1:
         arrows = sorted([*headings, *arrows], key=lambda arrow: arrow.time_ms)
-    omitted = max(0, len(arrows) - HEAD_ARROWS - TAIL_ARROWS)
+    omitted = max(0, len(arrows) - ARROWS_BEFORE_GAP - ARROWS_AFTER_GAP)
     if omitted:
-        arrows = arrows[:HEAD_ARROWS] + arrows[-TAIL_ARROWS:]
+        arrows = arrows[:ARROWS_BEFORE_GAP] + arrows[-ARROWS_AFTER_GAP:]
     return arrows, omitted
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from meshnet.lab.arrows import APPLICATION, CLIENT, HEAD_ARROWS, SIDECAR, STEP
+from meshnet.lab.arrows import APPLICATION, ARROWS_BEFORE_GAP, CLIENT, SIDECAR, STEP
 from meshnet.model.layout import wrap
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def draw_sequence(arrows: Sequence[dict[str, Any]], omitted: int, title: str) ->
     elements = []
     y = HEADER_HEIGHT + ROW_GAP
     for index, arrow in enumerate(arrows):
-        if omitted and index == HEAD_ARROWS:
+        if omitted and index == ARROWS_BEFORE_GAP:
             markup, y = _draw_banner(f"… {omitted} more packets …", y)
             elements.append(markup)
         markup, y = _draw_banner(arrow["text"], y) if arrow["kind"] == STEP else _draw_arrow(arrow, y)

@@ -181,7 +181,7 @@ class Session:
 
     def _choose_backend(self) -> None:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``host``."""
-        family_states = detect.inspect_iptables(while_waiting=self._prepare)
+        family_states = detect.inspect_iptables(while_waiting=self._preload_and_gather_facts)
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
         )
@@ -207,7 +207,7 @@ class Session:
         self.host = self._create_host(family_states)
         self.host.adopting = self._adopting
 
-    def _prepare(self) -> None:
+    def _preload_and_gather_facts(self) -> None:
         """Preload the compiler and gather the facts. This is called while waiting for iptables-save, to save time."""
         import meshnet.compiler.pipeline
         import meshnet.reconciler.apply

@@ -58,7 +58,7 @@ OPTION_OWNERS = {
 IMPLICIT_MATCHES = (*PROTOCOLS_WITH_PORTS, "6", "17", "icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")
 """Protocols for which ``-p`` implicitly loads the match of the same name."""
 
-UNKNOWN_TARGETS = frozenset(
+UNSUPPORTED_TARGETS = frozenset(
     (
         "CLUSTERIP", "DNPT", "HL", "HMARK", "NETMAP", "NFQUEUE", "QUEUE", "SET", "SNPT", "SYNPROXY", "TEE", "TTL",
     )
@@ -234,7 +234,7 @@ def _parse_target(clause: Clause, family: Family) -> Target:
             return IPTABLES_TARGETS[name](_options_by_name(clause.options), family)
         except UnknownSyntax:
             return UnknownTarget(clause.tokens())
-    return UnknownTarget(clause.tokens()) if name in UNKNOWN_TARGETS or clause.options else Jump(name)
+    return UnknownTarget(clause.tokens()) if name in UNSUPPORTED_TARGETS or clause.options else Jump(name)
 
 
 def _options_by_name(options: list[Option]) -> dict[str, str]:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 LEFT, RIGHT = 0, 1
 REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
-OTHER_INTERFACE = "other0"
+UNMENTIONED_INTERFACE = "other0"
 """Represents all interfaces that no rule mentions."""
 
 FIRST_SPARE_SUBNET = {4: parse_cidr("198.18.0.0/24"), 6: parse_cidr("2001:db8:2::/64")}
@@ -165,7 +165,7 @@ class Exploration:
         }
         if is_inbound:
             links = [name for name in rule_values.interfaces("in_interface") if name != "lo"]
-            fields["in_interface"] = list(dict.fromkeys(("eth0", *links, OTHER_INTERFACE)))
+            fields["in_interface"] = list(dict.fromkeys(("eth0", *links, UNMENTIONED_INTERFACE)))
         else:
             fields["uid"], fields["gid"] = rule_values.ids("uid"), rule_values.ids("gid")
             fields["groups"] = [()]  # no supplementary groups
@@ -390,7 +390,7 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
     """
     rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
     names = dict.fromkeys(
-        (*rule_values.interfaces("in_interface"), *rule_values.interfaces("out_interface"), OTHER_INTERFACE)
+        (*rule_values.interfaces("in_interface"), *rule_values.interfaces("out_interface"), UNMENTIONED_INTERFACE)
     )
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)

@@ -182,7 +182,7 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
         return current_port
     size = last - first + 1
     # A shifted range maps ports one to one: with 5000-5010/80, port 80 becomes 5000 and port 81 becomes 5001.
-    offset = (current_port - target.shift) % size if target.shift is not None else 0
+    offset = (current_port - target.base_port) % size if target.base_port is not None else 0
     for step in range(size):
         port = first + (offset + step) % size
         if is_free(port):

@@ -85,7 +85,7 @@ class Routing:
     def __init__(self, host: Host, family: Family) -> None:
         self.family = family
         self.links = {link.name: link for link in host.links}
-        self.forwarding_families = family in host.forwarding_families
+        self.forwarding_enabled = family in host.forwarding_families
         self._tables: dict[int, _Table] = {}
         for link in host.links:
             for cidr, implicit_route in _implicit_routes(link, family):

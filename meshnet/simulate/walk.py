@@ -300,7 +300,7 @@ class Pod:
             packet.note(f"no route (mark {packet.mark:#x})")
             return "there is no route to the destination"
         packet.note(str(route))
-        if route.kind == "unicast" and not routing.forwarding_families:
+        if route.kind == "unicast" and not routing.forwarding_enabled:
             return "the destination isn't local and IP forwarding is disabled"
         if packet.family == 4 and packet.source:
             error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, interface)
@@ -338,7 +338,7 @@ class Pod:
         """Forward a packet through the FORWARD and POSTROUTING hooks."""
         route: RouteResult | None = packet.route
         assert route is not None
-        if not routing.forwarding_families:
+        if not routing.forwarding_enabled:
             return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")

@@ -38,14 +38,14 @@ class Translate(Target):
     """Rewrites the destination or source of a connection.
 
     ``addresses`` and ``ports`` are inclusive ranges, or None if not specified. REDIRECT and MASQUERADE choose the
-    address themselves. ``shift`` is the base port of a shifted port mapping, the 8080 in ``--to-destination
-    :80-90/8080``.
+    address themselves. ``base_port`` is the original port that maps to the first of ``ports``: the 8080 in
+    ``--to-destination :80-90/8080``.
     """
 
     kind: Kind
     addresses: tuple[int, int] | None = None
     ports: tuple[int, int] | None = None
-    shift: int | None = None
+    base_port: int | None = None
     flags: tuple[str, ...] = ()
 
     ends_chain = True
@@ -83,7 +83,9 @@ class Translate(Target):
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses
-        return f"{addresses}:{format_number_range(*self.ports)}" + (f"/{self.shift}" if self.shift is not None else "")
+        return f"{addresses}:{format_number_range(*self.ports)}" + (
+            f"/{self.base_port}" if self.base_port is not None else ""
+        )
 
     def to_nft(self, context: NftContext) -> str:
         """Return a ``redirect`` statement. Raises UnsupportedError for anything but REDIRECT with ports."""
@@ -154,9 +156,9 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
     if first:
         low = parse_ip(first.strip("[]"), family)
         address_range = low, parse_ip(last.strip("[]"), family) if dash else low
-    port_range_text, slash, base_port = port_text.partition("/")
-    shift = parse_number(base_port, maximum=65535) if slash else None
-    return Translate(kind, address_range, _parse_ports(port_range_text) if port_range_text else None, shift, flags)
+    port_range_text, slash, base_port_text = port_text.partition("/")
+    base_port = parse_number(base_port_text, maximum=65535) if slash else None
+    return Translate(kind, address_range, _parse_ports(port_range_text) if port_range_text else None, base_port, flags)
 
 
 def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:

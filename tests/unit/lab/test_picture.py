@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from meshnet.lab.arrows import HEAD_ARROWS, STEP
+from meshnet.lab.arrows import ARROWS_BEFORE_GAP, STEP
 from meshnet.lab.picture import LANE_X, draw_sequence
 
 SYN = {
@@ -53,7 +53,7 @@ def test_a_step_is_a_caption_between_packets():
 
 
 def test_omitted_packets_are_counted():
-    assert "… 77 more packets …" in texts(draw(*[{}] * (HEAD_ARROWS + 1), omitted=77))
+    assert "… 77 more packets …" in texts(draw(*[{}] * (ARROWS_BEFORE_GAP + 1), omitted=77))
 
 
 def test_markup_is_escaped():
