@@ -75,13 +75,13 @@ class DesiredState:
 
     ``entry``: the plugin's configuration, without ``type`` and the kubeconfig path.
     ``build_dir``: the directory built by ``make cni-binary``, or "" if the binary is already on the node.
-    ``account_dir``: the directory with the service account token, or "" if the plugin does not use the Kubernetes API.
+    ``service_account_dir``: the directory with the token, or "" if the plugin does not use the Kubernetes API.
     """
 
     paths: NodePaths
     entry: dict[str, Any]
     build_dir: str = ""
-    account_dir: str = ""
+    service_account_dir: str = ""
 
     def __post_init__(self) -> None:
         if self.build_dir and not os.path.isfile(f"{self.build_dir}/{BINARY_NAME}"):
@@ -260,8 +260,8 @@ class Installer:
     def fingerprint(self) -> tuple[object, ...]:
         """Return a value that changes whenever a network configuration, the binary or the credentials change."""
         paths = [f"{self._conf_dir}/{network.file}" for network in list_networks(self._conf_dir)]
-        if self._desired.account_dir:
-            paths += [f"{self._desired.account_dir}/token", f"{self._conf_dir}/{KUBECONFIG}"]
+        if self._desired.service_account_dir:
+            paths += [f"{self._desired.service_account_dir}/token", f"{self._conf_dir}/{KUBECONFIG}"]
         paths.append(f"{self._mounted_bin_dir}/{BINARY_NAME}")
         return tuple((path, _file_fingerprint(path)) for path in paths)
 
@@ -289,10 +289,10 @@ class Installer:
 
         The token is embedded, because the plugin runs on the node and cannot read the agent pod's files.
         """
-        if not self._desired.account_dir:
+        if not self._desired.service_account_dir:
             return ()
         path = f"{self._conf_dir}/{KUBECONFIG}"
-        text = build_kubeconfig(self._desired.account_dir)
+        text = build_kubeconfig(self._desired.service_account_dir)
         before = read_text(path) if os.path.lexists(path) else ""
         if text == before:
             return ()
@@ -356,7 +356,7 @@ class Installer:
     def _build_entry(self) -> dict[str, Any]:
         """Return the complete entry, including its type and the settings for API access."""
         entry: dict[str, Any] = {"type": PLUGIN_TYPE, **self._desired.entry}
-        if self._desired.account_dir:
+        if self._desired.service_account_dir:
             path = f"{self._paths.conf_dir}/{KUBECONFIG}"
             entry["kubernetes"] = {"kubeconfig": path, **self._desired.entry.get("kubernetes", {})}
             entry["capabilities"] = {ANNOTATIONS_CAPABILITY: True, **self._desired.entry.get("capabilities", {})}
@@ -398,7 +398,7 @@ class Installer:
         return tuple(notices)
 
 
-def build_kubeconfig(account_dir: str) -> str:
+def build_kubeconfig(service_account_dir: str) -> str:
     """Return a kubeconfig with the credentials in a service account directory.
 
     It is JSON, so that the plugin need not load a YAML parser. Raises NotReady if the credentials are missing or this
@@ -410,10 +410,10 @@ def build_kubeconfig(account_dir: str) -> str:
     from base64 import b64encode
 
     try:
-        token = read_text(f"{account_dir}/token").strip()
-        ca_certificate = read_text(f"{account_dir}/ca.crt")
+        token = read_text(f"{service_account_dir}/token").strip()
+        ca_certificate = read_text(f"{service_account_dir}/ca.crt")
     except FileNotFoundError as error:
-        raise NotReady(f"no service account in {account_dir}: {error.filename} is missing") from None
+        raise NotReady(f"no service account in {service_account_dir}: {error.filename} is missing") from None
     ca_data = b64encode(ca_certificate.encode()).decode()
     return json.dumps(
         {

@@ -77,7 +77,7 @@ def install_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
             globalDefault=False,
             description="For the meshnet-cni agent. Without it, pod traffic bypasses the sidecar proxies.",
         ),
-        _kubernetes_object("v1", "ConfigMap", cluster.namespace, data={"entry.json": _entry_json(cluster)}),
+        _kubernetes_object("v1", "ConfigMap", cluster.namespace, data={"entry.json": _plugin_config_json(cluster)}),
         _kubernetes_object("apps/v1", "DaemonSet", cluster.namespace, spec=_daemon_set_spec(cluster)),
     ]
 
@@ -145,7 +145,7 @@ def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = F
     }
 
 
-def _entry_json(cluster: ClusterOptions) -> str:
+def _plugin_config_json(cluster: ClusterOptions) -> str:
     """Return the plugin's configuration as JSON, for the agent's ConfigMap."""
     entry: dict[str, Any] = {
         "excludeNamespaces": list(cluster.exclude_namespaces),
@@ -203,7 +203,7 @@ def _rbac_rule(resource: str, *verbs: str, group: str = "") -> dict[str, Any]:
 def _daemon_set_spec(cluster: ClusterOptions) -> dict[str, Any]:
     rolling_update = {"maxSurge": 1, "maxUnavailable": 0} if cluster.surge else {"maxUnavailable": 1}
     # Agents read their settings only at start-up. The digest triggers a rollout whenever the settings change.
-    digest_annotation = {SETTINGS_ANNOTATION: hashlib.sha256(_entry_json(cluster).encode()).hexdigest()[:16]}
+    digest_annotation = {SETTINGS_ANNOTATION: hashlib.sha256(_plugin_config_json(cluster).encode()).hexdigest()[:16]}
     return {
         "selector": {"matchLabels": {"app.kubernetes.io/name": NAME}},
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling_update},

@@ -57,7 +57,7 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
         account = PluginAccount(api, namespace, name, log)
         daemon_set = DaemonSetWatch(api, namespace, name, log)
         account.renew()
-        desired = replace(desired, account_dir=account.directory)
+        desired = replace(desired, service_account_dir=account.directory)
         daemon_set.start()
     installer = Installer(desired, log)
     taint_remover = TaintRemover(options.taint, options.node, desired.paths, log)
@@ -93,10 +93,10 @@ def _resolve_daemon_set(full_name: str) -> tuple[Api, str, str]:
         raise UsageError(
             f"invalid --daemon-set {full_name}", hint="use NAMESPACE/NAME, such as kube-system/meshnet-cni"
         )
-    account_dir = in_cluster_account_dir()
-    if not account_dir:
+    service_account_dir = in_cluster_account_dir()
+    if not service_account_dir:
         raise UsageError("--daemon-set works only in a pod that has a service account")
-    return Api(account_dir), namespace, name
+    return Api(service_account_dir), namespace, name
 
 
 class TaintRemover:

@@ -77,7 +77,7 @@ def needs_localnet(spec: Spec) -> bool:
     return preserves_source(spec) and spec.inbound.connect_to == "loopback"
 
 
-def excludes_all_groups(spec: Spec) -> bool:
+def excludes_all_processes(spec: Spec) -> bool:
     """Return whether ``outbound.groups`` is empty, which exempts every process from interception.
 
     The rule for unlisted groups then matches all packets, so callers must not add rules after it.

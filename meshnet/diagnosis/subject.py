@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import AddressSet, Host
+    from meshnet.model.host import Host, IpSet
     from meshnet.model.spec import Spec
     from meshnet.rules.program import Program
     from meshnet.rules.ruleset import Rule, RuleSet
@@ -33,7 +33,7 @@ class Subject:
     program: Program | None = None
     notes: tuple[str, ...] = ()
     host: Host | None = None
-    sets: tuple[AddressSet, ...] = ()
+    sets: tuple[IpSet, ...] = ()
 
     def ruleset(self, family: Family) -> RuleSet:
         """Return the rules of one address family, or an empty rule set if there are none."""
@@ -82,7 +82,7 @@ def rules_from_spec(
     load. To save time, iptables rules are parsed only for ``families``.
     """
     from meshnet.compiler.pipeline import compile_spec
-    from meshnet.model.host import to_address_set
+    from meshnet.model.host import to_simulated_ipset
     from meshnet.reconciler.reconcile import steps_for_empty_namespace
     from meshnet.render.plan import render
     from meshnet.rules.iptables import parse_iptables
@@ -103,7 +103,7 @@ def rules_from_spec(
         if family in families:
             restore_input = "".join(step.text for step in steps if step.tool == "restore" and step.family == family)
             rulesets += (parse_iptables(restore_input, family),)
-    return Subject(name, rulesets, spec, program, notes, sets=tuple(to_address_set(ipset) for ipset in plan.sets))
+    return Subject(name, rulesets, spec, program, notes, sets=tuple(to_simulated_ipset(ipset) for ipset in plan.sets))
 
 
 def rules_from_text(text: str, name: str, family: Family | None = None) -> Subject:

@@ -194,9 +194,13 @@ class _ArrowBuilder:
         application_addresses = list(ADDRESSES["pod"].values())
         if not self._traits.connects_to_loopback:
             application_addresses += ADDRESSES["loopback"].values()
-        return APPLICATION if syn.source in application_addresses and not self._is_forwarded(syn) else SIDECAR
+        return (
+            APPLICATION
+            if syn.source in application_addresses and not self._is_proxied_for_local_client(syn)
+            else SIDECAR
+        )
 
-    def _is_forwarded(self, syn: Segment) -> bool:
+    def _is_proxied_for_local_client(self, syn: Segment) -> bool:
         """Return whether the sidecar sent ``syn`` on behalf of a client inside the pod, using that client's address.
 
         The evidence is an earlier SYN on lo from the same address, which the sidecar's inbound listener received.

@@ -104,7 +104,7 @@ class SetMember:
 
 
 @value
-class AddressSet:
+class IpSet:
     """An ipset. ``dimensions`` comes from the set type: ``("net", "port")`` for ``hash:net,port``."""
 
     name: str
@@ -122,15 +122,13 @@ class AddressSet:
         return tuple(member.ports for member in self.members if member.ports is not None)
 
 
-def to_address_set(ipset: SetText) -> AddressSet:
+def to_simulated_ipset(ipset: SetText) -> IpSet:
     """Convert an ipset from a plan to the simulator's representation."""
     if ipset.type == "bitmap:port":
-        return AddressSet(
-            ipset.name, dimensions=("port",), members=tuple(SetMember(ports=ports) for ports in ipset.members)
-        )
+        return IpSet(ipset.name, dimensions=("port",), members=tuple(SetMember(ports=ports) for ports in ipset.members))
     family: Family = 6 if ipset.family == 6 else 4
     cidrs = (Cidr(family, network, prefix) for network, prefix in ipset.members)
-    return AddressSet(ipset.name, dimensions=("net",), members=tuple(SetMember(cidr) for cidr in cidrs))
+    return IpSet(ipset.name, dimensions=("net",), members=tuple(SetMember(cidr) for cidr in cidrs))
 
 
 @value
@@ -145,7 +143,7 @@ class Host:
     routes: tuple[Route, ...] = ()
     policy_rules: tuple[RoutingRule, ...] = ()
     listeners: tuple[Listener, ...] = ()
-    sets: tuple[AddressSet, ...] = ()
+    sets: tuple[IpSet, ...] = ()
     forwarding_families: tuple[Family, ...] = ()
     assume_listeners: bool = True
 

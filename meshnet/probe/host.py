@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.kernel import ipsets, links, rtnetlink
 from meshnet.model.errors import ToolError
-from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule, to_address_set
+from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule, to_simulated_ipset
 from meshnet.model.names import CHAIN_PREFIX
 
 TYPE_CHECKING = False
@@ -49,7 +49,7 @@ def read_host(namespace: Namespace) -> Host:
         tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
         tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
         tuple(rule for family in families for rule in _convert_policy_rules(family, routing_state[family].rules)),
-        sets=tuple(to_address_set(ipset) for ipset in sets),
+        sets=tuple(to_simulated_ipset(ipset) for ipset in sets),
         forwarding_families=tuple(
             family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
         ),

@@ -243,7 +243,9 @@ class ProbeRun:
             self._outcomes[index] = f"not sent: {client.error}"
             return
         self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
-        self._selector.register(client.socket, selectors.EVENT_READ, lambda _, index=index: self._on_client(index))
+        self._selector.register(
+            client.socket, selectors.EVENT_READ, lambda _, index=index: self._on_client_readable(index)
+        )
 
     def wait(self, progress: Callable[[int, int], None]) -> None:
         """Process replies until every probe has an outcome, or until the wait times out."""
@@ -298,7 +300,7 @@ class ProbeRun:
     def _on_server(self, server: socket.socket) -> None:
         self._listeners.reply(server)
 
-    def _on_client(self, index: int) -> None:
+    def _on_client_readable(self, index: int) -> None:
         """Record the outcome of an outbound probe if its socket has received a reply."""
         reply = self._clients[index].read_reply()
         if reply:

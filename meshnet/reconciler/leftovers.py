@@ -101,8 +101,8 @@ def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[Save
         and (route.kind, route.device, route.gateway) == (LOCAL, "lo", "")
         and route.destination.covers_all
     ]
-    uses_default_table = any(route.table == ROUTE_TABLE for route in catch_all_routes)
-    rules = _find_policy_rules(family, routing, tables, uses_default_table=uses_default_table)
+    has_istio_route = any(route.table == ROUTE_TABLE for route in catch_all_routes)
+    rules = _find_policy_rules(family, routing, tables, has_istio_route=has_istio_route)
     table_ids = {ROUTE_TABLE, *(rule.table for rule in rules)}
     routes = [route for route in catch_all_routes if route.table in table_ids]
     has_istio_chains = any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
@@ -111,12 +111,12 @@ def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[Save
 
 
 def _find_policy_rules(
-    family: Family, routing: RoutingState, tables: tuple[SavedTable, ...], *, uses_default_table: bool
+    family: Family, routing: RoutingState, tables: tuple[SavedTable, ...], *, has_istio_route: bool
 ) -> list[PolicyRule]:
     """Return the fwmark policy rules that istio-iptables added, including duplicates from repeated runs.
 
     A rule is normally recognised by a mark that Istio's chains use. Those chains may already have been deleted, so with
-    ``uses_default_table``, a rule that points to Istio's default routing table counts too.
+    ``has_istio_route``, a rule that points to Istio's default routing table counts too.
     """
     fwmark_rules = [
         (rule, rule.mark.number)
@@ -128,9 +128,7 @@ def _find_policy_rules(
     chain_marks = {mark for table in tables for mark in istio_marks(table, family)}
     inbound_marks = {INBOUND_MARK, *chain_marks} - {OUTBOUND_MARK}
     return [
-        rule
-        for rule, mark in fwmark_rules
-        if mark in inbound_marks or (uses_default_table and rule.table == ROUTE_TABLE)
+        rule for rule, mark in fwmark_rules if mark in inbound_marks or (has_istio_route and rule.table == ROUTE_TABLE)
     ]
 
 

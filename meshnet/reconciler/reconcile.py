@@ -89,7 +89,7 @@ def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list
     for entry in sorted(plan.routing, key=_routing_order):
         if installed_counts.get(entry):
             installed_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
-        elif entry not in installed_counts and not _is_foreign(entry, observed, installed_counts):
+        elif entry not in installed_counts and not _is_set_by_another_program(entry, observed, installed_counts):
             missing.append(entry)
     surplus = [entry for entry, count in installed_counts.items() for _ in range(count)]
     surplus.sort(key=_routing_order, reverse=True)
@@ -119,7 +119,7 @@ def _routing_order(entry: RoutingEntry) -> int:
     return ("route", "addr", "rule").index(entry.ip_object)
 
 
-def _is_foreign(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
+def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
     """Return whether another program has already set up the loopback address or sysctl that ``entry`` is for.
 
     meshnet adds a marker route when it assigns a loopback address or enables route_localnet. ``remove`` undoes every

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from typing import Any, Protocol
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import AddressSet
+    from meshnet.model.host import IpSet
     from meshnet.model.nft import SetType
     from meshnet.model.ranges import Ranges
     from meshnet.rules.fields import Field, Values
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         """The simulator as matches and targets see it: packet tests, sockets, routing and NAT."""
 
         family: Family
-        sets: dict[str, AddressSet]
+        sets: dict[str, IpSet]
 
         def field_test(
             self, field: Field, values: Values, negated: bool = False, if_missing: bool = False

@@ -187,12 +187,12 @@ class Proxy:
             self._relay.add(connection)
         except NotAllowed as refusal:
             connection.refusal_reason = refusal.rule
-            self._refuse(connection)
+            self._close_with_reset(connection)
         except OSError as error:
             self._fail(connection, error)
         except Exception:
             connection.error = "internal error while connecting"
-            self._refuse(connection)
+            self._close_with_reset(connection)
             raise
 
     def _set_real_client(self, connection: Connection, client: Endpoint) -> None:
@@ -210,9 +210,9 @@ class Proxy:
         """Record that the destination is unreachable, and reset the client's connection."""
         connection.error = error_text(error)
         self.ledger.record_failure(f"{connection.client} -> {connection.destination}: {connection.error}")
-        self._refuse(connection)
+        self._close_with_reset(connection)
 
-    def _refuse(self, connection: Connection) -> None:
+    def _close_with_reset(self, connection: Connection) -> None:
         """Close the connection and send the client a TCP reset, as a closed port would."""
         reset_on_close(connection.client_socket)
         self._close(connection)
@@ -230,7 +230,7 @@ class Proxy:
         connection.error = error
         if connection.upstream is not None:
             reset_on_close(connection.upstream)
-        self._refuse(connection)
+        self._close_with_reset(connection)
 
     def _close(self, connection: Connection) -> None:
         """Unregister the connection, close its sockets and report its log record."""

@@ -45,7 +45,7 @@ class Side:
         "bytes_read",
         "connection",
         "fd",
-        "must_drain",
+        "must_read_until_empty",
         "other",
         "socket",
         "unsent",
@@ -61,7 +61,7 @@ class Side:
         self.bytes_read = 0
         self.unsent = b""
         self.at_eof = False
-        self.must_drain = False
+        self.must_read_until_empty = False
         """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
         self.watching_writable = False
 
@@ -120,7 +120,7 @@ class Relay:
                 continue  # closed while handling an earlier event
             side = self._sides[fd]
             if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
-                side.must_drain = True
+                side.must_read_until_empty = True
             if events & select.EPOLLOUT and side.other.unsent:  # writable again: send the buffered data
                 self._forward(side.other)
             is_readable = events != select.EPOLLOUT
@@ -161,7 +161,7 @@ class Relay:
                 if sent < size:
                     self._buffer_until_writable(source, bytes(self._buffer[sent:size]))
                     return
-                if size < CHUNK_BYTES and not source.must_drain:
+                if size < CHUNK_BYTES and not source.must_read_until_empty:
                     return
             self._backlog[source] = None
         except BlockingIOError:

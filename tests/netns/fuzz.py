@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshnet.kernel import links
 from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, AddressSet, Host, Link, Listener, Route, RoutingRule, SetMember
+from meshnet.model.host import LOOPBACK_LINK, Address, Host, IpSet, Link, Listener, Route, RoutingRule, SetMember
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
@@ -341,7 +341,7 @@ def _is_flow_icmp(headers: Headers, flow: Flow) -> bool:
     return headers.port == flow.port and (flow.port in (8, 13, 128) or headers.source_port == flow.source_port)
 
 
-def _address_set(name: str, family: int) -> AddressSet:
+def _address_set(name: str, family: int) -> IpSet:
     """Convert an ipset from ``randomrules`` to the simulator's format."""
     kind, entries = randomrules.SETS[name]
     dimensions = tuple(kind.split()[0].partition(":")[2].split(","))
@@ -356,7 +356,7 @@ def _address_set(name: str, family: int) -> AddressSet:
             PROTOCOL[protocol] if protocol else None,
         )
 
-    return AddressSet(f"{name}-{family}", dimensions, tuple(member(entry) for entry in entries[family]))
+    return IpSet(f"{name}-{family}", dimensions, tuple(member(entry) for entry in entries[family]))
 
 
 def _attach_drop_filter(sock: socket.socket) -> None:

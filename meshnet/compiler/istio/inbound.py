@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.compiler.draft import MATCH_ALL
-from meshnet.compiler.istio.chains import DROP, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, single_port
+from meshnet.compiler.istio.chains import DROP_CHAIN, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, single_port
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
@@ -21,8 +21,8 @@ def drop_invalid(draft: Draft) -> None:
         from meshnet.rules.extensions.conntrack import in_state
 
         matches: list[Match] = [in_state("INVALID")]
-        draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP), "dropInvalid")
-        draft.add(("mangle", DROP), "in.invalid.drop", MATCH_ALL, Drop(), "dropInvalid")
+        draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP_CHAIN), "dropInvalid")
+        draft.add(("mangle", DROP_CHAIN), "in.invalid.drop", MATCH_ALL, Drop(), "dropInvalid")
 
 
 def add_redirect_chains(draft: Draft) -> None:

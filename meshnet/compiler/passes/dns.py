@@ -11,7 +11,7 @@ from meshnet.compiler.common import (
     DNS_TRANSPORTS,
     TO_DNS_PORT,
     captures_dns,
-    excludes_all_groups,
+    excludes_all_processes,
     sidecar_identities,
 )
 from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
@@ -56,7 +56,7 @@ def exclude_sidecar(draft: Draft) -> None:
 
 def assign_query_zone(draft: Draft) -> None:
     """Put the application's queries in the capture zone. This must run after the exclusion passes."""
-    if not captures_dns(draft.spec) or excludes_all_groups(draft.spec):
+    if not captures_dns(draft.spec) or excludes_all_processes(draft.spec):
         return
     for transport in DNS_TRANSPORTS:
         _add_proxy_port_zone_rule(draft, transport)
@@ -65,7 +65,7 @@ def assign_query_zone(draft: Draft) -> None:
 
 def capture(draft: Draft) -> None:
     """Redirect the application's queries to the DNS proxy."""
-    if not excludes_all_groups(draft.spec):
+    if not excludes_all_processes(draft.spec):
         _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.common import excludes_all_groups, intercepted_loopback_cidrs, sidecar_identities
+from meshnet.compiler.common import excludes_all_processes, intercepted_loopback_cidrs, sidecar_identities
 from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
 from meshnet.model.cidr import LOCALHOST
 from meshnet.model.names import ZONE_SIDECAR
@@ -51,7 +51,7 @@ def assign_sidecar_zone(draft: Draft) -> None:
 def add_loopback_rules(draft: Draft) -> None:
     """Intercept the loopback ports and CIDRs that the spec lists, and exclude all other traffic on ``lo``."""
     outbound = draft.spec.outbound
-    if not outbound.active or excludes_all_groups(draft.spec):
+    if not outbound.active or excludes_all_processes(draft.spec):
         return
     chain: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
     if outbound.loopback_ports:
@@ -76,7 +76,7 @@ def add_loopback_rules(draft: Draft) -> None:
 
 def intercept(draft: Draft) -> None:
     """Intercept outbound traffic from the pod's processes."""
-    if not excludes_all_groups(draft.spec):
+    if not excludes_all_processes(draft.spec):
         _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
 
 

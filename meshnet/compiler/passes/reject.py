@@ -7,7 +7,7 @@ Unlike a packet mark, a connection mark cannot be set by a process.
 
 from __future__ import annotations
 
-from meshnet.compiler.common import excludes_all_groups
+from meshnet.compiler.common import excludes_all_processes
 from meshnet.compiler.draft import MATCH_ALL, OUTPUT_CHAIN, REJECT_CHAIN
 from meshnet.rules.extensions.connmark import SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.interfaces import Interface
@@ -25,7 +25,7 @@ SPEC_FIELD = "outbound.otherwise"
 
 def add_reject_rules(draft: Draft) -> None:
     """Mark the connections that no earlier nat rule handled, and reject them in the filter table."""
-    if not excludes_all_groups(draft.spec):
+    if not excludes_all_processes(draft.spec):
         draft.add(("nat", OUTPUT_CHAIN), "out.otherwise.enter", MATCH_ALL, Jump(REJECT_CHAIN), SPEC_FIELD)
     # Never reject on lo. That would block traffic within the pod, and also the TCP reset that REJECT itself sends.
     not_on_lo = Interface("out", ("lo",), negated=True)

@@ -31,24 +31,24 @@ SIMULATED_TYPES = frozenset(("LOCAL", "UNICAST", "BROADCAST", "MULTICAST"))
 class AddressType(Match):
     """Matches packets whose source or destination address has one of these types, such as LOCAL.
 
-    ``limit`` restricts the lookup to the packet's input or output interface.
+    ``limit_iface`` restricts the lookup to the packet's input or output interface.
     """
 
     side: Literal["source", "destination"]
     types: tuple[str, ...]
     negated: bool = False
-    limit: Literal["", "in", "out"] = ""
+    limit_iface: Literal["", "in", "out"] = ""
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
         option = f"-m addrtype {iptables_negation(self.negated)}--{'src' if self.side == 'source' else 'dst'}-type"
-        limit = f" --limit-iface-{self.limit}" if self.limit else ""
-        return [f"{option} {','.join(self.types)}{limit}"]
+        limit_iface = f" --limit-iface-{self.limit_iface}" if self.limit_iface else ""
+        return [f"{option} {','.join(self.types)}{limit_iface}"]
 
     def to_nft(self, context: NftContext) -> str:
         """Return a ``fib`` expression. Only LOCAL is supported, as nft defines the other types differently."""
         del context
-        if self.types != ("LOCAL",) or self.limit:
+        if self.types != ("LOCAL",) or self.limit_iface:
             raise UnsupportedError("the nftables backend can match only the LOCAL address type, and not per interface")
         return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 
@@ -56,7 +56,7 @@ class AddressType(Match):
         """Return a packet test that behaves like the kernel's xt_addrtype.c."""
 
         def test(packet: Packet) -> bool:
-            interface = {"in": packet.in_interface, "out": packet.out_interface}.get(self.limit, "")
+            interface = {"in": packet.in_interface, "out": packet.out_interface}.get(self.limit_iface, "")
             address = packet.source if self.side == "source" else packet.destination
             return simulator.has_address_type(address, self.types, interface) != self.negated
 
@@ -69,23 +69,25 @@ class AddressType(Match):
 @parses_iptables_match("addrtype")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
-    limit: Literal["", "in", "out"] = ""
+    limit_iface: Literal["", "in", "out"] = ""
     type_options = []
     for option in options:
         match option.name:
             case "--src-type" | "--dst-type":
                 type_options.append(option)
             case "--limit-iface-in":
-                limit = "in"
+                limit_iface = "in"
             case "--limit-iface-out":
-                limit = "out"
+                limit_iface = "out"
             case _:
                 raise UnknownSyntax
     for option in type_options:
         types = tuple(option.value.split(","))
         if not TYPES.issuperset(types):
             raise UnknownSyntax
-        yield AddressType("source" if option.name == "--src-type" else "destination", types, option.negated, limit)
+        yield AddressType(
+            "source" if option.name == "--src-type" else "destination", types, option.negated, limit_iface
+        )
 
 
 @parses_nft_match("fib saddr", "fib daddr")

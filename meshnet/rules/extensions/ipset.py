@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import AddressSet
+    from meshnet.model.host import IpSet
     from meshnet.rules.fields import Field
     from meshnet.rules.match import IptablesContext, PacketTest, Simulator
     from meshnet.rules.packet import Packet
@@ -59,7 +59,7 @@ class InSet(Match):
         )
 
 
-def _contains_packet(ipset: AddressSet, sides: tuple[str, ...], packet: Packet) -> bool:
+def _contains_packet(ipset: IpSet, sides: tuple[str, ...], packet: Packet) -> bool:
     """Return whether any member of a multi-dimensional ipset matches the packet in every dimension."""
     for member in ipset.members:
         for dimension, side in zip(ipset.dimensions, sides, strict=False):

@@ -292,7 +292,7 @@ def test_upgrade_keeps_the_previous_version(tmp_path: Path) -> None:
 def test_kubeconfig_is_updated_when_the_token_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     account = tmp_path / "account"
     account.mkdir()
-    node = Node(tmp_path, account_dir=str(account))
+    node = Node(tmp_path, service_account_dir=str(account))
     node.put("10-a.conflist", CONFLIST)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "fd00::1")
     with pytest.raises(NotReady, match="token"):

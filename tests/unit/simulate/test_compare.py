@@ -7,7 +7,7 @@ import random
 import pytest
 
 from meshnet.model.flow import Flow
-from meshnet.model.host import AddressSet, Route, SetMember
+from meshnet.model.host import IpSet, Route, SetMember
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.ruleset import RuleSet
@@ -195,7 +195,7 @@ def test_ipv6() -> None:
 def test_ipset_equals_an_address_match() -> None:
     text = table("filter", "-A INPUT -m set --match-set s src -j DROP")
     cidr_members = [SetMember(cidr) for cidr in (make_cidr("10.0.0.0/8"), make_cidr("192.168.0.0/16"))]
-    with_sets = [replace(host(), sets=(AddressSet("s", ("net",), tuple(cidr_members[:count])),)) for count in (1, 2)]
+    with_sets = [replace(host(), sets=(IpSet("s", ("net",), tuple(cidr_members[:count])),)) for count in (1, 2)]
     sides = [Side(rules(text), set_host) for set_host in with_sets]
     assert compare(sides[0], sides[0]).equal
     without_ipset = rules(table("filter", "-A INPUT -s 10.0.0.0/8 -j DROP"))
@@ -208,7 +208,7 @@ def test_port_ipsets_are_compared_by_member() -> None:
     sides = []
     for name, left_out in (("one", 0), ("two", 0), ("three", 1003)):
         members = tuple(SetMember(ports=(port, port)) for port in range(1001, 1031, 2) if port != left_out)
-        sides.append(Side(rules(text.format(name)), replace(host(), sets=(AddressSet(name, ("port",), members),))))
+        sides.append(Side(rules(text.format(name)), replace(host(), sets=(IpSet(name, ("port",), members),))))
     assert compare(sides[0], sides[1]).equal
     difference = compare(sides[0], sides[2]).difference
     assert difference is not None and difference.flow.port == 1003

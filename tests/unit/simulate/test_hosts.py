@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import AddressSet, Host, SetMember
+from meshnet.model.host import Host, IpSet, SetMember
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.nft_ruleset import parse_nftables
 from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_host, with_matching_addresses
@@ -31,7 +31,7 @@ def added_addresses(after: Host, before: Host) -> list[int]:
 )
 def test_an_address_is_added_for_each_matched_cidr(match: str, address: list[str]) -> None:
     cidrs = ("198.51.100.0/24", "198.18.0.0/15")
-    known = AddressSet("known", ("net",), tuple(SetMember(parse_cidr(cidr)) for cidr in cidrs))
+    known = IpSet("known", ("net",), tuple(SetMember(parse_cidr(cidr)) for cidr in cidrs))
     before = host(sets=(known,))
     after = with_matching_addresses(parse_iptables(table("nat", f"-A OUTPUT {match} -j RETURN"), 4), before)
     assert added_addresses(after, before) == [number(text) for text in address]

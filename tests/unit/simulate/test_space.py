@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import AddressSet, Host, SetMember
+from meshnet.model.host import Host, IpSet, SetMember
 from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
@@ -46,7 +46,7 @@ def test_classes_agree_with_brute_force(starts_and_sizes):
 
 def test_matching_classes_are_cached():
     dimension = Dimension("port", [80, 443, 22])
-    assert dimension.all_classes == 0b111
+    assert dimension.all_classes_mask == 0b111
     assert dimension.matching_classes("web", lambda port: port in (80, 443)) == 0b011
     assert dimension.matching_classes("web", lambda port: False) == 0b011, "the result is cached"
 
@@ -74,7 +74,7 @@ def test_addresses_inside_and_outside_a_cidr(family, cidr, inside):
 
 
 def test_ipset_members_get_a_class():
-    ipset = AddressSet("s", ("net",), (SetMember(parse_cidr("10.9.0.0/16")),))
+    ipset = IpSet("s", ("net",), (SetMember(parse_cidr("10.9.0.0/16")),))
     matched = matched_values("-m set --match-set s dst", pod_host=Host(sets=(ipset,)))
     assert any(parse_cidr("10.9.0.0/16").contains(4, value) for value in matched.addresses("destination", [1]).values)
 

@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
 from meshnet.model.errors import RulesError
-from meshnet.model.host import AddressSet, Listener, Route, RoutingRule, SetMember
+from meshnet.model.host import IpSet, Listener, Route, RoutingRule, SetMember
 from meshnet.model.value import replace
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import (
@@ -386,14 +386,14 @@ def test_ipset_matches() -> None:
     rules = table("filter", "-A OUTPUT -m set --match-set far dst,dst -j DROP")
     assert walk(rules, outbound_flow()).disposition == "undecided"
     members = (SetMember(parse_cidr("203.0.113.0/24"), (80, 90), 6),)
-    with_ipset = host(sets=(AddressSet("far", ("net", "port"), members),))
+    with_ipset = host(sets=(IpSet("far", ("net", "port"), members),))
     assert walk(rules, outbound_flow(), with_ipset).end == "dropped"
     assert walk(rules, outbound_flow(port=91), with_ipset).end == "left"
     assert walk(rules, outbound_flow(to="198.51.100.1"), with_ipset).end == "left"
 
 
 def test_icmp_is_never_in_a_port_set() -> None:
-    with_ipset = host(sets=(AddressSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
+    with_ipset = host(sets=(IpSet("few", ("port",), (SetMember(ports=(0, 90)),)),))
     for negation, outcomes in (("", ("dropped", "delivered")), ("! ", ("delivered", "dropped"))):
         rules = table("filter", f"-A INPUT -m set {negation}--match-set few dst -j DROP")
         assert (

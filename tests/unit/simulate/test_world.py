@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import AddressSet, Listener, SetMember
+from meshnet.model.host import IpSet, Listener, SetMember
 from meshnet.simulate.world import UNSURE
 from tests.unit.simulate.pods import (
     CLIENT,
@@ -208,7 +208,7 @@ def test_failed_match_wins_over_an_unknown_match():
 
 
 def test_known_ipset():
-    ipset = AddressSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
+    ipset = IpSet("s", ("net",), (SetMember(parse_cidr(f"{POD}/32")), SetMember(parse_cidr("192.0.2.0/24"))))
     pod_host = host(sets=(ipset,))
     assert rule_matches("-m set --match-set s dst", INBOUND, pod_host) is True
     assert rule_matches("-m set --match-set s src", INBOUND, pod_host) is False
