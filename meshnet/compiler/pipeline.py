@@ -1,6 +1,7 @@
-"""The compiler's entry point: complete a spec with facts about the namespace, then run its profile's passes.
+"""The compiler's entry point: turn a spec into backend-neutral rules and routes.
 
-Each profile's passes are imported on demand to keep pod start-up fast.
+``Facts`` describes the target namespace, and supplies the values for settings such as ``families: auto``. The spec's
+profile selects which compiler passes run. The passes are imported on demand to keep pod start-up fast.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ def _build_side(subject: Subject, subjects: Sequence[Subject], family: Family, s
     files, the routes are inferred from their combined rules.
     """
     routing_source = subject
-    if subject.program is None:
+    if subject.program is None:  # only a spec has a compiled program
         combined = Subject(name="", rules=tuple(ruleset for side in subjects for ruleset in side.rules))
         routing_source = next((side for side in subjects if side.program is not None), combined)
     host = simulated_host(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))

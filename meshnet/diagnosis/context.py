@@ -42,6 +42,7 @@ class CheckContext:
         chain = table.chain(chain_name) if table is not None else None
         assert chain is not None
         rule, family = chain.rules[number - 1], self.rules.family
+        spec_field, spec_location = self.subject.origin(rule)
         return RuleLocation(
             family,
             table_name,
@@ -50,7 +51,8 @@ class CheckContext:
             rule.display_text,
             rule.comment,
             rule.line,
-            *self.subject.origin(rule),
+            spec_field,
+            spec_location,
         )
 
     def paths(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:

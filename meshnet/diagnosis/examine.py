@@ -102,15 +102,17 @@ def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family
     """Return ``settings`` with unset fields filled in from the running proxy: its ports, uid, gid and mark."""
     ports = {interception.direction: interception.port for interception in pod.interceptions(family)}
     proxy = next((socket.process for socket in pod.sockets if socket.port in ports.values() and socket.process), None)
-    envoy = next((listener for listener in pod.envoy_listeners if listener.original_source), None)
+    original_src_listener = next((listener for listener in pod.envoy_listeners if listener.original_source), None)
     return replace(
         settings,
         inbound_port=ports.get("inbound") if settings.inbound_port is None else settings.inbound_port,
         outbound_port=ports.get("outbound") if settings.outbound_port is None else settings.outbound_port,
         sidecar_uid=proxy.uid if proxy and settings.sidecar_uid is None else settings.sidecar_uid,
         sidecar_gid=proxy.gid if proxy and settings.sidecar_gid is None else settings.sidecar_gid,
-        sidecar="original-source" if envoy and settings.sidecar is None else settings.sidecar,
-        sidecar_mark=envoy.mark if envoy and settings.sidecar_mark is None else settings.sidecar_mark,
+        sidecar="original-source" if original_src_listener and settings.sidecar is None else settings.sidecar,
+        sidecar_mark=original_src_listener.mark
+        if original_src_listener and settings.sidecar_mark is None
+        else settings.sidecar_mark,
     )
 
 

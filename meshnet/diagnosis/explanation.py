@@ -134,7 +134,7 @@ class PacketPath:
 
 @value
 class Explanation:
-    """What happens to a single packet or to a whole connection. ``steps`` has one path for each packet.
+    """What happens to a single packet or to a whole connection. ``steps`` lists the path of each packet.
 
     ``rules`` names the source of the rules. ``app_sees`` is the client address that the application sees.
     """

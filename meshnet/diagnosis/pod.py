@@ -181,7 +181,7 @@ def _describe_sidecar(behaviour: SidecarBehaviour) -> str:
 def _belongs_on_lo(text: str) -> bool:
     """Return whether an address is in 127.0.0.0/8 or ::/112. The IPv6 range covers ::1 and the sidecar's ::6."""
     family, address = parse_address(text)
-    return LOOPBACK[family].contains(family, address) or (family == 6 and address < 0x10000)
+    return LOOPBACK[family].contains(family, address) or (family == 6 and address <= 0xFFFF)
 
 
 def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address]]:

@@ -68,11 +68,11 @@ def simulate_connections(context: CheckContext) -> Iterator[SimulatedConnection]
 
 def simulate_sidecar_packets(context: CheckContext) -> Iterator[SidecarPacket]:
     """Simulate the first packet of each TCP and UDP sample flow from the sidecar to an external server."""
-    for sysctl, host in context.hosts:
+    for host_label, host in context.hosts:
         for sidecar in context.sidecars:
             pod = _simulated_pod(context, host, sidecar)
             for flow in _flows_from_sidecar(context, host, sidecar):
-                yield SidecarPacket(flow, sidecar, sysctl, pod.walk(flow))
+                yield SidecarPacket(flow, sidecar, host_label, pod.walk(flow))
 
 
 def _simulated_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Pod:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     Hook = Literal["PREROUTING", "OUTPUT"]
 
 PREROUTING_TABLES: tuple[TableName, ...] = ("raw", "mangle", "nat")
-"""The tables that decide where a packet goes."""
+"""The tables that have a PREROUTING chain."""
 
 TABLES: tuple[TableName, ...] = (*PREROUTING_TABLES, "filter")
 """The tables that meshnet writes to, in traversal order. The filter table is only used to reject traffic."""
@@ -66,7 +66,10 @@ class BaseChain:
 
     @property
     def tied_with(self) -> str:
-        """ "NAT" or "conntrack" if it has the same priority as this chain, so that their order is undefined."""
+        """The kernel step ("NAT" or "conntrack") that has the same priority as this chain, or "" if neither has.
+
+        With equal priorities, it is undefined which of the two runs first.
+        """
         if self.kind != "nat" and self.priority == NAT_PRIORITIES.get(self.hook):
             return "NAT"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority == CONNTRACK_PRIORITY:

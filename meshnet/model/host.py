@@ -45,7 +45,7 @@ class Link:
     accept_local: bool = False
 
     def primary_address(self, family: Family) -> int | None:
-        """Return the first address of ``family``, or None. REDIRECT and TPROXY use this address by default."""
+        """Return the first address of ``family`` as an integer, or None. REDIRECT and TPROXY use it by default."""
         return next((address.number for address in self.addresses if address.family == family), None)
 
 

@@ -65,7 +65,7 @@ class RuleContext:
         self._sets = sets
 
     def ipset_name(self, set_type: str, ranges: Ranges) -> str:
-        """Return the name of an ipset for these ranges, or "" if ipsets are disabled or the list is short."""
+        """Return the name of an ipset for ``ranges``, or "" if ipsets are disabled or there are too few ranges."""
         if self._sets is None or len(ranges) < MIN_SET_ENTRIES:
             return ""
         return self._sets.ensure_set(set_type, self.family, ranges)

@@ -66,7 +66,10 @@ def extract_rule_id(text: str) -> str:
 
 
 def base_rule_id(rule_id: str) -> str:
-    """Return a rule id without its ``.no-listener`` or ``.no-owner`` suffix."""
+    """Return the id of the program rule that an nftables rule was rendered from.
+
+    Some program rules need a second nftables rule, whose id is the original id plus a suffix.
+    """
     return rule_id.removesuffix(NO_LISTENER_SUFFIX).removesuffix(NO_OWNER_SUFFIX)
 
 

@@ -27,7 +27,7 @@ SHORT_OPTIONS = {
     "--in-interface": "-i", "--out-interface": "-o", "--match": "-m", "--jump": "-j", "--goto": "-g",
     "--fragment": "-f", "--set-counters": "-c", "--ipv4": "-4", "--ipv6": "-6",
 }  # fmt: skip
-BASE_OPTION_VALUE_COUNTS = {
+SHORT_OPTION_VALUE_COUNTS = {
     "-p": 1,
     "-s": 1,
     "-d": 1,
@@ -158,9 +158,9 @@ def group_options(tokens: Sequence[str]) -> tuple[list[Option], list[Clause]]:
             clauses.append(Clause(token, values[0], []))
         elif token.startswith("--"):
             _owning_clause(clauses, token).options.append(option)
-        elif token in BASE_OPTION_VALUE_COUNTS:
+        elif token in SHORT_OPTION_VALUE_COUNTS:
             base_options.append(option)
-            if token == "-p":
+            if token == "-p":  # "-p tcp" implies "-m tcp", so options such as --dport may follow
                 clauses.append(Clause("-p", values[0], []))
         else:
             raise RuleSyntaxError(f"unknown iptables option {token}")
@@ -177,8 +177,8 @@ def _option_values(option: str, tokens: Sequence[str], position: int) -> tuple[t
     negated = False
     if tokens[position : position + 1] == ["!"] and position + 1 < len(tokens) and not _is_option(tokens[position + 1]):
         negated, position = True, position + 1
-    if option in BASE_OPTION_VALUE_COUNTS or option in FREE_TEXT_OPTIONS:
-        count = BASE_OPTION_VALUE_COUNTS.get(option, 1)
+    if option in SHORT_OPTION_VALUE_COUNTS or option in FREE_TEXT_OPTIONS:
+        count = SHORT_OPTION_VALUE_COUNTS.get(option, 1)
         values = tuple(tokens[position : position + count])
         if len(values) < count:
             raise RuleSyntaxError(f"missing value for {option}")

@@ -149,8 +149,8 @@ class _Parser:
 
     def _parse_statement(self) -> Target | None:
         """Parse a statement such as ``meta mark set`` or ``redirect``, or return None if none comes next."""
-        parser = self._find_parser(NFT_STATEMENTS, keyword_count=3)
-        parser = parser or self._find_parser(NFT_STATEMENTS, keyword_count=1)
+        parser = self._find_parser(NFT_STATEMENTS, keyword_count=3)  # such as "meta mark set"
+        parser = parser or self._find_parser(NFT_STATEMENTS, keyword_count=1)  # such as "redirect"
         return parser(self.tokens) if parser is not None else None
 
     def _combine_targets(self) -> Target:

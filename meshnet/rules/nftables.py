@@ -123,7 +123,10 @@ class _Parser:
         return self._tokens[self._position].group() if self._position < len(self._tokens) else ""
 
     def _next(self, expected: str) -> str:
-        """Consume and return a keyword or name. Raises RuleSyntaxError("expected …") if something else comes next."""
+        """Consume and return a keyword or name. Raises RuleSyntaxError if something else comes next.
+
+        ``expected`` describes the token for the error message.
+        """
         token = self._peek()
         if not token or token in "{};\n":
             raise RuleSyntaxError(f"expected {expected}")

@@ -135,12 +135,12 @@ def _split_lines(text: str) -> Iterator[str]:
         line_start = line_end + 1
 
 
-def _find_line_end(text: str, line_start: int, line_end: int) -> int:
+def _find_line_end(text: str, line_start: int, first_newline: int) -> int:
     """Return the offset at which a line ends, ignoring line breaks inside quotes.
 
-    ``line_end`` is the first line break after ``line_start``. iptables-save prints a quoted string as a separate token
-    and escapes quotes inside it with a backslash.
+    iptables-save prints a quoted string as a separate token and escapes quotes inside it with a backslash.
     """
+    line_end = first_newline
     opening = text.find(' "', line_start, line_end)
     while opening >= 0:
         search_limit = opening + MAX_QUOTED_LENGTH

@@ -331,9 +331,7 @@ class Exploration:
         )
 
     def _extra_conditions(self, sample: dict[str, Any]) -> tuple[str, ...]:
-        """Return phrases such as "connection mark 0x1" for the sample's properties that the Flow class has no field
-        for.
-        """
+        """Describe the sample's less common properties for the user, in phrases such as "connection mark 0x1"."""
         state, reply, nat_type = sample["state"]
         conditions = []
         if sample["protocol"] not in (TCP, UDP, *ICMP.values()):

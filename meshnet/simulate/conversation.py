@@ -247,6 +247,7 @@ class _Conversation:
         upstream = sidecar.connect_to if is_inbound and sidecar.connect_to is not None else leg.original_destination
         uses_client_address = is_inbound and sidecar.uses_client_address
         bind_address = sidecar.bind if is_inbound else None
+        # Connections made from the client's address carry a special mark.
         mark = sidecar.mark if uses_client_address else sidecar.default_mark
         assert leg.server_sock is not None and leg.server_sock.peer is not None
         protocol = leg.server_sock.protocol
@@ -258,9 +259,9 @@ class _Conversation:
         attempt = (leg.server_name, upstream, source)
         if attempt in self._attempts:
             count = len(self._attempts)
-            connection = "the sidecar's own connection" if self._is_from_sidecar(leg) else "the same connection"
+            description = "the sidecar's own connection" if self._is_from_sidecar(leg) else "the same connection"
             raise ConversationEnded(
-                f"{connection} is redirected back to {leg.server_name} "
+                f"{description} is redirected back to {leg.server_name} "
                 f"(redirect loop detected after {count} connection{'s' if count > 1 else ''})",
                 "loop",
             )

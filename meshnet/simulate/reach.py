@@ -113,8 +113,8 @@ class _Search:
             if position not in unmatched:
                 continue
             jumps = jumps_by_chain.get(position.chain_key)
-            if jumps is not None and jumps <= unmatched:
-                continue  # the unreachable jumps to this chain are reported instead
+            if jumps is not None and jumps.issubset(unmatched):
+                continue  # no packet enters this chain, so report the jumps to it instead of its rules
             is_base_chain = position.chain in self._base_chains[position.chain_key]
             if jumps is None and not is_base_chain:
                 if position.number == 1:  # report an unused chain only once
@@ -266,14 +266,15 @@ class _Search:
                 return _last_match_in_chain(earlier_hops[: index + 1], hook, position.chain_key) or candidate
         return None
 
-    def _can_block(self, candidate: RulePosition, position: RulePosition, *, same_hook: bool) -> bool:
-        """Return whether the terminal rule ``candidate`` can keep a packet from reaching ``position``.
+    def _can_block(self, candidate: RulePosition, later_rule: RulePosition, *, same_hook: bool) -> bool:
+        """Return whether the terminal rule ``candidate`` can keep a packet from reaching ``later_rule``.
 
         DROP, for example, blocks all later rules. ACCEPT and RETURN only block rules reached from the same base chain.
+        ``same_hook`` is true if the packet passes both rules at the same netfilter hook.
         """
         if self._rules[candidate].target.affects_later_tables:
             return True
-        return same_hook and candidate.table == position.table and self._share_base_chain(candidate, position)
+        return same_hook and candidate.table == later_rule.table and self._share_base_chain(candidate, later_rule)
 
     def _original_position(self, position: RulePosition) -> RulePosition:
         """Convert a position in the merged rule set to a position in the original."""
@@ -403,7 +404,7 @@ class _PathExploration(Exploration):
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:
         """Return the conntrack states to test, with two rare ones added: NEW without a SYN, and a RELATED reply."""
-        # A plain NEW state is simulated as a SYN. With a dummy nat_type, it is simulated as an ACK.
+        # The simulator sends a SYN only if the state equals ConntrackState("NEW"). The dummy value makes it unequal.
         new_without_syn = ConntrackState("NEW", nat_type="dummy")
         return [*super().states(states_in_rules), new_without_syn, ConntrackState("RELATED", is_reply=True)]
 

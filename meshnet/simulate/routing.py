@@ -65,6 +65,7 @@ class _Table:
     def add(self, cidr: Cidr, route: RouteResult) -> None:
         self._by_prefix.setdefault(cidr.prefix, {}).setdefault(cidr.network, route)
         bits = ADDRESS_BITS[cidr.family]
+        # Each item is (number of host bits, routes by network address).
         self._longest_first = [
             (bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)
         ]
@@ -259,8 +260,8 @@ class Routing:
 
         A host without an address, such as a DHCP client, may send from 0.0.0.0 to broadcast or link-local multicast.
         """
-        is_bootstrap = source == 0 and allows_zero_source(destination)
-        if not is_bootstrap and self.address_type(source) in ("MULTICAST", "BROADCAST"):
+        is_allowed_zero_source = source == 0 and allows_zero_source(destination)
+        if not is_allowed_zero_source and self.address_type(source) in ("MULTICAST", "BROADCAST"):
             return "martian source: a multicast, broadcast or zero address"
         return "martian destination: 0.0.0.0" if destination == 0 else ""
 

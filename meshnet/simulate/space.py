@@ -210,7 +210,7 @@ def _initial_mark_comparisons(rule_marks: set[tuple[int, int]], masks: set[int])
 
 
 def _placeholder_test(_: Packet) -> bool:
-    """Placeholder for the packet tests that ``MatchedValues`` must return but never runs."""
+    """A dummy test function that is never called. It is used where rules are only inspected, not run."""
     raise NotImplementedError
 
 
@@ -248,7 +248,9 @@ def equivalence_classes(
     """Group the numbers from 0 to ``maximum`` by which of the ``range_sets`` contain them.
 
     Returns (representatives, masks). There is one representative per class, taken from ``preferred`` where possible.
-    ``masks[i]`` is the bit mask of the classes inside ``range_sets[i]``.
+    Bit j of ``masks[i]`` is set if ``range_sets[i]`` contains ``representatives[j]``.
+
+    For example, a single range set that holds only port 22, with 80 preferred, gives ([80, 22], [0b10]).
     """
     # A number's "membership" is a bit mask in which bit i is set if range_sets[i] contains the number.
     # toggles[n] holds the bits that change between n - 1 and n, which only happens at the boundary of a range.

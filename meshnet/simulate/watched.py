@@ -64,9 +64,11 @@ class WatchedRouting(Routing):
         """Return the route for a packet, and split off the marks and destinations that would be routed differently."""
         find_route = super().find
         if self._fwmarks:
-            results = self._fwmark_results(mark)
+            fwmark_matches = self._fwmark_results(mark)
             self._tracker.split_on_mark(
-                mark, cache_key=(self, results), predicate=_same_result_predicate(self._fwmark_results, results)
+                mark,
+                cache_key=(self, fwmark_matches),
+                predicate=_same_result_predicate(self._fwmark_results, fwmark_matches),
             )
         self._split_on_address(
             destination,
@@ -94,6 +96,10 @@ class WatchedRouting(Routing):
         return check(source, destination)
 
     def multicast_route(self, destination: int, link: str, assume_joined: bool) -> RouteResult | None:
+        """Return the route for a multicast or broadcast packet, and split the region by destination.
+
+        With ``assume_joined``, the host is treated as a member of every multicast group.
+        """
         multicast_route = super().multicast_route
         self._split_on_address(
             destination, cache_key="multicast route", lookup=lambda group: multicast_route(group, link, assume_joined)
@@ -106,6 +112,7 @@ class WatchedRouting(Routing):
         return is_multicast(address)
 
     def is_loopback(self, address: int) -> bool:
+        """Return whether ``address`` is a loopback address, and split the region into loopback and other addresses."""
         is_loopback = super().is_loopback
         self._split_on_address(address, cache_key="loopback", lookup=is_loopback)
         return is_loopback(address)
@@ -141,6 +148,10 @@ class WatchedSockets(Sockets):
     def find_for_tproxy(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int, proxy: tuple[int, int]
     ) -> Sock | None:
+        """Return the socket that TPROXY selects: the connection's socket, else the proxy's listener, else None.
+
+        ``proxy`` is the (address, port) that the TPROXY rule redirects to.
+        """
         connected = self.find(family, protocol, peer, peer_port, address, port)
         if connected is not None:
             return connected

@@ -107,11 +107,11 @@ class World:
         return test
 
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        """Return the packet test for a match that doesn't compare a packet field, such as ``-m limit``.
+        """Return a test function for an opaque match, such as ``-m limit``, whose result no packet field determines.
 
-        If the match supplies its own ``test``, use that. Otherwise every packet gets the result UNSURE.
+        Returns ``test`` if given, and otherwise a function that always returns UNSURE.
         """
-        del tokens, negated
+        del tokens, negated  # only subclasses need these
         return test or (lambda _: UNSURE)
 
     def find_socket(self, packet: Packet) -> Sock | None:

@@ -70,7 +70,7 @@ def capture(draft: Draft) -> None:
 
 
 def capture_guests(draft: Draft) -> None:
-    """Capture queries from guests (VMs or nested containers). ``assign_reply_zone`` already covers the replies."""
+    """Add the rules that capture DNS queries from guests (VMs or nested containers)."""
     if not captures_dns(draft.spec):
         return
     _add_redirects(draft, ("nat", GUEST_CHAIN), "guest")

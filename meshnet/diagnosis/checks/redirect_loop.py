@@ -65,12 +65,12 @@ def find_redirecting_rule(context: CheckContext, trace: Trace) -> RuleLocation |
     hops = [hop for hop in trace.hops if hop.rule is not None]
     for index in reversed(range(len(hops))):
         if hops[index].verdict.startswith(REDIRECT_TARGETS):
-            hop = _responsible_hop(context.rules, hops[: index + 1])
+            hop = _hop_to_blame(context.rules, hops[: index + 1])
             return context.locate_rule(hop.table, hop.chain, hop.number)
     return None
 
 
-def _responsible_hop(rules: RuleSet, hops: list[Hop]) -> Hop:
+def _hop_to_blame(rules: RuleSet, hops: list[Hop]) -> Hop:
     """Return the hop to blame for the redirect at the end of ``hops``.
 
     A chain such as ISTIO_REDIRECT redirects all TCP traffic that enters it. In that case, blame the jump to the chain.

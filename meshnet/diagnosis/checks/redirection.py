@@ -111,7 +111,8 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
     }
     for table in tables:
         for chain in table.chains:
-            is_unused = chain.name not in jump_targets and not table.base(chain)
+            is_base_chain = bool(table.base(chain))
+            is_unused = chain.name not in jump_targets and not is_base_chain
             # An unused helper chain with a single REDIRECT rule is normal.
             is_helper = len(chain.rules) <= 1 and not any(isinstance(rule.target, Jump) for rule in chain.rules)
             if chain.name.startswith(mesh.prefix) and is_unused and not is_helper:

@@ -43,7 +43,7 @@ class Address(Match):
         return (0, (1 << ADDRESS_BITS[family]) - 1) in self.ranges
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
-        """Return one ipset match for a long list. Otherwise return one option per range, each for its own rule."""
+        """Return one string per range, each for a separate rule. Many ranges become a single ipset match instead."""
         option, side = ("-s", "src") if self.side == "source" else ("-d", "dst")
         if name := context.ipset_name("hash:net", self.ranges):
             return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]

@@ -107,7 +107,10 @@ class SaveMark(Target):
         return f"CONNMARK --save-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Set the connection mark to the packet mark that the rule matches on. Older nft cannot copy masked bits."""
+        """Return a ``ct mark set`` statement with a constant value, because older nft cannot copy masked bits.
+
+        The value comes from the rule's mark match: after ``meta mark 0x539``, the packet mark is known to be 0x539.
+        """
         bits = _matched_mark(context, HasMark, self.packet_mask)
         return f"ct mark set {format_nft_mark_update('ct mark', bits, self.connection_mask)}"
 

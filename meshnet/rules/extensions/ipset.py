@@ -82,6 +82,7 @@ def _contains_packet(ipset: IpSet, sides: tuple[str, ...], packet: Packet) -> bo
 
 @parses_iptables_match("set")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    """Parse ``--match-set NAME SIDES``, where SIDES is a list such as ``src,dst``."""
     del family
     if len(options) != 1 or options[0].name != "--match-set" or len(options[0].values) != 2:
         raise UnknownSyntax

@@ -65,7 +65,7 @@ class Translate(Target):
             first, last = self.ports
             for port_range in ((first, last), (first, first), (last, last)):
                 yield "source_port", RangeSet((port_range,))
-                yield "port", RangeSet((port_range,))
+                yield "port", RangeSet((port_range,))  # the destination port
 
     def to_iptables(self, family: Family) -> str:
         options: list[str] = [self.kind]

@@ -39,7 +39,8 @@ class TcpFlags(Match):
 
     def to_nft(self, context: NftContext) -> str:
         del context
-        mask, flags = (" | ".join(_flag_names(bits)).lower() for bits in (self.mask, self.expected))
+        mask = " | ".join(_flag_names(self.mask)).lower()
+        flags = " | ".join(_flag_names(self.expected)).lower()
         mask = f"({mask})" if "|" in mask else mask
         return f"tcp flags & {mask or '0x0'} {'!=' if self.negated else '=='} {flags or '0x0'}"
 
