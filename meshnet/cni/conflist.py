@@ -73,7 +73,7 @@ def parse_plugins(text: str) -> list[Span]:
 
 
 def add_entry(text: str, entry: dict[str, Any]) -> str:
-    """Return the list with ``entry`` as its last plugin, replacing any existing meshnet-cni entry."""
+    """Return the .conflist text with ``entry`` as its last plugin, replacing any existing meshnet-cni entry."""
     base_text = remove_entry(text)
     plugins = parse_plugins(base_text)
     for plugin_type in (plugin.data["type"] for plugin in plugins):
@@ -119,7 +119,7 @@ def find_entry(text: str) -> dict[str, Any] | None:
 
 
 def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
-    """Convert a single-plugin configuration (.conf) into a list of that plugin followed by ``entry``."""
+    """Convert a single-plugin .conf into a .conflist with two plugins: the original one, then ``entry``."""
     fields = parse_members(text)
     if "type" not in fields or not isinstance(fields["type"].data, str):
         raise NotReady('the network configuration has neither "type" nor "plugins"')
@@ -135,7 +135,10 @@ def unwrap_list(text: str) -> str:
     """Undo ``wrap_in_list``: return the single-plugin configuration. Raises NotReady if plugins were added since."""
     plugins = [plugin for plugin in parse_plugins(text) if plugin.data["type"] != PLUGIN_TYPE]
     if len(plugins) != 1:
-        raise NotReady(f"expected one plugin besides {PLUGIN_TYPE} in the list, found {len(plugins)}")
+        raise NotReady(
+            f"cannot convert the .conflist back to a .conf: it has {len(plugins)} plugins besides {PLUGIN_TYPE}, "
+            "but a .conf holds exactly one"
+        )
     return text[plugins[0].start : plugins[0].end]
 
 

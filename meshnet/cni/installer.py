@@ -277,7 +277,7 @@ class Installer:
             return ()
         digest = directory_digest(build_dir)
         installed_dir = version_in_use(self._mounted_bin_dir)
-        # Compare the contents: after a power cut, the symlink may point to empty files.
+        # Compare the contents, because a power cut can leave the installed files empty.
         if installed_dir and directory_digest(f"{self._mounted_bin_dir}/{installed_dir}") == digest:
             return ()
         return (
@@ -314,7 +314,10 @@ class Installer:
             new_text = wrap_in_list(text, entry) if is_single_plugin else add_entry(text, entry)
             existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
             if existing_list and find_entry(existing_list) is None:
-                raise NotReady(f"cannot convert this file to a .conflist: {list_path} already exists")
+                raise NotReady(
+                    f"cannot convert this file to a .conflist: {list_path} already exists",
+                    "remove or rename one of the two files",
+                )
         except NotReady as error:
             raise NotReady(f"{path}: {error}", error.hint) from None
         if not is_single_plugin:

@@ -229,7 +229,7 @@ def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
         }
         containers.append(_repair_container(cluster))
     pod = _node_pod_spec(cluster, extra_host_paths)
-    pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})
+    pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})  # the plugin's CNI configuration
     return {
         "serviceAccountName": AGENT_ACCOUNT,
         "priorityClassName": NAME,

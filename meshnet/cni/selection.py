@@ -51,6 +51,7 @@ def decide(config: Config, request: Request) -> Decision:
     if identity is not None:
         if identity.namespace in config.exclude_namespaces:
             return Decision.skip(f"namespace {identity.namespace} is listed in excludeNamespaces", pod)
+        # config.agent identifies meshnet's own DaemonSet pods, as "NAMESPACE/NAME-PREFIX".
         agent_namespace, _, agent_prefix = config.agent.partition("/")
         if config.kubeconfig and identity.namespace == agent_namespace and identity.name.startswith(agent_prefix):
             return Decision.skip(f"it is the meshnet agent ({config.agent})", pod)

@@ -126,7 +126,7 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
     if spec.inbound.connect_to == "loopback" and spec.inbound.active and spec.inbound.ports == "*":
         yield Conflict(
             "inbound.connectTo",
-            '"loopback" requires a list of ports, or clients could reach every localhost-only service',
+            '"loopback" requires a list of ports; otherwise clients could reach every localhost-only service',
             "list the application's ports in inbound.ports, such as [8080]",
             ("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )

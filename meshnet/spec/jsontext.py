@@ -1,7 +1,7 @@
 """Encode and decode JSON without importing the ``json`` package.
 
-The CNI plugin starts once for every pod, and importing ``json`` (with ``re`` and ``enum``) adds 12 ms to the
-interpreter's 11 ms. The C module ``_json`` has the same scanner and encoder and loads in a fraction of that time.
+The CNI plugin starts once for every pod, and importing ``json`` (with ``re`` and ``enum``) takes 12 ms, which
+doubles the start-up time. The C module ``_json`` has the same scanner and encoder and loads much faster.
 ``json`` is only imported if ``_json`` is unavailable, or to describe a syntax error.
 """
 

@@ -53,7 +53,7 @@ def load_text(text: str, file: str) -> Spec:
 
 
 def load_document(section: Section, text: str, file: str) -> Any:
-    """Load another kind of YAML or JSON document, such as a lab scenario. ``section`` defines its fields.
+    """Load a YAML or JSON document that is not a spec, such as a lab scenario. ``section`` is its schema.
 
     Returns the object built by ``section.factory``. Raises SpecError listing every problem.
     """

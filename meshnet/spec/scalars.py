@@ -146,7 +146,7 @@ def parse_interface(text: str) -> str:
     if text in (".", "..", "all", "default"):
         raise InvalidValue(f"interface name is reserved by the kernel ({text})", "use a name such as eth0")
     if text == "+":
-        raise InvalidValue("pattern matches every interface (+)", "add a prefix, as in net+")
+        raise InvalidValue("'+' alone would match every interface", "add a prefix, as in net+")
     if text == "lo" or (text.endswith("+") and "lo".startswith(text[:-1])):
         raise InvalidValue(
             f"name matches the loopback interface ({text})",

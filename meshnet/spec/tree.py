@@ -104,7 +104,7 @@ class _TreeBuilder:
     def _add_alias(self, event: Any) -> None:
         """Add the node that an alias refers to.
 
-        An alias may create a cycle. That is harmless, because the decoder never recurses deeper than a valid spec.
+        An alias may create a cycle. That is harmless, because the tree is later read only to a fixed depth.
         """
         line = event.start_mark.line + 1
         node = self._anchors.get(event.anchor)

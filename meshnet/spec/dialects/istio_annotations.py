@@ -142,12 +142,12 @@ def _skip_reason(pod: _Manifest) -> str:
         return f"its {init_container} container writes the rules"
     if not pod.proxy:
         return f"it has no {PROXY_CONTAINER} container, either in containers or as a sidecar in initContainers"
-    if pod.is_true(pod.proxy_env(DISABLE_ENVOY)):
+    if pod.parse_bool(pod.proxy_env(DISABLE_ENVOY)):
         return f"{DISABLE_ENVOY} is true in its {PROXY_CONTAINER} container"
     if pod.proxy_type not in ("", "sidecar"):
         return f"its {PROXY_CONTAINER} is a {printable(pod.proxy_type)}, not a sidecar"
     inject = pod.label(INJECT_KEY) or pod.annotation(INJECT_KEY)
-    if inject and inject.text and not pod.is_true(inject, INJECT_TRUE, INJECT_FALSE):
+    if inject and inject.text and not pod.parse_bool(inject, extra_true=INJECT_TRUE, extra_false=INJECT_FALSE):
         return f"{INJECT_KEY} is {printable(inject.text)}"
     if not pod.has_annotation(STATUS_ANNOTATION):
         return f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected"
@@ -264,7 +264,7 @@ class _Manifest(SettingsReader):
             if container_context.get(field) or self._pod_security_context.get(field)
         }
 
-    def is_true(
+    def parse_bool(
         self, setting: OptionValue | None, extra_true: tuple[str, ...] = (), extra_false: tuple[str, ...] = ()
     ) -> bool:
         """Parse a Go-style boolean, also accepting the extra spellings given. Unset and invalid values are false."""

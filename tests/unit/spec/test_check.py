@@ -37,8 +37,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {connectTo: loopback}\n",
-            '3: inbound.connectTo: "loopback" requires a list of ports, or clients could reach every localhost-only '
-            "service: list the application's ports in inbound.ports, such as [8080]",
+            '3: inbound.connectTo: "loopback" requires a list of ports; otherwise clients could reach every '
+            "localhost-only service: list the application's ports in inbound.ports, such as [8080]",
         ),
         (
             "profile: istio\ninbound: {connectTo: loopback, ports: [80]}\n",
