@@ -113,7 +113,7 @@ def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str
 
 
 def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:
-    """Return the rules loaded from --rules and --rules6. Without those options, return ``spec`` unchanged."""
+    """Return the input to analyse: the saved rules from --rules and --rules6 if given, otherwise the SPEC argument."""
     from meshnet.api import load_saved_rules
 
     if rules is None and rules6 is None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     show_default=True,
     metavar="N",
     help="Maximum open connections per direction. At the limit, the proxy closes the longest-idle connection of "
-    "the client that has the most.",
+    "the client with the most connections.",
 )
 @click.option(
     "--max-per-client",

@@ -131,6 +131,7 @@ def parse_counters(family: Family, entry: bytes) -> tuple[int, int]:
 
 
 def target_offset(family: Family, entry: bytes) -> int:
+    """Return the byte offset at which the target starts in an encoded rule."""
     _nfcache, offset, *_ = OFFSETS_AND_COUNTERS[family].unpack_from(entry, IP_FIELDS[family].size)
     return int(offset)
 

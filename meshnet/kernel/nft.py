@@ -50,6 +50,7 @@ def begin_list(name: str) -> Task[str]:
     if not is_safe_name:
         return deferred_task(lambda: "")
     try:
+        # -a prints rule handles, and -y prints chain priorities as numbers.
         process = start(["nft", "-a", "-y", "list", "table", "inet", name])
         return process_task(process, lambda result: result.out if result.ok else "")
     except MissingToolError:

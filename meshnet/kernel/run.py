@@ -131,7 +131,7 @@ def start(
     env: Mapping[str, str] | None = None,
     keep_fds: Sequence[int] = (),
 ) -> ChildProcess:
-    """Start a program without waiting for it. Takes the same arguments as ``run``."""
+    """Start a program with ``text`` as its standard input, and return without waiting for it to exit."""
     spawn = _make_spawner(argv, env, keep_fds)
     return ChildProcess(argv, timeout).launch(spawn, text)
 

@@ -134,7 +134,7 @@ class Tracer:
         self._logger_path = f"/proc/sys/net/netfilter/nf_log/{PROTOCOL_FAMILY[family]}"
         self.packets: dict[int, tuple[str, str]] = {}
         self._original_logger = ""
-        self._rule_numbers: RuleNumbers = {}
+        self._rule_numbers: RuleNumbers = {}  # covers all tables, not only inet; filled in by __enter__
         self._legacy_rule_counts: dict[tuple[str, str], int] = {}
         self._trace_socket: Socket | None = None
         self._log_socket: Socket | None = None
@@ -198,7 +198,7 @@ class Tracer:
     def _count_legacy_rules(self) -> dict[tuple[str, str], int]:
         """Return the number of rules in each legacy chain, keyed by (table, chain).
 
-        The log numbers a chain's policy as if it were one more rule. The counts are needed to tell it from a real rule.
+        For a chain with N rules, the netfilter log reports the chain's policy as rule N + 1.
         """
         counts: dict[tuple[str, str], int] = {}
         table = ""
@@ -261,7 +261,8 @@ class Tracer:
             for hook, selector in self._selectors.items()
             if selector is not None
         )
-        if self._original_logger:  # save it as a chain name, so the next trace can restore it if this one is killed
+        if self._original_logger:
+            # Store the original nf_log sysctl value in a chain name, so that it can be restored after a crash.
             chains += f" chain {SAVED_LOGGER_PREFIX}{self._original_logger} {{ }}\n"
         name = f"{family} {TABLE_NAME}"
         result = run(["nft", "-f", "-"], text=f"add table {name}\ndelete table {name}\ntable {name} {{\n{chains}}}\n")

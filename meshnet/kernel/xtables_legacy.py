@@ -45,7 +45,7 @@ def unavailable_reason() -> str:
 class LegacyLibrary(Xtables):
     """Manages the same tables as iptables-legacy, using libiptc instead of the programs.
 
-    Writes take the host's xtables lock only in the network namespace that this process started in.
+    Writing takes the host's xtables lock, unless this process has switched to another network namespace.
     """
 
     __slots__ = ()

@@ -110,7 +110,8 @@ def _parse_timespec(content: bytes) -> int:
 def write_pcap(path: Path, frames: list[Frame]) -> None:
     """Write frames to a pcap file for tcpdump or Wireshark."""
     with path.open("wb") as file:
-        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, *PCAP_VERSION, 0, 0, SNAP_LENGTH, LINKTYPE_ETHERNET))
+        reserved = (0, 0)
+        file.write(struct.pack("=IHHiIII", PCAP_NANOSECONDS, *PCAP_VERSION, *reserved, SNAP_LENGTH, LINKTYPE_ETHERNET))
         for frame in frames:
             seconds, nanoseconds = divmod(frame.timestamp_ns, 1_000_000_000)
             file.write(struct.pack("=IIII", seconds, nanoseconds, len(frame.data), len(frame.data)))

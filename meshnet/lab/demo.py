@@ -149,5 +149,6 @@ def _fetch_client_addresses(topology: Topology) -> dict[str, str]:
     addresses = {}
     for family in FAMILIES:
         with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as connection:
-            addresses[f"ipv{family}"] = connection.connect() or connection.request(close=True)
+            failure = connection.connect()
+            addresses[f"ipv{family}"] = failure or connection.request(close=True)
     return addresses

@@ -79,9 +79,10 @@ def rate(step: Step, outcome: str) -> Rating:
     if outcome == "each other":  # ZooKeeper's members see their real peers
         return "good"
     apparent_client = address_name(outcome)
-    if apparent_client not in ADDRESSES or step.target in ("remote", "client-second", "loopback"):
+    # "client-second" is the client's second interface.
+    is_outbound_or_loopback = step.target in ("remote", "client-second", "loopback")
+    if apparent_client not in ADDRESSES or is_outbound_or_loopback:
         return "neutral"
-    # "client-second" is the client's address on its second interface.
     return "good" if apparent_client.removesuffix("-second") == step.origin else "bad"
 
 

@@ -63,14 +63,17 @@ def _colour_outcomes(step: Step, outcomes: Iterable[str]) -> str:
 
 
 def _overview_row(result: ScenarioResult, all_variants: list[VariantResult]) -> str:
-    """Return a scenario's row in the overview table, with one cell for each interception mode."""
+    """Return a scenario's row in the overview table, with one cell for each interception mode.
+
+    ``all_variants`` has the results of every scenario, because another scenario may demonstrate the fix.
+    """
     name, variants = escape(result.scenario.name), group_by_variant(result)
     warning = "" if result.ok else UNEXPECTED
     title = f'<a href="#{name}">{name}</a>{warning}<small>{escape(result.scenario.about)}</small>'
-    key_step = _step_changed_by_fix(*find_problem_and_fix(result, all_variants))
+    step_to_show = _step_changed_by_fix(*find_problem_and_fix(result, all_variants))
     # A pod without rules has no mode, so it appears in both columns as the baseline.
     cells = [
-        _overview_cell([variant for variant in variants if variant.mode in (mode, "none")], key_step)
+        _overview_cell([variant for variant in variants if variant.mode in (mode, "none")], step_to_show)
         for mode in ("redirect", "tproxy")
     ]
     return _table_row([title, *cells])

@@ -106,14 +106,15 @@ def _simulated_pod(run: Run) -> Pod:
     """Return a simulated pod with the run's rules, routes and listeners."""
     variant, family = run.variant, run.family
     if variant.rules is not None:
+        # The variant has iptables-save output instead of a spec.
         rules = parse_iptables(variant.rules.text, 4, "rules")
         mark_routes = [(Mark(ISTIO_MARK), ISTIO_TABLE, ISTIO_PRIORITY)] if variant.rules.policy_routing else []
         return Pod([rules], _simulated_host(run, mark_routes, variant.rules.route_localnet))
     spec = variant.spec
     if spec is None:
         return Pod([], _simulated_host(run, mark_routes=[], localnet=False))
-    node = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
-    subject = rules_from_spec(spec, (family,), facts=Facts(node=node))
+    node_addresses = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
+    subject = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
     mark_route = (spec.marks.inbound_mark, spec.routing.table, MESHNET_PRIORITY)
     localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
     return Pod(subject.rules, _simulated_host(run, [mark_route], localnet), subject.proxies)

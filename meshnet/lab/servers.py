@@ -219,7 +219,11 @@ def nginx_configuration(
     trusted: Sequence[str],
     hosts: Mapping[Family, str] = ANY_HOST,
 ) -> str:
-    """Return an nginx.conf that responds with the client's address, or with its port for ``/port``."""
+    """Return an nginx.conf that responds with the client's address, or with its port for ``/port``.
+
+    nginx listens on the addresses in ``hosts``. For connections from the ``trusted`` CIDRs, it reads the client's
+    address from ``trusted_header``.
+    """
     listen_option = " proxy_protocol" if trusted_header == "proxy-protocol" else ""
     listen_addresses = {4: f"{hosts[4]}:{port}", 6: f"[{hosts[6]}]:{port} ipv6only=on"}
     real_ip_lines = [f"set_real_ip_from {cidr};" for cidr in trusted]
@@ -309,6 +313,7 @@ def is_listening(pid: int, port: int) -> bool:
 def _embedded_counts(child: Child) -> Counts:
     """Read the embedded proxy's connection counters."""
     stats = child.stats()
+    # "direct_refused" counts connections to the proxy's own port, which would also loop if forwarded.
     loops = stats["loops_refused"] + stats["direct_refused"]
     return Counts(stats["accepted_inbound"], stats["accepted_outbound"], loops, stats["upstream_failures"])
 

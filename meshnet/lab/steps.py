@@ -41,7 +41,9 @@ def run_step(testbed: Testbed, step: Step) -> str:
     proxy_detected_loop = testbed.variant.sidecar.kind == "embedded" and counts.loops > 0
     if has_too_many_connections or proxy_detected_loop:
         return LOOP
-    return f"{outcome}, {listeners_used(counts)}" if step.through else outcome
+    if step.through:  # the step also checks which proxy listeners handled the connection
+        return f"{outcome}, {listeners_used(counts)}"
+    return outcome
 
 
 def _settled_counts(testbed: Testbed) -> Counts:
@@ -79,7 +81,8 @@ def _send_request(testbed: Testbed, step: Step) -> str:
     log_length = len(testbed.access_log())
     tls = None if step.tls == "none" else client_context(with_certificate=step.tls == "certificate")
     with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot, tls) as connection:
-        outcome = connection.connect() or connection.request(close=True)
+        failure = connection.connect()
+        outcome = failure or connection.request(close=True)
     if testbed.variant.application.kind == "nginx" and _is_address(outcome):
         wait_until(lambda: len(testbed.access_log()) > log_length, seconds=2.0)
         logged = testbed.access_log()[log_length:]
@@ -104,7 +107,8 @@ def _open_connection(testbed: Testbed, step: Step) -> str:
     connection = testbed.open_connections[step.connection] = HttpConnection(
         _step_endpoints(testbed, step), testbed.take_snapshot
     )
-    return connection.connect() or connection.request()
+    failure = connection.connect()
+    return failure or connection.request()
 
 
 def _reuse_connection(testbed: Testbed, step: Step) -> str:

@@ -62,7 +62,7 @@ class Testbed:
         self.snapshots: list[Snapshot] = []
         self.frames: list[Frame] = []
         self._capture: Capture | None = None
-        self.step_starts: list[tuple[int, str]] = []
+        self.step_starts: list[tuple[int, str]] = []  # (start time in nanoseconds, step name)
         self._capture_enabled = capture
         self._stack = contextlib.ExitStack()
 
@@ -237,11 +237,11 @@ class Testbed:
             return
         config = EnvoyOptions(
             self.settings(),
-            sidecar.declared,
-            sidecar.address_header,
-            servers.ADMIN_SOCKET,
-            servers.ACCESS_LOG,
-            MAX_CONNECTIONS,
+            sidecar.declared,  # the application's HTTP and TCP ports
+            address_header=sidecar.address_header,
+            admin=servers.ADMIN_SOCKET,
+            access_log=servers.ACCESS_LOG,
+            max_connections=MAX_CONNECTIONS,
         )
         proxy = servers.start_proxy(
             sidecar.kind, config, self.topology[pod], require_client_certificate=sidecar.require_client_certificate

@@ -85,8 +85,8 @@ def _named_flows(spec: Spec, layout: NetworkLayout) -> Iterator[tuple[str, Flow,
 class FlowGenerator:
     """Generates the test flows for one IP family.
 
-    Flows are yielded as (name, flow). If they can use another interface than the pod's main one, a third element gives
-    its index in ``layout.links``.
+    Flows are yielded as (name, flow). Methods that cover several interfaces yield (name, flow, link index), where the
+    index refers to ``layout.links``.
 
     A port, CIDR or group is "listed" if the spec selects it for interception, and "unlisted" if the spec doesn't
     mention it. A guest is a VM or nested container behind one of the pod's interfaces.
@@ -319,7 +319,7 @@ class FlowGenerator:
     def _intercepted_port(self) -> int:
         """Return an inbound port that the spec intercepts, or an unlisted port if it intercepts none."""
         ports = self.spec.inbound.ports
-        if ports == "*":
+        if ports == "*":  # every port is intercepted unless the spec excludes it
             return self.unlisted_port
         return next((port for port in boundary_ports(ports) if self._is_interceptable(port)), self.unlisted_port)
 

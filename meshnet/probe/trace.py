@@ -231,8 +231,8 @@ def send_and_trace(
 ) -> tuple[Event, ...]:
     """Send a flow's first packet and return the kernel's trace events for it.
 
-    Inbound packets are sent from ``peer``. ``rule_numbers`` maps nftables rule handles to chain positions. Tracing is
-    turned off afterwards, even on Ctrl-C. Raises UsageError if the packet can't be sent.
+    Inbound packets are sent from ``peer``. ``rule_numbers`` gives each nftables rule's position in its chain. Tracing
+    is turned off afterwards, even on Ctrl-C. Raises UsageError if the packet can't be sent.
     """
     nft_filter = first_packet_filter(flow)
     is_inbound = flow.direction == "in"

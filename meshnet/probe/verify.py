@@ -323,11 +323,11 @@ class ProbeRun:
         if segment is None:
             return
         veth = self._veth_by_socket[raw_socket]
-        if segment.flags in ("SA", "RA", "R"):
+        if segment.flags in ("SA", "RA", "R"):  # SYN-ACK or RST
             self._on_tcp_reply(segment, raw_socket, veth)
         elif segment.transport == "udp" and ("udp", segment.family, segment.port) in self._index_by_port:
             self._on_udp_reply(segment)
-        elif segment.flags in ("S", ""):  # UDP and ICMP have no flags
+        elif segment.flags in ("S", ""):  # a SYN, or a UDP or ICMP packet
             self._on_outbound_probe(segment, raw_socket, veth)
 
     def _on_tcp_reply(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:

@@ -90,6 +90,7 @@ class Changes:
 
 def describe_changes(session: Session, change_set: ChangeSet) -> Changes:
     """Convert an internal ChangeSet to the ``Changes`` that the Python API returns."""
+    # Each difference is "+ ENTRY" if the namespace lacks the entry, or "- ENTRY" if the entry should be removed.
     return Changes(
         str(session.location),
         session.backend,

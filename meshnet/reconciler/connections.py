@@ -129,7 +129,9 @@ def _drained_rule(rule: str) -> str:
     if diverts_or_rejects or NO_LISTENER_COMMENT_SUFFIX in rule or UNRECOGNISED_MARKER in rule:
         return ""
     ports = _redirect_ports(rule)
-    if not ports or COMMENT_PREFIX not in rule or DRAINED_COMMENT_PREFIX in rule:
+    is_meshnet_redirect = bool(ports) and COMMENT_PREFIX in rule
+    is_already_drained = DRAINED_COMMENT_PREFIX in rule
+    if not is_meshnet_redirect or is_already_drained:
         return rule
     comment = f'"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"'
     before_comment, _, _ = rule.partition(f'"{COMMENT_PREFIX}')

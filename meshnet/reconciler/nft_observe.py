@@ -42,7 +42,7 @@ def parse_listing(name: str, text: str) -> ListedTable:
         tables = parse_tables(text)
     except RulesError:
         tables = ()
-    listing = next((table for table in tables if (table.family, table.table.name) == ("inet", name)), None)
+    listing = next((listed for listed in tables if (listed.family, listed.table.name) == ("inet", name)), None)
     placeholder = NftTable(name, sets=(), chains=(), extras=(UNREADABLE,))
     return listing or ListedTable("inet", placeholder, RuleLocations({}, {}))
 

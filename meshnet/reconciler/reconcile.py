@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from meshnet.model.hooks import Hook, TableName
     from meshnet.model.plan import EarlierRule, EntryText, RoutingEntry
 
+FAMILIES: tuple[Family, ...] = (4, 6)
 IPTABLES_BY_FAMILY: dict[Family, str] = {4: "iptables", 6: "ip6tables"}
 INBOUND_CHAINS = ("MESHNET_INBOUND", "ISTIO_INBOUND")
 
@@ -42,17 +43,19 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
     add_routing, delete_routing, routing_differences = _reconcile_routing(plan, observed)
     fill_sets, destroy_sets, differences = _reconcile_sets(plan, current) if plan.sets or current.sets else ([], [], [])
     rule_steps: list[Step] = []
-    final_steps: list[Step] = []
+    irreversible_steps: list[Step] = []
     backends = dict.fromkeys((*plan.backends, *current.backends))  # write new rules before removing old ones
     for backend in backends:
         if backend == "nftables":
             from meshnet.reconciler.nft_reconcile import reconcile_tables
 
-            steps, final_steps, lines = reconcile_tables(plan.nft, observed, rewrite)
+            steps, irreversible_steps, rule_differences = reconcile_tables(plan.nft, observed, rewrite)
         else:
-            steps, lines = _reconcile_iptables(backend, plan, observed, rewrite, show_variant=len(backends) > 1)
+            steps, rule_differences = _reconcile_iptables(
+                backend, plan, observed, rewrite, show_variant=len(backends) > 1
+            )
         rule_steps += steps
-        differences += lines
+        differences += rule_differences
     if plan.route_localnet and not observed.route_localnet:
         rule_steps.append(_localnet_step(enable=True))
         differences.append(f"+ sysctl {ROUTE_LOCALNET}=1")
@@ -66,7 +69,7 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
         *delete_routing,
         *destroy_sets,
         *_table_cleanup_steps(plan, observed),
-        *final_steps,
+        *irreversible_steps,
     ]
     return ChangeSet(tuple(steps), (*differences, *routing_differences), observed.notices)
 
@@ -105,7 +108,7 @@ def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list
 def _routing_steps(changes: list[RoutingChange]) -> list[Step]:
     """Group routing changes into one step per IP family."""
     steps = []
-    for family in IPTABLES_BY_FAMILY:
+    for family in FAMILIES:
         if family_changes := tuple(change for change in changes if change.entry.family == family):
             steps.append(Step("ip", family, routing=family_changes))
     return steps
@@ -232,7 +235,7 @@ def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
     if not is_removal:
         deletable &= current
     steps = []
-    for family in IPTABLES_BY_FAMILY:
+    for family in FAMILIES:
         if names := tuple(name for name in _table_order() if (family, name) in deletable):
             steps.append(Step("drop", family, backend="iptables-nft", names=names))
     return steps

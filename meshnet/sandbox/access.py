@@ -38,7 +38,7 @@ class Rule:
     ports: PortRange | None = None
 
     def covers(self, port: int | None) -> bool:
-        """Return whether the rule applies to ``port``, or to every port if ``port`` is None."""
+        """Return whether the rule applies to ``port``. Pass None to ask whether it applies to all ports."""
         return self.ports is None or (port is not None and self.ports.covers(port))
 
 

@@ -133,8 +133,7 @@ def parse_reverse_name(name: str) -> str | None:
 def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
     """Return the labels of the first question's name, and the offset after the name.
 
-    For a malformed or compressed name, the offset is at or beyond the end of the message, so the caller rejects the
-    query as truncated.
+    An offset of ``len(message)`` or more means that the name is malformed, truncated or compressed.
     """
     labels = []
     position = HEADER.size

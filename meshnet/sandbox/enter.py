@@ -61,7 +61,7 @@ class Sandbox:
 class SandboxNetwork:
     """Builds a sandbox's network: its interface, netfilter rules and sockets.
 
-    With ``--with``, a third-party transparent proxy runs in a second namespace, between the command and the outside.
+    The ``--with`` option adds a second namespace, in which a third-party proxy handles the command's traffic.
     ``sockets`` collects the sockets to pass to the parent, each with a label such as "tcp" or "dns".
     """
 
@@ -79,7 +79,8 @@ class SandboxNetwork:
             apply_rules(self._spec, self._backend)
         else:
             self._families = create_interface_to_proxy(self._proxy_namespace)
-            apply_rules(transparent.command_spec(self._spec), self._backend)
+            dns_only_spec = transparent.command_spec(self._spec)  # other TCP traffic is routed to the third-party proxy
+            apply_rules(dns_only_spec, self._backend)
             with self._proxy_namespace.entered():
                 apply_rules(self._spec, self._backend)
                 self._open_egress_sockets()

@@ -97,7 +97,7 @@ class Gateway:
         destination = connection.destination
         connection.process = self._processes.find_process(connection.client, destination)
         connection.host = self.names.find_name(destination.host)
-        # Do not rely on is_loopback alone: a program can forge a loopback destination with any port.
+        # Check the port too, so that a forged loopback destination cannot reach other services on the host.
         if destination.is_loopback and destination.port in self._host_ports:
             return await connect(
                 proxy=None,
@@ -114,7 +114,7 @@ class Gateway:
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             addresses = await self.allowed_addresses(host, destination.port)
         if self._proxy is not None and addresses:
-            # Give the proxy the address that passed the rules. Given the name, it might resolve it to a forbidden one.
+            # Send the allowed address, not the name, which the proxy might resolve to a forbidden address.
             connection.address = host = addresses[0]
         upstream = await connect(self._proxy, host, destination.port, addresses, CONNECT_TIMEOUT_SECONDS)
         try:

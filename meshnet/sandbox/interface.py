@@ -40,8 +40,8 @@ NO_IPV6_ERRNOS = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)
 def create_isolated_interface() -> tuple[Family, ...]:
     """Create an ``eth0`` that is not connected to any network, and return its address families.
 
-    It gives programs a normal address and default route. It is one end of a veth pair, because every kernel that runs
-    containers supports veth.
+    Programs then see a normal address and default route. The interface is a veth with an unused peer, because every
+    kernel that runs containers supports veth.
     """
     _create_veth_pair(text_attribute(IFLA_IFNAME, UNUSED_PEER_NAME))
     _bring_up(UNUSED_PEER_NAME)

@@ -31,7 +31,7 @@ BAD_REQUEST_HEAD = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Ty
 def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str, port: int) -> socket.socket:
     """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``."""
 
-    async def send(client: socket.socket) -> None:
+    async def send_request(client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
             head, body_bytes_left = rewrite_head(await receive_head(client), proxy, host, port)
@@ -47,13 +47,13 @@ def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str,
         while await loop.sock_recv(client, CHUNK_BYTES):
             pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
-    async def receive(client: socket.socket) -> None:
+    async def relay_response(client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(proxy_socket, CHUNK_BYTES):
             await loop.sock_sendall(client, data)
         client.shutdown(socket.SHUT_WR)
 
-    return open_bridge(proxy_socket, send, receive)
+    return open_bridge(proxy_socket, send_request, relay_response)
 
 
 def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, int]:

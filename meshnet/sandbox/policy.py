@@ -60,7 +60,7 @@ class PolicyFile:
             self._rules = self._load()
             self._last_error = ""
         except MeshnetError as error:
-            error.outcome = "; keeping the previous rules"
+            error.outcome = "; keeping the previous rules"  # appended to the message
             if str(error) != self._last_error:
                 self._report(error)
             self._last_error = str(error)

@@ -56,8 +56,8 @@ def run_command(
 ) -> int:
     """Run a command in a new sandbox. Return its exit code, or -N if signal N killed it.
 
-    As in a shell, the code is 127 if the command is not found and 126 if it cannot be executed. See ``supervise`` for
-    ``load_proxy`` and errors.
+    As in a shell, the code is 127 if the command is not found and 126 if it cannot be executed. ``load_proxy`` returns
+    the function that runs the proxy. Raises MeshnetError if the sandbox cannot be created.
     """
 
     def execute() -> NoReturn:

@@ -50,7 +50,7 @@ class _TlsStream:
     """TLS over a socket. One task may send while another one receives."""
 
     def __init__(self, raw: socket.socket, host: str) -> None:
-        self._raw = raw
+        self._tcp_socket = raw
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = _context().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         self._send_lock = asyncio.Lock()
@@ -89,7 +89,7 @@ class _TlsStream:
                 result = operation()
             except ssl.SSLWantReadError:
                 await self._flush()
-                data = await asyncio.get_running_loop().sock_recv(self._raw, CHUNK_BYTES)
+                data = await asyncio.get_running_loop().sock_recv(self._tcp_socket, CHUNK_BYTES)
                 self._bytes_received += len(data)
                 if data:
                     self._incoming.write(data)
@@ -100,6 +100,7 @@ class _TlsStream:
                 return result
 
     async def _flush(self) -> None:
+        """Write all pending encrypted data to the socket."""
         async with self._send_lock:  # records must keep their order
             while data := self._outgoing.read():
-                await asyncio.get_running_loop().sock_sendall(self._raw, data)
+                await asyncio.get_running_loop().sock_sendall(self._tcp_socket, data)

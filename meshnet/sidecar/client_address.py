@@ -175,7 +175,7 @@ async def _peek_more(client: socket.socket, *other_sockets: socket.socket, previ
         await _wait_readable(client, *other_sockets)
         return client.recv(MAX_HEAD_BYTES, socket.MSG_PEEK)
     except (BlockingIOError, ConnectionError):
-        return bytes(previous_size)  # placeholder of unchanged length
+        return bytes(previous_size)  # no new data; callers check only the length
     finally:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 

@@ -15,18 +15,19 @@ class Ledger:
     """Tracks the (source, destination) flow of every accepted and upstream connection, and holds the counters."""
 
     def __init__(self) -> None:
-        self._accepted_flows: dict[Flow, int] = {}
+        self._accepted_flows: dict[Flow, int] = {}  # number of open connections per flow
         self._upstream_flows: dict[Flow, Direction] = {}
         self.accepted: dict[Direction, int] = {"inbound": 0, "outbound": 0}
+        # Each counter is a number of connections.
         self.loops_refused = 0
-        self.direct_refused = 0
-        self.limit_refused = 0
-        self.headers_refused = 0
-        self.without_client_address = 0
-        self.expired = 0
-        self.evicted = 0
+        self.direct_refused = 0  # addressed to the proxy's own port, or to loopback from outside the pod
+        self.limit_refused = 0  # over the connection limit
+        self.headers_refused = 0  # invalid or late PROXY protocol or X-Forwarded-For header
+        self.without_client_address = 0  # the load balancer reported no client address
+        self.expired = 0  # closed after the idle timeout
+        self.evicted = 0  # closed to make room for a new connection
         self.upstream_failures = 0
-        self.broken = 0
+        self.broken = 0  # failed while relaying data
         self.last_failure = ""
 
     def is_loop(self, direction: Direction, flow: Flow) -> bool:
@@ -70,14 +71,14 @@ class Ledger:
             "accepted_inbound": self.accepted["inbound"],
             "accepted_outbound": self.accepted["outbound"],
             "loops_refused": self.loops_refused,
-            "direct_refused": self.direct_refused,
+            "direct_refused": self.direct_refused,  # for example, connections to the proxy's own port
             "limit_refused": self.limit_refused,
             "headers_refused": self.headers_refused,
             "without_client_address": self.without_client_address,
             "evicted": self.evicted,
             "expired": self.expired,
             "upstream_failures": self.upstream_failures,
-            "broken": self.broken,
+            "broken": self.broken,  # connections that failed while relaying data
             "open": sum(self._accepted_flows.values()),
             "last_failure": self.last_failure,
         }

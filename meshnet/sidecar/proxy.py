@@ -174,7 +174,10 @@ class Proxy:
             connection.connect_task = asyncio.create_task(self._connect(connection))
 
     async def _connect(self, connection: Connection) -> None:
-        """Check any load balancer header, connect upstream and start relaying. On failure, reset the client."""
+        """Connect upstream and start relaying. On failure, reset the client's connection.
+
+        If a load balancer sent the real client's address in a header, read that address first.
+        """
         try:
             try:
                 if client := await self._address_reader.read_real_client(connection):

@@ -61,7 +61,7 @@ class ConnectionRecord:
 
 
 class RecordWriter:
-    """Appends records to a file, or to standard error if the path is ``-``. Raises OSError if it cannot be opened.
+    """Appends records to a file, or to standard error if the path is ``-``. Raises OSError if opening fails.
 
     Writing never blocks the proxy. If the disk is full or the reader is slow, records are dropped and counted in
     ``lost``.

@@ -165,9 +165,9 @@ class Pod:
             raise UsageError("cannot start a sidecar before a spec is applied", hint="call pod.apply(spec) first")
         settings = replace(settings_from_spec(self.spec), **SIDECAR_OVERRIDES)
         if isinstance(proxy, str):
-            proxy_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
+            resolved_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
             options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
-            sidecar = servers.start_proxy(proxy_kind, options, self.namespace)
+            sidecar = servers.start_proxy(resolved_kind, options, self.namespace)
         else:
             sidecar = servers.start_custom_proxy(proxy, settings, self.namespace, lambda _: self._count_redirected())
         self.sidecar = self._stack.enter_context(sidecar)
@@ -286,7 +286,7 @@ class Pod:
         return [*_format_hops(trace), f"  {trace.reason}"]
 
     def _as_scenario_run(self, family: Family, step: Step) -> Run:
-        """Wrap this pod and one connection in a ``Run`` of a lab scenario, as the simulator requires."""
+        """Describe this pod and the connection in ``step`` as a one-step lab scenario, so that it can be simulated."""
         variant = Variant(
             spec=self.spec,
             sidecar=Sidecar("none" if self.sidecar is None else "envoy"),
