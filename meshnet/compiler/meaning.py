@@ -55,6 +55,7 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
 
 def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
     """Predict the result for a flow that a process in the pod sends."""
+    # The sidecar connects to the application from the passthrough address, such as 127.0.0.6.
     passthrough_source = spec.passthrough.for_family(flow.family)
     intercepts_inbound = spec.inbound.mode != "none" and spec.inbound.ports != ()
     if intercepts_inbound and flow.interface == "lo" and passthrough_source.contains(flow.family, flow.source):
@@ -139,10 +140,10 @@ def _predict_dns(spec: Spec, flow: Flow) -> Prediction | None:
 
 
 def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
-    """Predict the result for a flow on ``lo``.
+    """Predict the result for a flow on ``lo``. Such a flow is intercepted in only two cases.
 
-    It is intercepted only if ``loopbackPorts`` lists its port or ``cidrs`` lists its loopback address. ``loopbackCidr``
-    is reserved for the application, and overrides ``cidrs``.
+    - It goes to localhost, on a port listed in ``loopbackPorts``.
+    - It goes to a loopback address that is listed in ``cidrs`` and not excluded by ``loopbackCidr``.
     """
     outbound = spec.outbound
     if outbound.mode == "none" or not _has_listener(spec, flow):
@@ -152,8 +153,8 @@ def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
     if outbound.cidrs == "*":
         return Prediction("direct", "outbound.loopbackCidr")
     intercepted_cidrs = [cidr for cidr in outbound.cidrs if LOOPBACK[cidr.family].covers(cidr)]
-    is_reserved = outbound.loopback_cidr.contains(flow.family, flow.destination)
-    if not is_reserved and _contains_address(intercepted_cidrs, flow.family, flow.destination):
+    is_excluded = outbound.loopback_cidr.contains(flow.family, flow.destination)
+    if not is_excluded and _contains_address(intercepted_cidrs, flow.family, flow.destination):
         return Prediction("outbound-proxy", "outbound.cidrs")
     return Prediction("direct", "outbound.loopbackCidr")
 

@@ -90,7 +90,7 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
 class PacketPath:
     """The path of one packet and its result.
 
-    ``app_sees`` is the source address that the application sees, or None unless the packet reaches it directly.
+    ``app_sees`` is the source address that the application sees. It is None if the packet ends up elsewhere.
     ``reason`` completes the sentence "the packet ...", for example with "leaves via eth0".
     """
 

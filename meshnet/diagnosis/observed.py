@@ -218,7 +218,7 @@ class ObservedPod:
 
     @cached_property
     def proxies(self) -> tuple[Process, ...]:
-        """The proxy processes, recognised by listening on a redirect's target port or by a name such as "envoy"."""
+        """The processes that listen on a port that traffic is redirected to, or have a name such as "envoy"."""
         ports = {interception.port for family in self.families for interception in self.interceptions(family)}
         sockets = [socket for socket in self.sockets if socket.process is not None]
         processes = [socket.process for socket in sockets if socket.port in ports]

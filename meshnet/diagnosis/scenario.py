@@ -161,10 +161,10 @@ def _predict_case(case: Case, rules: RuleSet) -> Iterator[CasePrediction]:
 
 
 def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, str, str]:
-    """Return (outcome, reason, connection) for one measurement.
+    """Predict the result of one measurement, and return (outcome, reason, initiator).
 
-    ``outcome`` is "loop", "reset" or the client address that the application sees. ``connection`` is normally "client".
-    It is "pod" if only the pod's connection to its own address loops.
+    ``outcome`` is "loop", "reset" or the client address that the application sees. ``initiator`` is "client" or "pod",
+    depending on whose connection produced that outcome.
     """
     behaviour, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
     _, eth0 = case.host.links

@@ -51,7 +51,7 @@ class Subject:
         rule_id = parse_rule_id(rule.comment)
         if not rule_id or self.program is None or self.spec is None:
             return "", ""
-        if rule.text:  # the nftables renderer may have added a suffix to the id
+        if rule.text:  # a rule parsed from nft text may have a suffix on its id, such as ".no-owner"
             from meshnet.render.nftables import base_rule_id
 
             rule_id = base_rule_id(rule_id)

@@ -52,7 +52,7 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
     Raises UnsupportedError if a rule cannot be expressed in nftables.
     """
     renderer = _TableRenderer(program, traced)
-    chains = [chain for spec_chain in program.chains for chain in renderer.render_chain(spec_chain)]
+    chains = [chain for program_chain in program.chains for chain in renderer.render_chain(program_chain)]
     chains += [
         base for table in TABLES for hook in HOOKS if (base := renderer.render_base_chain(table, hook)) is not None
     ]

@@ -62,7 +62,7 @@ def _may_terminate(target: str, chain_terminates: dict[str, bool]) -> bool:
 
 
 def _parse_target(rule: SavedRule) -> tuple[bool, str]:
-    """Return ``(is goto, target name)``. The name is "" if the rule has no target."""
+    """Return whether the rule uses ``-g`` (goto), and the name of its target. The name is "" if there is none."""
     tokens = split_tokens(rule.text)
     for option in ("-g", "-j"):
         if option in tokens[:-1]:

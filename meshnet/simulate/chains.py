@@ -51,6 +51,7 @@ class Chain:
         self.policy = policy
         self.reroutes = False
         self.rules: list[tuple[PacketTest | None, RuleAction]] = []
+        # An optional index that speeds up long chains. See build_index.
         self.by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
         self.unindexed: list[int] = []  # positions of all other rules
         self.can_use_index: Callable[[Packet], bool] = lambda _: True
@@ -59,6 +60,7 @@ class Chain:
         """Index the rules by destination address, so that a packet can skip rules for other destinations.
 
         On a Kubernetes node, one chain can have thousands of rules, each for a different service address.
+        ``can_use_index`` returns False for packets that must still be tested against every rule.
         """
         if len(rules) < MIN_RULES_TO_INDEX:
             return

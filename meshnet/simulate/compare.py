@@ -200,7 +200,7 @@ class Exploration:
             tracker.pending = []
 
     def simulate_left(self, sample: dict[str, Any]) -> PacketResult:
-        """Simulate a sample packet on the left side only."""
+        """Run a sample packet through the left rule set only."""
         return self._simulate(self._watched_pods[LEFT], sample)
 
     def run(self) -> Difference | None:

@@ -108,13 +108,13 @@ class _Conversation:
         """Complete a handshake, given the result of its SYN. Raises ConversationEnded if the handshake fails."""
         trace = self._steps[-1].trace
         match result.end:
-            case "delivered" if result.sock is not None:
+            case "delivered" if result.sock is not None:  # a listener in the pod received the SYN
                 return self._accept_locally(result, client)
             case "delivered":
                 raise ConversationEnded(
                     f"connection refused: the packet from {client.name} {result.reason}", "rejected"
                 )
-            case "left" | "forwarded" if client.sock is not None:
+            case "left" | "forwarded" if client.sock is not None:  # a client in the pod connects to an external server
                 return self._accept_remotely(result, client)
             case _:
                 raise ConversationEnded(f"the connection from {client.name} {result.reason}", trace.disposition)

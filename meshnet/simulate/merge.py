@@ -50,9 +50,9 @@ def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port
 
 
 def _merge_chain(rules: tuple[Rule, ...], min_length: int) -> Iterator[Rule]:
-    """Yield the rules of one chain with each run merged."""
+    """Yield a chain's rules, replacing each run of at least ``min_length`` rules with a single rule."""
     run: list[tuple[Rule, Address | Port]] = []
-    run_key: object = None
+    run_key: object = None  # the parts that all rules in the current run have in common
     for rule in rules:
         other_matches, varying_match = split_mergeable_match(rule)
         rule_key = (

@@ -246,7 +246,7 @@ class _Search:
         """Yield every path that a packet can take through the rules, on any of the hosts."""
         directions: tuple[Direction, ...] = ("in", "out")
         for host in self._hosts:
-            side = Side(rules, host)
+            side = Side(rules, host)  # the search is built for comparisons, so compare the rules with themselves
             for direction in directions:
                 for interface in egress_interfaces(side, side):
                     yield from _PathExploration(side, direction, interface).paths()
@@ -393,7 +393,10 @@ def _disable_rules(rule_set: RuleSet, positions: set[RulePosition]) -> RuleSet:
 
 
 class _PathExploration(Exploration):
-    """Finds every path through one rule set, by reusing the search that normally compares two."""
+    """Finds every path through one rule set.
+
+    The base class compares a left and a right rule set. Here both are the same, so only the left one is simulated.
+    """
 
     def __init__(self, side: Side, direction: Direction, egress_interface: str) -> None:
         super().__init__(side, side, direction, egress_interface)
@@ -420,7 +423,8 @@ def _unsupported_reason(rule: Rule) -> str:
         if feature := match.unsimulated_feature():
             return f"meshnet doesn't simulate {feature}"
         if isinstance(match, TcpFlags):
-            can_match = any((flags & match.mask == match.expected) != match.negated for flags in (SYN, ACK))
+            comparisons = [(flags & match.mask) == match.expected for flags in (SYN, ACK)]
+            can_match = not all(comparisons) if match.negated else any(comparisons)
             if not can_match:
                 return "meshnet only simulates the TCP flags SYN and ACK"
     return ""

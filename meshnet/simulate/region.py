@@ -49,7 +49,7 @@ class RegionTracker:
         self.pending: list[Region] = []
 
     def start_region(self, region: Region) -> dict[str, Any]:
-        """Make ``region`` the current region and return its sample, built from each field's first remaining value."""
+        """Make ``region`` current and return its sample. Each field gets the first value that the region allows."""
         self.region = dict(region)
         self.sample = {field: self.dimensions[field].values[_lowest_set_bit(mask)] for field, mask in region.items()}
         return self.sample

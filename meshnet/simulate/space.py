@@ -83,18 +83,18 @@ class MatchedValues:
         self.family = family
         self.sets = {ipset.name: ipset for ipset in host.sets}
         self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
-        self.opaque_matches: list[str] = []
+        self.opaque_matches: list[str] = []  # matches that the simulator cannot evaluate
         self.uses_tproxy = False
         self._stateful_match_counts: dict[str, int] = {}
         for rules in rule_sets:
             self._stateful_match_counts.clear()
             for rule in rules.rules():
                 for match in rule.matches:
-                    match.build_test(self)
+                    match.build_test(self)  # calls self.field_test, which records the match's values
                 for field, values in rule.target.relevant_values():
                     self.field_test(field, values)
                 self.uses_tproxy |= isinstance(rule.target, Tproxy)
-        for bounds in _special_ranges(host, family):
+        for bounds in _special_ranges(host, family):  # loopback, multicast, local subnets and routes
             self.field_test("source", RangeSet((bounds,)))
             self.field_test("destination", RangeSet((bounds,)))
 
@@ -165,12 +165,17 @@ class MatchedValues:
         return self.dimension(field, preferred, maximum=65535)
 
     def ids(self, field: str) -> list[int]:
-        """Return the uids or gids to simulate: a typical id such as 1000, then the boundaries of the rules' ranges."""
+        """Return the uids or gids to simulate: a typical id such as 1000, then the ids at the edges of each range."""
         ranges = [
-            bounds for values in self.range_sets(field) for bounds in values.ranges if bounds != (0, MAX_OWNER_ID)
+            id_range for values in self.range_sets(field) for id_range in values.ranges if id_range != (0, MAX_OWNER_ID)
         ]
         boundaries = sorted(
-            {boundary for bounds in ranges for boundary in _boundary_values(*bounds) if 0 <= boundary <= MAX_OWNER_ID}
+            {
+                boundary
+                for id_range in ranges
+                for boundary in _boundary_values(*id_range)
+                if 0 <= boundary <= MAX_OWNER_ID
+            }
         )
         typical_id = next(number for number in range(1000, 100_000) if number not in boundaries)
         return [typical_id, *boundaries]

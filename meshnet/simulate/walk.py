@@ -101,7 +101,9 @@ class Pod:
     def inject(self, flow: Flow) -> PacketResult:
         """Simulate the flow's packet without resetting the pod's connections."""
         packet, sock = self.build_packet(flow)
-        return self.receive(packet, flow.interface) if sock is None else self.send(packet, sock)
+        if sock is None:  # the packet comes from outside the pod
+            return self.receive(packet, flow.interface)
+        return self.send(packet, sock)
 
     def build_packet(self, flow: Flow) -> tuple[Packet, Sock | None]:
         """Return the flow's packet and its sending socket. The socket is None for an inbound flow."""

@@ -163,7 +163,7 @@ class WatchedSockets(Sockets):
 
 
 class WatchedWorld(World):
-    """The rules' view of the namespace, extended to split the region whenever a rule tests the packet."""
+    """Builds the packet tests for rules. Each test also splits the current region when it runs."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class WatchedWorld(World):
         connections: Connections,
         tracker: RegionTracker,
     ) -> None:
-        self._stateful_match_counts: dict[str, int] = {}
+        self._stateful_match_counts: dict[str, int] = {}  # how often each match such as "-m limit" has occurred
         super().__init__(host, family, routing, sockets, connections)
         self._tracker = tracker
 
@@ -225,12 +225,12 @@ class WatchedWorld(World):
                 )
             case "port" | "source_port":
                 return self._only_for_protocols(
-                    PROTOCOLS_WITH_PORTS, self._unmodified_field_splitter(field, values, predicate)
+                    PROTOCOLS_WITH_PORTS, self._splitter_unless_rewritten(field, values, predicate)
                 )
             case _:
-                return self._unmodified_field_splitter(field, values, predicate)
+                return self._splitter_unless_rewritten(field, values, predicate)
 
-    def _unmodified_field_splitter(
+    def _splitter_unless_rewritten(
         self, field: str, values: Values, predicate: Callable[[Any], bool]
     ) -> Callable[[Packet], object]:
         """Return a function that splits the region on ``field``, unless the field has been rewritten.

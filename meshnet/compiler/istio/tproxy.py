@@ -53,7 +53,10 @@ def add_chains(draft: Draft) -> None:
 
 
 def intercept(draft: Draft, matches: list[Match], spec_field: str) -> None:
-    """Send matching packets to their connection's socket or, for a new connection, to the inbound listener."""
+    """Intercept the matching packets.
+
+    Packets of established connections go to their existing socket. New connections go to the inbound listener.
+    """
     established = in_state("RELATED", "ESTABLISHED")
     draft.add(("mangle", INBOUND), "in.established", [*matches, established], Jump(DIVERT), spec_field)
     draft.add(("mangle", INBOUND), "in.capture", matches, Jump(TPROXY), spec_field)

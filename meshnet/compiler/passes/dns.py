@@ -78,7 +78,7 @@ def capture_guests(draft: Draft) -> None:
 
 
 def _add_zone_rules(draft: Draft, chain: str, id_prefix: str) -> None:
-    """Put queries to the captured resolvers in the capture zone. ``chain`` is a chain in the raw table."""
+    """Add rules to ``chain`` in the raw table that assign captured DNS queries to the capture zone."""
     for transport in DNS_TRANSPORTS:
         for family, to_resolvers in resolver_matches(draft):
             query: list[Match] = [*to_resolvers, TRANSPORTS[transport], TO_DNS_PORT]

@@ -48,10 +48,12 @@ def add_dns_exclusions(draft: Draft) -> None:
     if captures_dns(draft.spec):
         _exclude_cidrs(draft, ("raw", OUTPUT_CHAIN))
         _exclude_groups(draft, ("raw", OUTPUT_CHAIN))
-        dns_entries = [
-            (index, entry) for index, entry in enumerate(draft.spec.outbound.exclude_users) if _covers_port(entry, 53)
+        user_exclusions = [
+            (index, exclusion)
+            for index, exclusion in enumerate(draft.spec.outbound.exclude_users)
+            if _covers_port(exclusion, 53)
         ]
-        _exclude_users(draft, ("raw", OUTPUT_CHAIN), dns_entries)
+        _exclude_users(draft, ("raw", OUTPUT_CHAIN), user_exclusions)
 
 
 def add_guest_exclusions(draft: Draft) -> None:

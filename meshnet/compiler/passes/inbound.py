@@ -62,8 +62,8 @@ def intercept_with_tproxy(draft: Draft) -> None:
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
     _add_exclusions(draft, "mangle")
     chain: tuple[TableName, str] = ("mangle", INBOUND_CHAIN)
-    # Deliver packets of established connections to the sidecar's socket. SYNs must go through TPROXY instead: one that
-    # matched an old TIME-WAIT socket here would end up at the application's listener.
+    # Deliver packets of established connections to the sidecar's socket. SYNs are excluded, because a SYN could match
+    # an old TIME-WAIT socket and would then bypass the sidecar.
     established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
     draft.add(chain, "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
     # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets.

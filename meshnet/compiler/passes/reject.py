@@ -1,8 +1,8 @@
 """Reject outbound traffic that is neither intercepted nor excluded (``outbound.otherwise: reject``).
 
 The nat table decides what to reject. It sees only a connection's first packet, so replies and open connections are
-safe. REJECT only works in the filter table, so the nat rule sets a connection mark for a filter rule to match.
-Unlike a packet mark, a connection mark cannot be set by a process.
+unaffected. REJECT only works in the filter table, so the nat rule sets a connection mark for a filter rule to match.
+A connection mark is used because processes can set packet marks themselves.
 """
 
 from __future__ import annotations

@@ -59,7 +59,11 @@ def is_undecided(conversation: ConversationTrace) -> bool:
 
 
 def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
-    """Return a suggested fix for a lost reply, based on the first missing piece of the return path."""
+    """Suggest a fix for a lost reply.
+
+    If the sidecar connects from the client's address, replies need four things to reach it: a socket mark, a rule that
+    saves the mark, a rule that restores the mark, and policy routing. These are checked in order.
+    """
     sidecar = group.sidecar
     if any(step.trace.captured and step.by_sidecar for step in group.steps):
         return suggest_exemption(context, sidecar, group.culprit)

@@ -91,7 +91,7 @@ def _hop_to_blame(rules: RuleSet, hops: list[Hop]) -> Hop:
 
 
 def last_intercepted_sidecar_packet(conversation: ConversationTrace) -> Trace | None:
-    """Return the trace of the last packet from the sidecar that was intercepted, or None."""
+    """Return the trace of the last intercepted packet that the sidecar sent, or None if there is none."""
     intercepted = [step.trace for step in conversation.steps if step.trace.captured and step.by_sidecar]
     return intercepted[-1] if intercepted else None
 

@@ -26,6 +26,7 @@ def check_redirection(pod: ObservedPod) -> Iterator[Finding]:
     mesh = detect_mesh(pod)
     if mesh is None and not pod.proxies:
         return
+    # First look for rules that stop packets before they reach the mesh's chains.
     earlier_rule_findings = [finding for family in pod.families for finding in _check_earlier_rules(pod, family)]
     yield from earlier_rule_findings
     redirected_families = [family for family in pod.families if pod.interceptions(family)]

@@ -17,7 +17,7 @@ def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[
     """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
     findings, notes = [], []
     _, host = context.hosts[0]
-    # A rule may match only the pod's real address. If that is unknown, also try the addresses in the rules.
+    # Rules can depend on the pod's address. If it is unknown, also try a pod that has the addresses used in the rules.
     hosts = (host, with_matching_addresses(context.rules, host)) if context.has_made_up_addresses else (host,)
     for unreachable in find_unreachable_rules(context.rules, hosts):
         location = context.locate_rule(

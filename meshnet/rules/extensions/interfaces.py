@@ -92,7 +92,7 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
 
     (field,) = tokens.keywords
     negated = tokens.parse_negation()
-    if tokens.peek().startswith("@"):
+    if tokens.peek().startswith("@"):  # a named set, whose interface names are stored as integers
         names = [int_to_ifname(encoded) for encoded, _ in tokens.parse_ranges("ifname")]
     else:
         names = [_parse_name(name) for name in tokens.parse_values()]

@@ -90,7 +90,7 @@ class Translate(Target):
     def to_nft(self, context: NftContext) -> str:
         """Return a ``redirect`` statement. Raises UnsupportedError for anything but REDIRECT with ports."""
         if self.kind != "REDIRECT" or self.ports is None:
-            return Target.to_nft(self, context)
+            return Target.to_nft(self, context)  # raises UnsupportedError
         return f"redirect to :{format_number_range(*self.ports)}"
 
     def build_action(self, simulator: Simulator) -> Action:

@@ -96,5 +96,6 @@ class Continue(Target):
         return "continue"
 
     def build_action(self, simulator: Simulator) -> Action:
+        """Return an action that lets the packet continue, with an empty description in the trace."""
         del simulator
         return lambda _: (NO_VERDICT, "")
