@@ -105,8 +105,8 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     "--daemon-set",
     metavar="NAMESPACE/NAME",
     default="",
-    help="The DaemonSet that runs this command. Deleting it uninstalls the plugin. "
-    "NAME is also the name of the plugin's service account.",
+    help="The DaemonSet that runs this command. Deleting the DaemonSet uninstalls the plugin. "
+    "The plugin's service account must have the same name.",
 )
 @click.option(
     "--remove-taint",

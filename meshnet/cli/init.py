@@ -169,7 +169,7 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
     dry_run = settings.flag("dry-run")
     unprivileged_dry_run = dry_run and bool(missing_capabilities(("CAP_NET_ADMIN",)))
     if settings.flag("skip-rule-apply") or unprivileged_dry_run:
-        request.build_spec(_read_facts(namespace_ref))
+        request.build_spec(_read_facts(namespace_ref))  # validates the flags and sets request.spec
         if settings.flag("skip-rule-apply"):
             return {"profile": request.spec.profile}
         request.print_warnings()

@@ -105,7 +105,10 @@ sidecar_option = click.option(
 
 
 def reject_repeated(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:
-    """Return an option's value, and raise UsageError if it was repeated. click would silently use the last one."""
+    """Return an option's single value, or None if it is unset. Raises UsageError if the option was repeated.
+
+    Without this check, click would silently use the last value.
+    """
     del context
     if len(values) > 1:
         raise meshnet.UsageError(

@@ -131,7 +131,7 @@ def _error_reply(error: BaseException, version: str) -> str:
 def _timeout_reply(verb: str) -> str:
     """Return the error reply for a request that timed out and could not be rolled back in time."""
     return _error_reply(
-        CniError(TRY_LATER, f"{verb} timed out, and its changes could not be rolled back in time"), LATEST_VERSION
+        CniError(TRY_LATER, f"{verb} timed out, and the rollback of its changes also timed out"), LATEST_VERSION
     )
 
 

@@ -334,27 +334,29 @@ class Installer:
         """Return the steps that remove the plugin's entry from a configuration file.
 
         ``install`` may have converted a .conf file to this .conflist. In that case the .conf file is restored from its
-        backup, unless the list has been edited since.
+        backup, unless the .conflist has been edited since.
         """
         path = f"{self._conf_dir}/{file}"
         text = read_text(path)
         new_text = remove_entry(text)
         if new_text == text:
             return ()
-        rewrite_list = Write(path, new_text, f"remove {PLUGIN_TYPE} from {path}", before=text, permissions_from=path)
-        delete_list = Remove(path, f"remove {path}")
-        siblings = [_with_extension(path, extension) for extension in CONFIG_EXTENSIONS]
+        rewrite_conflist = Write(
+            path, new_text, f"remove {PLUGIN_TYPE} from {path}", before=text, permissions_from=path
+        )
+        delete_conflist = Remove(path, f"remove {path}")
+        siblings = [_with_extension(path, extension) for extension in CONFIG_EXTENSIONS]  # x.conf, x.conflist, ...
         original = next((sibling for sibling in siblings if os.path.lexists(sibling + BACKUP_SUFFIX)), "")
         if not original:
-            # No backup. An interrupted install may have left a generated list next to its original.
+            # No backup. An interrupted install may have left the generated .conflist next to the .conf file.
             is_generated = any(_is_generated_from(text, sibling) for sibling in siblings if sibling != path)
-            return (delete_list,) if is_generated else (rewrite_list,)
+            return (delete_conflist,) if is_generated else (rewrite_conflist,)
         backup = original + BACKUP_SUFFIX
         if not _is_generated_from(text, backup):
-            return (rewrite_list, Remove(backup, f"remove {backup}"))
+            return (rewrite_conflist, Remove(backup, f"remove {backup}"))
         if os.path.lexists(original):  # the network provider has recreated it
-            return (delete_list, Remove(backup, f"remove {backup}"))
-        return (Rename(backup, original, f"restore {original}"), delete_list)
+            return (delete_conflist, Remove(backup, f"remove {backup}"))
+        return (Rename(backup, original, f"restore {original}"), delete_conflist)
 
     def _build_entry(self) -> dict[str, Any]:
         """Return the complete entry, including its type and the settings for API access."""

@@ -350,7 +350,7 @@ def _tls_context(credentials: Credentials) -> ssl.SSLContext:
 
 def _split_host_port(server: str, default_port: int) -> tuple[str, int]:
     host, colon, port = server.rpartition(":")
-    if not colon or port.endswith("]"):  # an IPv6 address without a port
+    if not colon or port.endswith("]"):  # no port, as in "example.com" or "[::1]"
         return server.strip("[]"), default_port
     return host.strip("[]"), int(port)
 

@@ -43,7 +43,7 @@ class Network:
 
     @property
     def unsuitable_reason(self) -> str:
-        """Why this is not a Kubernetes pod network, such as "a podman network". Empty if it may be one."""
+        """Why the plugin does not belong in this network, such as "a podman network". Empty if it is suitable."""
         if self.plugins == ("loopback",):
             return "a loopback-only network"
         return f"a {self.owner} network" if self.owner else ""

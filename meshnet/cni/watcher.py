@@ -127,8 +127,8 @@ class TaintRemover:
 class Watcher:
     """Polls the node's CNI files and reinstalls the plugin when they change.
 
-    It backs off if another program keeps rewriting the configuration. Competing writers would wear out the disk and
-    give pods inconsistent plugin chains.
+    It backs off if another program keeps rewriting the configuration. Otherwise the two would overwrite each other
+    constantly, and only some new pods would get the plugin.
 
     ``wait`` sleeps for the given number of seconds and returns False to stop. ``standby_reason`` returns why this
     process must not change files now, or "" if it may.
@@ -160,7 +160,7 @@ class Watcher:
                 return
 
     def poll(self) -> bool:
-        """Reinstall the plugin if its files have changed. Return whether it is now known to be installed."""
+        """Reinstall the plugin if its files have changed. Return True if it is installed, or False to retry later."""
         now = self._clock()
         try:
             reason = self._standby_reason()
@@ -175,17 +175,17 @@ class Watcher:
         if self._last_write is not None and now < self._last_write + self._backoff:
             return False
         try:
-            wrote_entry = bool(self._installer.install(allow_partial=True).entry_steps)
+            wrote_config = bool(self._installer.install(allow_partial=True).entry_steps)
         except MeshnetError as error:
             self._log_once(f"waiting: {error}")
             self._last_fingerprint = fingerprint
             return False
-        self._log_once("")
-        if wrote_entry:
+        self._last_problem = ""
+        if wrote_config:
             self._record_write(now)
         # After a write, check again at the next poll. Taking a new fingerprint here instead could hide a change that
         # another program has just made.
-        self._last_fingerprint = None if wrote_entry else fingerprint
+        self._last_fingerprint = None if wrote_config else fingerprint
         return True
 
     def _record_write(self, now: float) -> None:
@@ -200,7 +200,7 @@ class Watcher:
         self._last_write = now
 
     def _log_once(self, problem: str) -> None:
-        """Log a problem unless it repeats the previous one. Pass "" once the problem is resolved."""
-        if problem and problem != self._last_problem:
+        """Log a problem unless it repeats the previous one."""
+        if problem != self._last_problem:
             self._log(problem)
         self._last_problem = problem

@@ -244,7 +244,7 @@ def _option_value(option: str, tokens: list[str]) -> str:
 
 
 def _choose_variant(states: Sequence[FamilyState], usable: tuple[Variant, ...]) -> BackendChoice:
-    """Choose the usable variant that has meshnet's rules, or else foreign rules, or else the system default."""
+    """Choose a usable variant. Prefer one with meshnet's rules, then one with foreign rules, then the default."""
     managed = {variant: sum(state.for_variant(variant).managed_rules for state in states) for variant in usable}
     foreign = {variant: sum(state.for_variant(variant).foreign_rules for state in states) for variant in usable}
     for counts, label in ((managed, "meshnet rules"), (foreign, "foreign rules")):

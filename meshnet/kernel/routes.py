@@ -108,7 +108,7 @@ def _delete(netlink: Netlink, deletions: list[RoutingChange]) -> None:
     """Delete exactly these entries, and no others.
 
     The kernel deletes the first entry that matches, so a request to delete "fwmark 1" can delete "fwmark 1 iif eth0"
-    instead. If that happens, add the wrongly deleted entry back, which moves it after the intended one, and try again.
+    instead. A wrongly deleted entry is added back. It then comes after the intended entry, so a retry can succeed.
     """
     pending_counts: dict[Entry, int] = {}
     for change in deletions:

@@ -327,7 +327,7 @@ class Tracer:
         table, chain, _, number_text = parts
         rule_number = int(number_text)
         if rule_number > self._legacy_rule_counts.get((table, chain), 0):
-            rule_number = POLICY_NUMBER  # the log numbers the policy as if it followed the last rule
+            rule_number = POLICY_NUMBER  # in a chain of N rules, the policy is logged as rule N + 1
         mark = _int_attribute(attrs, LOG_MARK)
         return Event(packet_id, table, chain, rule_number, verdict="", mark=mark, mark_is_before_rule=True)
 

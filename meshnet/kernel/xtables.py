@@ -67,15 +67,16 @@ def legacy_tables(family: Family) -> tuple[str, ...]:
 def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:
     """Check that the kernel has the modules that iptables-nft needs. Return an error message, or "" on success.
 
-    On RHEL 10, for example, iptables can be installed without them.
+    On RHEL 10, for example, iptables can be installed without these modules. ``extensions`` maps the name of each
+    required match or target to (revision, is_target).
     """
     with Netlink(NETFILTER, "iptables extensions") as netlink:
         for name, (revision, is_target) in extensions.items():
             query = nfgenmsg(PROTOCOL_FAMILY[4]) + text_attribute(EXTENSION_NAME, name)
             query += attribute(EXTENSION_REVISION, struct.pack("!I", revision))
             query += attribute(EXTENSION_KIND, struct.pack("!I", is_target))
-            code, _ = netlink.request(GET_EXTENSION, flags=0, body=query)
-            if code:
+            error_code, _ = netlink.request(GET_EXTENSION, flags=0, body=query)
+            if error_code:
                 return f"kernel module xt_{name} or nft_compat is missing"
     return ""
 
@@ -124,7 +125,7 @@ class Xtables:
         if not self.existing_tables(family):
             return deferred_task(lambda: "")
         argv = [tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]
-        return process_task(start(argv), _check_save)
+        return process_task(start(argv), _output_or_raise)
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
         """Apply ``text`` with ``iptables-restore --noflush``. With ``test``, only validate it.
@@ -162,7 +163,8 @@ class Xtables:
         return self.variant == "nft" and nft_table.delete_empty_table(family, table)
 
 
-def _check_save(result: CommandResult) -> str:
+def _output_or_raise(result: CommandResult) -> str:
+    """Return the output of iptables-save. Raises ToolError if the command failed."""
     if not result.ok:
         raise ToolError(f"{result.argv[0]} failed", detail=result.err)
     return result.out

@@ -69,8 +69,8 @@ def build_arrows(
 ) -> tuple[list[Arrow], int]:
     """Return the arrows for the captured frames, and how many were omitted from the middle of a long diagram.
 
-    ``steps`` holds the (start time in nanoseconds, name) of each scenario step. If there are several, each becomes a
-    heading: an Arrow of kind ``step``, placed before that step's packets.
+    ``steps`` lists the scenario's steps as (start time in nanoseconds, name). With two or more steps, a heading is
+    inserted before each step's packets. Headings are also stored as Arrow objects.
     """
     segments = [segment for frame in frames if (segment := parse_frame(frame)) is not None]
     arrows = _ArrowBuilder(segments, traits).arrows()
@@ -121,7 +121,8 @@ class _ArrowBuilder:
             key = (segment.flow, segment.kind, segment.sequence, segment.frame.interface)
             is_retransmission = segment.transport != UDP and key in packet_keys
             packet_keys.add(key)
-            arrows.append(self._arrow(segment, (segment.frame.timestamp_ns - start) / 1e6, is_retransmission))
+            elapsed_ms = (segment.frame.timestamp_ns - start) / 1e6
+            arrows.append(self._arrow(segment, elapsed_ms, is_retransmission))
         return arrows
 
     def _arrow(self, segment: Segment, time_ms: float, is_retransmission: bool) -> Arrow:

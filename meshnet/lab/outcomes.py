@@ -91,7 +91,8 @@ def find_problem_and_fix(
 ) -> tuple[VariantResult | None, VariantResult | None]:
     """Return the variant that shows a scenario's problem and the variant that shows its fix.
 
-    Each is None if the scenario does not name it, or if it belongs to another scenario that was not run.
+    A scenario can refer to another scenario's variant, as "scenario/variant". None is returned in place of a variant
+    that is unspecified or was not run.
     """
     by_name = {f"{entry.scenario_name}/{entry.variant.name}": entry for entry in all_variants}
     by_name |= {entry.variant.name: entry for entry in group_by_variant(result) if entry.variant.name}

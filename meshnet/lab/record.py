@@ -57,7 +57,8 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
         signal.alarm(0)
     if pcap_directory is not None:
         _write_pcaps(testbed, pcap_directory / run.scenario.name)
-    # The conformance files record "loop" if either connection loops: the client's, or the pod's to itself.
+    # A variant with ready-made iptables rules has a single outcome, stored under the client's step. A loop on the
+    # pod's connection to itself is reported there too.
     if run.variant.rules is not None and measured.get(OWN_POD_STEP) == LOOP:
         measured[CLIENT_STEP] = LOOP
     measured = {name: outcome for name, outcome in measured.items() if name in run.expected}

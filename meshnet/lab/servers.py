@@ -113,24 +113,27 @@ def start_proxy(
 
 
 def start_custom_proxy(
-    command: Path | Sequence[str], settings: Settings, namespace: Enterable, read_counts: Callable[[Child], Counts]
+    config_or_command: Path | Sequence[str],
+    settings: Settings,
+    namespace: Enterable,
+    read_counts: Callable[[Child], Counts],
 ) -> Sidecar:
     """Start a user-supplied proxy and wait until it listens on the ports in ``settings``.
 
-    ``command`` is the path of an Envoy configuration, or a command line. Raises ToolError if the proxy is missing or
-    fails to start, and OSError if the configuration cannot be read.
+    ``config_or_command`` is the path of an Envoy configuration, or the command line of another proxy. Raises ToolError
+    if the proxy is missing or fails to start, and OSError if the configuration cannot be read.
     """
 
     def ready(child: Child) -> bool:
         return all(is_listening(child.pid, port) for port in settings.listener_ports)
 
-    if isinstance(command, Path):
-        text = command.read_text(encoding="utf-8")
-        return Sidecar("envoy", _start_envoy(text, command.suffix, settings, namespace, ready), read_counts)
-    program = find_program(command[0])
+    if isinstance(config_or_command, Path):
+        text = config_or_command.read_text(encoding="utf-8")
+        return Sidecar("envoy", _start_envoy(text, config_or_command.suffix, settings, namespace, ready), read_counts)
+    program = find_program(config_or_command[0])
     if program is None:
-        raise MissingToolError(f"command not found: {command[0]}")
-    argv = [str(Path(program).absolute()), *command[1:]]
+        raise MissingToolError(f"command not found: {config_or_command[0]}")
+    argv = [str(Path(program).absolute()), *config_or_command[1:]]
     child = launch_server(
         Path(program).name,
         argv,

@@ -114,7 +114,7 @@ class Testbed:
         self._stack.close()
 
     def namespace(self, name: str) -> Namespace:
-        """Return a host's namespace. A "-second" suffix refers to the host's second interface, and is ignored."""
+        """Return the namespace that has the named address. "pod" and "pod-second" (eth1) are both in the pod."""
         return self.topology[name.removesuffix("-second")]
 
     def apply(self, pod: str = "pod") -> None:

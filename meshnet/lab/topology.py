@@ -224,12 +224,12 @@ def address(name: str, family: Family) -> str:
     return ADDRESSES[name][family]
 
 
-def address_name(host: str) -> str:
+def address_name(ip_address: str) -> str:
     """Return the name of a lab address, such as ``client``. An unknown address is returned unchanged."""
     for name, addresses in ADDRESSES.items():
-        if host in addresses.values():
+        if ip_address in addresses.values():
             return name
-    return host
+    return ip_address
 
 
 def _interface_commands(link: str, addresses: dict[Family, str]) -> list[str]:
@@ -242,7 +242,10 @@ def _interface_commands(link: str, addresses: dict[Family, str]) -> list[str]:
 
 
 def _external_address_commands(host_name: str) -> list[str]:
-    """Return the ``ip`` commands that add the simulated internet addresses to lo. Only the client gets them."""
+    """Return the ``ip`` commands that add the simulated internet addresses to lo.
+
+    The client's namespace also acts as the internet, so the result is [] for any other host.
+    """
     if host_name != "client":
         return []
     return [f"addr add {ADDRESSES[name][4]}/32 dev lo" for name in EXTERNAL_NAMES] + [

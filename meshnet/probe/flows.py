@@ -122,7 +122,7 @@ class FlowGenerator:
             yield f"inbound: excluded source {cidr}", flow
 
     def other_interfaces(self) -> Iterator[tuple[str, Flow, int]]:
-        """Yield flows over the interfaces that the spec lists: excluded interfaces and guest interfaces."""
+        """Yield (name, flow, link index) for the spec's excluded interfaces and guest interfaces."""
         for link_index, link in enumerate(self.layout.links[1:], 1):
             is_excluded = matches_interface(self.spec.interfaces.exclude, link.interface)
             flows = self._excluded_interface_flows(link) if is_excluded else self._guest_flows(link)
@@ -392,7 +392,7 @@ def find_unlisted_port(spec: Spec) -> int:
 
 
 def boundary_ports(ports: Sequence[PortRange]) -> tuple[int, ...]:
-    """Return the first and last port of each range, without duplicates. Long lists are sampled."""
+    """Return the first and last port of each range, without duplicates. At most ``MAX_SAMPLES`` ranges are used."""
     return tuple(dict.fromkeys(port for entry in sample(ports) for port in (entry.first, entry.last)))
 
 

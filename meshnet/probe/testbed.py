@@ -68,7 +68,7 @@ class ProbeTestbed:
                 if self._existing_peer is None
                 else self._find_existing_veth()
             )
-            skipped = tuple(self._create_spec_interfaces())
+            skipped = tuple(self._create_spec_interfaces())  # yields the interfaces that it could not create
             used_addresses = frozenset(
                 (address.family, address.number) for ns in (self.pod, self.peer) for address in links.addresses(ns)
             )
@@ -107,9 +107,11 @@ class ProbeTestbed:
         """Create a veth pair for each interface listed in the spec. Yield (pattern, reason) for each one skipped."""
         existing = links.interface_names(self.pod)
         for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests):
-            name = pattern[:-1] + "0" if pattern.endswith("+") else pattern
-            matches_main = pattern.endswith("+") and matches_interface([pattern], self.veths[0].link.interface)
-            if name in existing or matches_main:
+            is_wildcard = pattern.endswith("+")
+            name = pattern[:-1] + "0" if is_wildcard else pattern  # "tap+" becomes "tap0"
+            main_interface = self.veths[0].link.interface
+            matches_main_interface = is_wildcard and matches_interface([pattern], main_interface)
+            if name in existing or matches_main_interface:
                 yield (
                     pattern,
                     "it already exists in the pod, and meshnet can only test interfaces that it creates itself",

@@ -85,14 +85,10 @@ class TraceResult:
         return real[: len(decided)] == decided
 
     def __str__(self) -> str:
-        rows = [
-            (
-                *_format_cells(predicted),
-                *_format_cells(real),
-                predicted.rule if predicted else real.rule if real else "",
-            )
-            for predicted, real in self._rows()
-        ]
+        rows = []
+        for predicted, real in self._rows():
+            matched = predicted or real
+            rows.append((*_format_cells(predicted), *_format_cells(real), matched.rule if matched else ""))
         rule_table = table(("predicted", "mark", "real", "mark", "rule"), rows) if rows else "no rule matched"
         caveat = " up to the undecided rule" if self.result == "undecided" else ""
         verdict = (
@@ -199,7 +195,8 @@ def predicted_rules(trace: Trace) -> tuple[MatchedRule, ...]:
 def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule, ...]:
     """Convert the kernel's trace events to the rules that matched, skipping end-of-chain events.
 
-    iptables-legacy logs the mark before a rule runs. In that case, the mark after the rule comes from the next event.
+    Each result includes the packet's mark after the rule ran. An iptables-legacy event has only the old mark, so the
+    new mark is taken from the next event.
     """
     all_events = tuple(events)
     matched = []

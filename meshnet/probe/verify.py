@@ -201,10 +201,10 @@ class ProbeRun:
         self._testbed, self._listeners, self._probes, self._spec = testbed, listeners, probes, spec
         self._outcomes: dict[int, str] = {}
         self._clients: dict[int, ProbeClient] = {}
-        self._index_by_port: dict[tuple[str, int, int], int] = {}
+        self._index_by_port: dict[tuple[str, int, int], int] = {}  # keyed by (transport, family, source port)
         self._selector = selectors.DefaultSelector()
         self._veth_by_socket: dict[socket.socket, VethPair] = {}
-        self._frames: dict[int, tuple[socket.socket, bytes]] = {}
+        self._frames: dict[int, tuple[socket.socket, bytes]] = {}  # index -> (raw socket, frame), for resending
         self._ports = source_ports(time.time(), {config.port for config in listeners.servers.values()})
 
     def send(self) -> None:

@@ -33,7 +33,7 @@ class ActiveRules:
     ``rules``: the rule sets to simulate, one per family.
     ``notes``: messages about rules that could not be read.
     ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
-    ``interception_counts``: for each family, how many interception rules (nftables: tables) each backend has.
+    ``interception_counts``: the number of iptables rules or nftables tables that intercept, by family and backend.
     ``tables``: the nftables tables of meshnet and Istio.
     ``has_legacy_rules``: whether iptables-legacy has any rules.
     ``foreign_tables``: the names of all other nftables tables.
@@ -82,6 +82,7 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
     ]
     foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
     notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
+    # Count meshnet's rules in each iptables variant. If there are none, count other programs' redirects.
     interception_counts: dict[Family, dict[str, int]] = {
         state.family: {
             f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in state.variants
@@ -144,7 +145,7 @@ def _parse_iptables(state: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
 
 
 def _describe_read_errors(state: FamilyState) -> Iterator[str]:
-    """Yield a message for each iptables variant that is installed or in use but could not be read."""
+    """Yield a message for each unreadable iptables variant. Skip variants that are neither installed nor in use."""
     for dump in state.variants:
         if dump.problem and (dump.installed or dump.has_unreadable_tables):
             yield f"cannot read the IPv{state.family} rules of iptables-{dump.variant}: {dump.problem}"

@@ -69,7 +69,9 @@ def _iptables_rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
     for family in program.families:
         for chain in program.chains:
             for rule in chain.rules:
-                for text in render_rule(rule, family) if rule.applies_to(family) else ():
+                if not rule.applies_to(family):
+                    continue
+                for text in render_rule(rule, family):
                     line = spec.source.line_number(rule.origin) if spec.source.file else None
                     yield CompiledRule(rule.id, family, chain.table, chain.name, text, rule.origin, line)
 

@@ -148,7 +148,10 @@ def _redirect_ports(rule: str) -> range:
         return _parse_port_range(comment_tail.partition('"')[0])
     tokens = rule.split()
     for keyword, offset in (("--to-ports", 1), ("redirect", 2)):  # "--to-ports 15001" or "redirect to :15001"
-        if keyword in tokens[:-offset] and (ports := _parse_port_range(tokens[tokens.index(keyword) + offset])):
+        if keyword not in tokens:
+            continue
+        port_index = tokens.index(keyword) + offset
+        if port_index < len(tokens) and (ports := _parse_port_range(tokens[port_index])):
             return ports
     return range(0)
 

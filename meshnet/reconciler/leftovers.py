@@ -147,7 +147,8 @@ def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
 
 def _parse_known_rule(text: str, family: Family) -> Rule:
     """Parse a rule. Return a no-op rule if it uses options that neither meshnet nor istio-iptables generates."""
-    return parse_rule(text, family) if normalise_iptables_rule(text, family) else NO_OP_RULE
+    is_recognised = normalise_iptables_rule(text, family) != ""
+    return parse_rule(text, family) if is_recognised else NO_OP_RULE
 
 
 def _matched_marks(match: Match) -> tuple[int, ...]:

@@ -63,7 +63,7 @@ def observe(
 
 
 def _may_have_istio_routing(routing: RoutingState) -> bool:
-    """Return whether istio-iptables may have left routing entries. This is a cheap check before the exact one."""
+    """Return whether any route, policy rule or address might come from istio-iptables. May give false positives."""
     istio_address = f"{PASSTHROUGH6}/128"
     added_by_meshnet = any(
         route.protocol == ROUTE_PROTOCOL and str(route.destination) == istio_address for route in routing.routes

@@ -246,14 +246,16 @@ def table_differences(new: TableText, old: TableText, earlier_rules: Sequence[Ea
 
     ``earlier_rules`` lists the foreign rules that could stop packets before they reach meshnet's rules.
     """
-    new_chains, old_chains = ({chain.name: chain.rules for chain in table.chains} for table in (new, old))
+    new_chains = {chain.name: chain.rules for chain in new.chains}
+    old_chains = {chain.name: chain.rules for chain in old.chains}
     differences: list[str] = []
     for name in sorted({*new_chains, *old_chains}):
         if name not in new_chains or name not in old_chains:
             differences.append(f"{'+' if name in new_chains else '-'} -N {name}")
         differences += chain_differences(name, new_chains.get(name, ()), old_chains.get(name, ()), new.family)
     for hook, new_entries, old_entries in _entries_by_hook(new, old):
-        new_rules, old_rules = ([entry.rule for entry in group] for group in (new_entries, old_entries))
+        new_rules = [entry.rule for entry in new_entries]
+        old_rules = [entry.rule for entry in old_entries]
         differences += chain_differences(hook, new_rules, old_rules, new.family)
     return [*differences, *_diff_displaced_entries(new, old, earlier_rules)]
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def rollback_plan(previous: Plan, current: Plan) -> tuple[Plan, list[str]]:
-    """Return (plan that restores the ``previous`` state, descriptions of the rules it cannot restore).
+    """Return a plan that restores the ``previous`` state, and a list describing any rules that cannot be restored.
 
     Other programs may have added rules to meshnet's tables. Those rules are lost if the table was already overwritten.
     """

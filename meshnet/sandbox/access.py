@@ -179,8 +179,9 @@ class RuleIndex:
 def build_access_rules(
     allow: Sequence[Rule] = (), deny: Sequence[Rule] = (), *, default_deny: bool | None = None
 ) -> AccessRules:
-    """Index the allow and deny rules. ``default_deny`` defaults to True if there are any allow rules.
+    """Index the allow and deny rules for fast lookup.
 
+    ``default_deny`` refuses hosts that match no rule. If omitted, it is enabled when there are allow rules.
     Raises UsageError if there are more than ``MAX_RULES`` rules.
     """
     if len(allow) + len(deny) > MAX_RULES:

@@ -151,7 +151,8 @@ def _run_test(function: pytest.Function) -> dict[str, str]:
     """Call the test function. Return a dict with its ``status``, a ``message`` and, if it passed, ``coverage`` data."""
     arguments = {name: function.funcargs[name] for name in function._fixtureinfo.argnames}
     try:
-        if hasattr(function.obj(**arguments), "__await__"):
+        return_value = function.obj(**arguments)
+        if hasattr(return_value, "__await__"):
             return {"status": "failed", "message": "an async test needs a plugin such as pytest-asyncio"}
     except pytest.skip.Exception as reason:
         return {"status": "skipped", "message": str(reason)}

@@ -172,7 +172,8 @@ class DatagramForwarder:
             flow.refusal_reason = refusal.rule
         except OSError as error:
             flow.error = error_text(error)
-        pending, flow.pending = flow.pending or [], None
+        pending = flow.pending or []
+        flow.pending = None  # stop queueing new datagrams
         closed_during_lookup = self._flows.get((listener.fileno(), client)) is not flow
         if closed_during_lookup or flow.refusal_reason is not None or flow.error is not None or upstream is None:
             if upstream is not None:

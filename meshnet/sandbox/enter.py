@@ -152,7 +152,7 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
             isolation.fix_ssh_config_owner()
     except PermissionMissing as error:
         raise isolation.namespace_error(error) from error
-    network.start_proxy(parent_pid)
+    network.start_proxy(parent_pid)  # the third-party proxy from --with, if any
     labels = [label for label, _ in network.sockets]
     payload = json.dumps([network.proxy_pid, *labels]).encode()
     socket.send_fds(channel, [MSG_READY + payload], [sock.fileno() for _, sock in network.sockets])

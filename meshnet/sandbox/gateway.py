@@ -77,8 +77,8 @@ class Gateway:
     async def resolve(self, name: str) -> tuple[str, ...] | None:
         """Return the synthetic addresses for a name, or None if the name does not exist.
 
-        The name is first looked up on the host, unless an upstream proxy resolves names or the rules forbid the name.
-        A forbidden name still gets addresses, and is refused when the program connects.
+        A real DNS lookup checks that the name exists. The lookup is skipped if an upstream proxy is in use, or if the
+        rules forbid the name. Forbidden names are refused later, when the program connects.
         """
         if self._proxy is None and self._get_rules().may_allow(name):
             try:
@@ -142,6 +142,7 @@ class Gateway:
             return decision.addresses
         if self._proxy is not None and decision.verdict == "allowed":
             return ()
+        # Resolve the name, and check its addresses against the CIDR rules.
         decision = rules.check_addresses(await self._resolver.resolve(host), port, host)
         if decision.verdict == "refused":
             raise NotAllowed(decision.reason)

@@ -83,7 +83,7 @@ class Journal:
             print_notice(f"--log: {self._writer.lost} lines could not be written (disk full, or pipe not being read)")
         if self._show_summary:
             print("\n".join(format_summary(self._totals)), file=sys.stderr)
-        elif len(self._refused) > 1:
+        elif len(self._refused) > 1:  # the first refusal was already reported
             hosts = list(self._refused)
             suffix = f" and {len(hosts) - MAX_LISTED} more" if len(hosts) > MAX_LISTED else ""
             print_notice(f"refused connections to {len(hosts)} hosts: {', '.join(hosts[:MAX_LISTED])}{suffix}")

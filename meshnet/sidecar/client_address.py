@@ -144,10 +144,10 @@ class ClientAddressReader:
 async def _peek_and_parse(
     client: socket.socket, parse: Callable[[bytes], Result | None], data: bytes = b""
 ) -> Result | None:
-    """Call ``parse`` on the socket's unread data until it returns a result instead of None.
+    """Peek at more and more of the client's data until ``parse`` returns a result other than None.
 
     ``data`` holds any bytes that were already peeked. Returns None if the client closes without sending anything.
-    Raises NotAllowed if it closes in the middle of the header, and TimeoutError if it is too slow.
+    Raises NotAllowed if the header is cut short, and TimeoutError if it does not arrive in time.
     """
     async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
         while (result := parse(data)) is None:

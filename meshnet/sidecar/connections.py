@@ -137,7 +137,7 @@ class ConnectionPool:
             eviction_candidates = NO_CONNECTIONS
         if eviction_candidates:
             oldest = next(iter(eviction_candidates))
-            # Evict a connection only if it is idle, or if its owner has a larger share of the pool than this client.
+            # Evict an active connection only if its client has at least two more connections than the new client.
             has_larger_share = len(eviction_candidates) > len(client_connections) + 1
             is_idle = time.monotonic() - oldest.last_used >= EVICTION_IDLE_SECONDS
             if not (is_idle or has_larger_share):

@@ -102,10 +102,12 @@ class EnvoyOptions:
                 )
 
 
-def options_from_spec(spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **fields: Any) -> EnvoyOptions:
-    """Return the Envoy options for a spec and its HTTP and TCP ports. ``fields`` sets other ``EnvoyOptions`` fields."""
+def options_from_spec(
+    spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **other_options: Any
+) -> EnvoyOptions:
+    """Return the Envoy options for a spec. ``http`` and ``tcp`` list the application's ports."""
     declared = (*map(DeclaredPort, http), *(DeclaredPort(port, "tcp") for port in tcp))
-    return EnvoyOptions(settings_from_spec(spec), declared, **fields)
+    return EnvoyOptions(settings_from_spec(spec), declared, **other_options)
 
 
 def build_bootstrap(options: EnvoyOptions) -> Config:
@@ -270,7 +272,7 @@ def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
     log = {"@type": TYPE_URL_PREFIX + "extensions.access_loggers.file.v3.FileAccessLog", "path": options.access_log}
     route = {"match": {"prefix": "/"}, "route": {"cluster": cluster, "timeout": "0s"}}
     router = {"@type": TYPE_URL_PREFIX + "extensions.filters.http.router.v3.Router"}
-    append_xff = options.address_header == "x-forwarded-for"
+    append_xff = options.address_header == "x-forwarded-for"  # send the header to the application
     config = {
         "@type": TYPE_URL_PREFIX + "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": cluster,
@@ -284,7 +286,7 @@ def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
         },
         "http_filters": [{"name": "envoy.filters.http.router", "typed_config": router}],
     }
-    if options.settings.client_address == "x-forwarded-for":
+    if options.settings.client_address == "x-forwarded-for":  # read the header that a load balancer sent
         _use_forwarded_for(config, options.settings)
     return {"name": "envoy.filters.network.http_connection_manager", "typed_config": config}
 

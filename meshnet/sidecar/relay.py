@@ -98,7 +98,7 @@ class Relay:
     def remove(self, connection: Connection) -> None:
         """Stop relaying a connection and update its byte counts.
 
-        Call this before closing the sockets. Closing them removes them from the epoll instance.
+        The caller must then close both sockets, which also unregisters them from epoll.
         """
         client = self._sides.pop(connection.client_socket.fileno(), None)
         if client is not None:
@@ -195,7 +195,7 @@ class Relay:
         else:
             source.at_eof = connection.half_closed = True
             connection.mark_active()
-            with contextlib.suppress(OSError):  # epoll reports that socket's error separately
+            with contextlib.suppress(OSError):  # if the other socket has failed, epoll will report it
                 source.other.socket.shutdown(socket.SHUT_WR)
 
 

@@ -69,7 +69,7 @@ def dump_section(section: Section, instance: object) -> dict[str, Any]:
                 data[field.key] = dump_section(field.shape, field_value)
             case SectionList():
                 data[field.key] = [dump_section(field.shape.entry_section, entry) for entry in field_value]
-            case ScalarList() if not isinstance(field_value, str):
+            case ScalarList() if not isinstance(field_value, str):  # a list field can also hold a keyword such as "*"
                 data[field.key] = [dump_scalar(field.shape.scalar_type, entry) for entry in field_value]
             case _:
                 data[field.key] = dump_scalar(field.shape.scalar_type, field_value)

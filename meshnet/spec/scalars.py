@@ -25,7 +25,7 @@ def parse_id(text: str) -> int:
     """Parse a numeric user or group id."""
     number = parse_decimal(text)
     if number is None:
-        raise InvalidValue(f"invalid id ({text})", "use a decimal number such as 1337; names are not looked up")
+        raise InvalidValue(f"invalid id ({text})", "use a decimal number such as 1337, not a name")
     if number > MAX_ID:
         raise InvalidValue(f"id out of range ({text})", f"use 0 to {MAX_ID}")
     return number
@@ -56,7 +56,7 @@ def parse_mark(text: str) -> int:
     if mark is None:
         raise InvalidValue(f"invalid mark ({text})", "use a hexadecimal or decimal number, such as 0x539 or 1337")
     if not 1 <= mark <= FULL_MASK:
-        raise InvalidValue(f"mark out of range ({text})", "use 0x1 to 0xffffffff; 0 means unmarked")
+        raise InvalidValue(f"mark out of range ({text})", "use 0x1 to 0xffffffff (0 is reserved for unmarked packets)")
     return mark
 
 
@@ -64,9 +64,7 @@ def parse_route_table(text: str) -> int:
     """Parse a routing table number, rejecting the kernel's built-in tables."""
     table = parse_decimal(text)
     if table is None:
-        raise InvalidValue(
-            f"invalid routing table ({text})", "use a decimal number such as 133; names are not looked up"
-        )
+        raise InvalidValue(f"invalid routing table ({text})", "use a decimal number such as 133, not a name")
     if table in KERNEL_TABLES:
         raise InvalidValue(
             f"table {text} is the kernel's {KERNEL_TABLES[table]} table", "use a dedicated table, such as 133"
