@@ -41,7 +41,7 @@ class NamespaceLock:
         try:
             self._dir_fd = _open_lock_directory()
             self._fd = self._lock()
-            _remove_stale(self._dir_fd, self._name)
+            _remove_stale_locks(self._dir_fd, self._name)
         except OSError as error:
             self._close()
             lock_directory = LOCK_DIRECTORIES[-1]
@@ -145,7 +145,7 @@ def _is_same_file(fd: int, dir_fd: int, name: str) -> bool:
     return (status.st_dev, status.st_ino) == (posix.fstat(fd).st_dev, posix.fstat(fd).st_ino)
 
 
-def _remove_stale(dir_fd: int, keep_name: str) -> None:
+def _remove_stale_locks(dir_fd: int, keep_name: str) -> None:
     """Delete lock files that no process holds. Killed processes leave such files behind."""
     for name in posix.listdir(dir_fd):
         if name == keep_name:

@@ -84,7 +84,8 @@ class Netlink:
         """Request a dump and return its message payloads. Raises OSError if the kernel rejects the request.
 
         The dump is retried if the kernel reports that the data changed meanwhile. The kernel does not always report
-        this, so with ``repeat_until_stable``, a dump that spans several datagrams is repeated until two results agree.
+        this, so with ``repeat_until_stable``, a dump that spans several datagrams is repeated until two results
+        agree.
         """
         previous: list[bytes] | None = None
         for _ in range(MAX_DUMP_ATTEMPTS):

@@ -27,7 +27,7 @@ HINTS = {
 }
 
 
-def begin_version() -> Task[str]:
+def begin_version_check() -> Task[str]:
     """Start ``nft --version``. The task returns the version, such as ``1.0.6``.
 
     Raises MissingToolError if nft is not installed. The task raises UnsupportedError if it is too old.

@@ -173,7 +173,7 @@ class Step:
         return "".join(f"{line}\n" for line in lines)
 
     @property
-    def one_family(self) -> Family:
+    def single_family(self) -> Family:
         """The step's family, 4 or 6. Raises ValueError if the step covers both."""
         if self.family == "inet":
             raise ValueError(f"the {self.tool} step applies to both IPv4 and IPv6, but a single family is required")

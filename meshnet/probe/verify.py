@@ -258,7 +258,7 @@ class ProbeRun:
                 idle_seconds = 0.0
                 progress(len(self._outcomes), len(self._probes))
             no_reply_expected = all(
-                self._may_be_silent(index) or self._expects_drop(index) for index in self._pending()
+                self._may_get_no_reply(index) or self._expects_drop(index) for index in self._pending()
             )
             if idle_seconds > (SILENCE_TIMEOUT_SECONDS if no_reply_expected else REPLY_TIMEOUT_SECONDS):
                 return
@@ -285,7 +285,7 @@ class ProbeRun:
     def _expects_drop(self, index: int) -> bool:
         return self._probes[index].predicted.disposition == "dropped"
 
-    def _may_be_silent(self, index: int) -> bool:
+    def _may_get_no_reply(self, index: int) -> bool:
         """Return whether getting no reply is a valid result for a probe.
 
         This is the case if the probe comes from a guest (a VM or nested container) and should bypass the proxy. Such a
@@ -369,7 +369,7 @@ class ProbeRun:
 
         A probe addressed to a proxy's own port reaches the proxy without a redirect, so it counts as "direct".
         """
-        outcome = self._outcomes.get(index, "direct" if self._may_be_silent(index) else "dropped")
+        outcome = self._outcomes.get(index, "direct" if self._may_get_no_reply(index) else "dropped")
         transport, port = self._probes[index].flow.transport, self._probes[index].flow.port
         is_addressed_to = {
             "inbound-proxy": self._spec.inbound.port.covers(port),

@@ -32,7 +32,7 @@ def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
         if any(step.tool == "nft" for step in changes.steps):
             from meshnet.kernel import nft
 
-            run_task(nft.begin_version)  # raises a clear error if nft is too old
+            run_task(nft.begin_version_check)  # raises a clear error if nft is too old
         host.run_steps(changes.steps)
         if changes.steps:
             _delete_stale_udp_entries(host, before.managed, plan)

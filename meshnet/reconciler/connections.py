@@ -114,12 +114,12 @@ def _drained_table(table: T) -> T:
     """Return the table without the rules that intercept or reject new connections."""
     chains = []
     for chain in table.chains:
-        replacements = (_drained_rule(rule) for rule in chain.rules)
+        replacements = (_rewrite_rule_for_drain(rule) for rule in chain.rules)
         chains.append(replace(chain, rules=tuple(rule for rule in replacements if rule)))
     return replace(table, chains=tuple(chains))
 
 
-def _drained_rule(rule: str) -> str:
+def _rewrite_rule_for_drain(rule: str) -> str:
     """Return the replacement for a rule during a drain, or "" to delete the rule.
 
     Redirects become RETURN rules. Rules that divert or reject new connections are deleted, as are rules that meshnet

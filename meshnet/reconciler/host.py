@@ -136,7 +136,7 @@ class Host:
         """Start a step. Call ``finish()`` on the result to wait for it and raise any error."""
         match step.tool:
             case "restore":
-                return RestoreJob(self.adapters[step.backend, step.one_family], step, self.notices)
+                return RestoreJob(self.adapters[step.backend, step.single_family], step, self.notices)
             case "nft":
                 from meshnet.kernel import nft
 
@@ -179,7 +179,7 @@ class RestoreJob:
     """
 
     def __init__(self, tool: Xtables, step: Step, notices: list[str]) -> None:
-        self._tool, self._family, self._text, self._notices = tool, step.one_family, step.text, notices
+        self._tool, self._family, self._text, self._notices = tool, step.single_family, step.text, notices
         self._job = tool.begin_restore(self._family, self._text)
 
     def finish(self) -> None:

@@ -76,7 +76,7 @@ class DnsServer:
             return build_reply(query)
         if query.record_type in (A, AAAA):
             try:
-                addresses = await self._resolve_shared(query.name) if query.name else None
+                addresses = await self._look_up_addresses(query.name) if query.name else None
             except (MeshnetError, OSError):
                 return build_reply(query, rcode=SERVER_FAILURE)
             if addresses is None:
@@ -93,7 +93,7 @@ class DnsServer:
         name = self._reverse_lookup(address) if address else None
         return [ptr_record(name)] if name else []
 
-    async def _resolve_shared(self, name: str) -> tuple[str, ...] | None:
+    async def _look_up_addresses(self, name: str) -> tuple[str, ...] | None:
         """Return the addresses for ``name``, or None if it does not exist. Concurrent queries share one lookup."""
         if name == "localhost" or name.endswith(".localhost"):
             return LOOPBACK  # the sandbox's loopback, not the host's (RFC 6761 section 6.3)

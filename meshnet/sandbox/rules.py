@@ -69,5 +69,5 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
         if backend == "nftables":
             from meshnet.kernel import nft
 
-            run_task(nft.begin_version)  # raises a clearer error if nft is too old
+            run_task(nft.begin_version_check)  # raises a clearer error if nft is too old
         raise

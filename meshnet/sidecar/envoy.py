@@ -172,7 +172,7 @@ def _inbound_listener(options: EnvoyOptions) -> Config:
         )
     ports = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     families = [family for family in settings.families if _accepts_family(settings, family)]
-    chains = [_declared_chain(options, declared, family) for declared in options.declared for family in families]
+    chains = [_filter_chain_for_port(options, declared, family) for declared in options.declared for family in families]
     chains += [_passthrough_chain(settings, family) for family in families]
     listener = _base_listener(options, "virtualInbound", "inbound", list(ports))
     return {**listener, "listener_filters": filters, "filter_chains": chains}
@@ -209,7 +209,7 @@ def _original_dst_filter() -> Config:
     return {"name": "envoy.filters.listener.original_dst", "typed_config": config}
 
 
-def _declared_chain(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
+def _filter_chain_for_port(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
     match = {"destination_port": declared.port, **_chain_match(options.settings, family)}
     name = _cluster_name(declared, family)
     if declared.protocol == "tcp":

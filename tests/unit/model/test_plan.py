@@ -18,12 +18,12 @@ def test_rules_include_iptables_and_nftables():
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_one_family(family):
-    assert Step("ip", family, "").one_family == family
+    assert Step("ip", family, "").single_family == family
 
 
 def test_one_family_raises_for_inet():
     with pytest.raises(ValueError, match="nft"):
-        _ = Step("nft", "inet", "").one_family
+        _ = Step("nft", "inet", "").single_family
 
 
 def test_change_set_without_steps_is_empty():

@@ -58,10 +58,10 @@ class MemoryHost(Host):
 
     def _apply_routing(self, step: Step) -> None:
         for change in step.routing:
-            exists = change.entry in self.routing[step.one_family]
+            exists = change.entry in self.routing[step.single_family]
             if exists == (change.verb == "add"):
                 raise ToolError(f"{change}: {'already exists' if exists else 'not found'}")
-            entries = self.routing[step.one_family]
+            entries = self.routing[step.single_family]
             (entries.append if change.verb == "add" else entries.remove)(change.entry)
 
     def read_routing(self, family: Family) -> RoutingState:

@@ -5,7 +5,7 @@ import pytest
 from meshnet.kernel.conntrack import TCP, UDP, Entry
 from meshnet.model.plan import ChainText, EntryText, Plan, TableText
 from meshnet.reconciler.connections import (
-    _drained_rule,
+    _rewrite_rule_for_drain,
     connection_matcher,
     count_broken_connections,
     draining_plan,
@@ -159,4 +159,4 @@ def test_draining_plan_keeps_only_rules_for_open_connections(backend, mode, prof
     ],
 )
 def test_drained_rule_text(rule, drained):
-    assert _drained_rule(rule) == drained
+    assert _rewrite_rule_for_drain(rule) == drained

@@ -34,7 +34,7 @@ def test_table_is_written_between_adding_and_deleting_routes():
     result = changes([TABLE], routing=((NEW_ROUTE,), (OLD_ROUTE,)))
     assert [(step.tool, step.family) for step in result.steps] == [("ip", 4), ("nft", "inet"), ("ip", 6)]
     with pytest.raises(ValueError, match="both IPv4 and IPv6"):
-        _ = result.steps[1].one_family
+        _ = result.steps[1].single_family
     assert steps_for_empty_namespace(Plan(nft=(TABLE,)))[0].text == result.steps[1].text
 
 
