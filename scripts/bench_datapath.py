@@ -106,7 +106,7 @@ def connect_namespaces(client: Namespace, pod: Namespace) -> None:
     links.add_veth(client, "eth0", pod, "eth0")
     for namespace, address in ((client, CLIENT), (pod, POD)):
         links.add_address(namespace, "eth0", f"{address}/24")
-        links.set_up(namespace, "lo", "eth0")
+        links.bring_up(namespace, "lo", "eth0")
     links.add_address(client, "lo", f"{REMOTE}/32")
     links.add_route(pod, "default", via=CLIENT)
 

@@ -103,7 +103,7 @@ class Draft:
         )
         return self._build_program(chains, entries)
 
-    def finish_as_written(self) -> Program:
+    def finish_without_pruning(self) -> Program:
         """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
         return self._build_program(_sort_chains(self._chains), tuple(self._builtin_chain_rules))
 

@@ -64,7 +64,7 @@ def compile_spec(spec: Spec, facts: Facts) -> Program:
 
         for run_pass in passes(resolved):
             run_pass(draft)
-        return draft.finish_as_written()
+        return draft.finish_without_pruning()
     from meshnet.compiler.passes.order import PASSES
 
     for run_pass in PASSES:

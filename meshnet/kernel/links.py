@@ -71,7 +71,7 @@ def delete_link(namespace: Namespace, interface: str) -> None:
         netlink.link("del", index=_interface_index(interface))
 
 
-def set_up(namespace: Namespace, *interfaces: str) -> None:
+def bring_up(namespace: Namespace, *interfaces: str) -> None:
     """Bring the interfaces up."""
     with _Netlink(namespace, f"bring up {', '.join(interfaces)}") as netlink:
         for interface in interfaces:

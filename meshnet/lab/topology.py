@@ -36,7 +36,7 @@ ADDRESSES: dict[str, dict[Family, str]] = {
     "resolver": {4: "203.0.113.53", 6: "2001:db8:1::53"},
     "client-second": {4: "10.245.9.20", 6: "fd00:245:9::20"},
     "pod-second": {4: "10.245.9.10", 6: "fd00:245:9::10"},
-    "pod-guests": {4: "172.30.9.1", 6: "fd00:30:9::1"},
+    "guest-gateway": {4: "172.30.9.1", 6: "fd00:30:9::1"},
     "guest": {4: "172.30.9.2", 6: "fd00:30:9::2"},
     "loopback": {4: "127.0.0.1", 6: "::1"},
     "passthrough": {4: "127.0.0.6", 6: "::6"},
@@ -192,9 +192,9 @@ class Topology:
         """Attach a simulated VM to a bridge in the pod, as KubeVirt does. The pod routes its traffic without NAT."""
         links.add_veth(self.pod, "tap0", self["guest"], "eth0")
         bridge = ["link add k6t-eth0 type bridge forward_delay 0 mcast_snooping 0", "link set tap0 master k6t-eth0 up"]
-        run_ip_batch(self.pod, [*bridge, *_interface_commands("k6t-eth0", ADDRESSES["pod-guests"])])
+        run_ip_batch(self.pod, [*bridge, *_interface_commands("k6t-eth0", ADDRESSES["guest-gateway"])])
         run_ip_batch(self["guest"], _interface_commands("eth0", ADDRESSES["guest"]))
-        run_ip_batch(self["guest"], _default_route_commands(ADDRESSES["pod-guests"]))
+        run_ip_batch(self["guest"], _default_route_commands(ADDRESSES["guest-gateway"]))
         for key in ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"):
             links.write_sysctl(self.pod, key, 1)
         gateway = self["node"] if self.layout.shape == "node" else self.client

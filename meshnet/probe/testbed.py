@@ -136,8 +136,8 @@ class ProbeTestbed:
                 prefix_length = ADDRESS_BITS[family] - 2
                 links.add_address(self.pod, name, f"{format_address(family, subnet + 1)}/{prefix_length}")
                 links.add_address(self.peer, peer_interface, f"{format_address(family, subnet + 2)}/{prefix_length}")
-            links.set_up(self.pod, name)
-            links.set_up(self.peer, peer_interface)
+            links.bring_up(self.pod, name)
+            links.bring_up(self.peer, peer_interface)
             pod_mac, peer_mac = links.mac_address(self.pod, name), links.mac_address(self.peer, peer_interface)
             link = PodLink(name, pod_addresses, peer_addresses, outside_addresses)
             for family in self.families:

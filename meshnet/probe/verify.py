@@ -218,7 +218,7 @@ class ProbeRun:
                 self._veth_by_socket[raw_socket] = veth
                 self._selector.register(raw_socket, selectors.EVENT_READ, self._on_frame)
         for server in self._listeners.servers:
-            self._selector.register(server, selectors.EVENT_READ, self._on_server)
+            self._selector.register(server, selectors.EVENT_READ, self._on_listener_readable)
         sockets_by_interface = {veth.link.interface: raw_socket for raw_socket, veth in self._veth_by_socket.items()}
         for index, probe in enumerate(self._probes):
             if probe.flow.direction == "in":
@@ -297,7 +297,7 @@ class ProbeRun:
         )
         return is_from_guest and probe.predicted.disposition == "direct"
 
-    def _on_server(self, server: socket.socket) -> None:
+    def _on_listener_readable(self, server: socket.socket) -> None:
         self._listeners.reply(server)
 
     def _on_client_readable(self, index: int) -> None:

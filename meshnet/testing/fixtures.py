@@ -51,7 +51,7 @@ def make_namespace() -> Iterator[Callable[[], Namespace]]:
         def make() -> Namespace:
             namespace = stack.enter_context(netns.create_anonymous())
             links.disable_ipv6_autoconf(namespace)
-            links.set_up(namespace, "lo")
+            links.bring_up(namespace, "lo")
             return namespace
 
         yield make

@@ -78,7 +78,7 @@ def test_no_text_from_a_namespace_is_given_to_a_program(
     """A process with CAP_NET_ADMIN in a namespace can put anything into names, including line breaks."""
     namespace = scratch()
     links.add_veth(namespace, f"{CANARY}0", namespace, "far0")
-    links.set_up(namespace, f"{CANARY}0", "far0")
+    links.bring_up(namespace, f"{CANARY}0", "far0")
     hostile.add_all_objects(namespace, CANARY)
     ref = namespace_ref(namespace.ref.text)
     for spec in (pod_spec("redirect", extra_yaml="dns: {capture: all}\n"), pod_spec("tproxy")):

@@ -49,7 +49,7 @@ def name() -> Iterator[str]:
     name = fresh_name()
     netns.create(name)
     with netns.open_namespace(netns.namespace_ref(name)) as namespace:
-        links.set_up(namespace, "lo")
+        links.bring_up(namespace, "lo")
     yield name
     netns.delete(name)
 

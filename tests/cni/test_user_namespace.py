@@ -103,7 +103,7 @@ def test_node_addresses_are_resolved(config: ConfigFactory, pod_path: str, node:
         links.add_veth(node, "eth0", pod, "eth0")
         for namespace, address in ((node, "10.77.0.1/24"), (pod, "10.77.0.2/24")):
             links.add_address(namespace, "eth0", address)
-            links.set_up(namespace, "eth0")
+            links.bring_up(namespace, "eth0")
     call("ADD", "meshnet-cni", settings, "one", pod_path, node=node)
     assert "-s 10.77.0.1/32" in rules_inside(pod_path, "nft")
     links.add_address(node, "lo", "10.99.0.1/32")  # an unrelated new address must not count as drift

@@ -107,7 +107,7 @@ class FuzzNetwork:
         family, length = self.family, 24 if self.family == 4 else 64
         links.add_veth(self.client, link, self.pod, link)
         for namespace, addresses in ((self.client, CLIENT), (self.pod, POD)):
-            links.set_up(namespace, link)
+            links.bring_up(namespace, link)
             links.add_address(namespace, link, f"{addresses[family][index]}/{length}")
         client_mac, pod_mac = links.mac_address(self.client, link), links.mac_address(self.pod, link)
         links.add_neighbour(self.pod, link, CLIENT[family][index], client_mac)

@@ -46,7 +46,7 @@ class Scratch:
         namespace = netns.open_namespace(netns.namespace_ref(name))
         self._open.append(namespace)
         links.disable_ipv6_autoconf(namespace)
-        links.set_up(namespace, "lo")
+        links.bring_up(namespace, "lo")
         return namespace
 
     def clean(self) -> None:
@@ -80,7 +80,7 @@ class Pod:
         peer = peer or self.client
         links.add_veth(peer, link, self.pod, link)
         for namespace, addresses in ((peer, peer_addresses), (self.pod, pod_addresses)):
-            links.set_up(namespace, link)
+            links.bring_up(namespace, link)
             for family in (4, 6):
                 links.add_address(namespace, link, f"{addresses[family]}/{PREFIX_LENGTH[family]}")
         for namespace in (peer, self.pod):

@@ -58,7 +58,7 @@ class SandboxHost:
         self.mounts = {"hosts": "/etc/hosts"}
         self.program: tuple[str, ...] = (PYTHON, "-m", "meshnet")
         links.disable_ipv6_autoconf(namespace)
-        links.set_up(namespace, "lo")
+        links.bring_up(namespace, "lo")
         links.add_address(namespace, "lo", "10.99.0.1/32")
         links.add_address(namespace, "lo", "10.99.0.2/32")
         links.add_address(namespace, "lo", "fd00:99::1/128")

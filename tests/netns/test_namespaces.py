@@ -152,7 +152,7 @@ def test_veth_pair_is_usable_immediately(scratch):
     for namespace, link, last in ((client, "eth0", 1), (pod, "eth1", 2)):
         links.add_address(namespace, link, f"10.9.0.{last}/24")
         links.add_address(namespace, link, f"fd09::{last}/64")
-        links.set_up(namespace, "lo", link)
+        links.bring_up(namespace, "lo", link)
     links.add_address(pod, "lo", "::6/128")
     links.add_route(client, "default", via="10.9.0.2")
     links.add_route(client, "default6", via="fd09::2")
@@ -183,7 +183,7 @@ def test_veth_pair_is_usable_immediately(scratch):
 def test_kernel_errors_are_reported(namespace):
     before = current_inode()
     for operation, message in (
-        (lambda: links.set_up(namespace, "nosuch"), "interface nosuch not found"),
+        (lambda: links.bring_up(namespace, "nosuch"), "interface nosuch not found"),
         (lambda: links.add_address(namespace, "lo", "10.0.0.1/99"), "add address 10.0.0.1/99"),
         (lambda: links.add_route(namespace, "10.0.0.0/8", via="10.1.1.1"), "unreachable"),
         (lambda: links.write_sysctl(namespace, "net.ipv4.nosuch", 1), "net.ipv4.nosuch"),

@@ -40,7 +40,7 @@ def pod(namespace: Namespace) -> Namespace:
     links.add_veth(namespace, "eth0", namespace, "far0")
     for address in ("10.0.0.1/24", "2001:db8::1/64"):
         links.add_address(namespace, "eth0", address)
-    links.set_up(namespace, "lo", "eth0", "far0")
+    links.bring_up(namespace, "lo", "eth0", "far0")
     return namespace
 
 
@@ -249,7 +249,7 @@ def test_global_address_detection(
     namespace: Namespace, addresses: tuple[str, ...], expected: tuple[bool, bool]
 ) -> None:
     links.add_veth(namespace, "eth0", namespace, "far0")
-    links.set_up(namespace, "lo", "eth0", "far0")
+    links.bring_up(namespace, "lo", "eth0", "far0")
     for args in ("192.0.2.1/32 dev lo", "2001:db8::7/128 dev lo", *(f"{address} dev eth0" for address in addresses)):
         run(namespace, "ip", "addr", "add", *args.split())
     with namespace.entered():

@@ -29,7 +29,7 @@ def ref_for(namespace: Namespace) -> NamespaceRef:
 def add_global_ipv6(namespace: Namespace) -> None:
     links.add_veth(namespace, "eth0", namespace, "far0")
     links.add_address(namespace, "eth0", "2001:db8::10/64")
-    links.set_up(namespace, "eth0", "far0")
+    links.bring_up(namespace, "eth0", "far0")
 
 
 @pytest.fixture

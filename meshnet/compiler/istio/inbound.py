@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from meshnet.compiler.draft import MATCH_ALL
-from meshnet.compiler.istio.chains import DROP_CHAIN, IN_REDIRECT, INBOUND, REDIRECT, inbound_table, single_port
+from meshnet.compiler.istio.chains import (
+    DROP_CHAIN,
+    IN_REDIRECT_CHAIN,
+    INBOUND,
+    REDIRECT_CHAIN,
+    inbound_table,
+    single_port,
+)
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
@@ -31,8 +38,10 @@ def add_redirect_chains(draft: Draft) -> None:
     if spec.inbound.tunnel_port is not None:
         tunnel: list[Match] = [TCP, destination_ports((single_port(spec.inbound.tunnel_port),))]
         draft.add(("nat", INBOUND), "in.tunnel", tunnel, Return(), "inbound.tunnelPort")
-    draft.add(("nat", REDIRECT), "out.redirect", [TCP], redirect_to(single_port(spec.outbound.port)), "outbound.port")
-    draft.add(("nat", IN_REDIRECT), "in.redirect", [TCP], redirect_to(spec.inbound.port), "inbound.port")
+    draft.add(
+        ("nat", REDIRECT_CHAIN), "out.redirect", [TCP], redirect_to(single_port(spec.outbound.port)), "outbound.port"
+    )
+    draft.add(("nat", IN_REDIRECT_CHAIN), "in.redirect", [TCP], redirect_to(spec.inbound.port), "inbound.port")
 
 
 def intercept(draft: Draft) -> None:
@@ -55,7 +64,7 @@ def intercept(draft: Draft) -> None:
 def _send_to_listener(draft: Draft, matches: list[Match], spec_field: str) -> None:
     """Send matching packets to the inbound listener, using REDIRECT or TPROXY."""
     if inbound_table(draft.spec) == "nat":
-        draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT), spec_field)
+        draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT_CHAIN), spec_field)
         return
     from meshnet.compiler.istio import tproxy
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.compiler.common import interface_rule_labels
-from meshnet.compiler.istio.chains import REDIRECT
+from meshnet.compiler.istio.chains import REDIRECT_CHAIN
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Jump, Return
@@ -51,6 +51,6 @@ def intercept_guests(draft: Draft) -> None:
     for family, destination_matches in reversed(destinations):
         matches: list[Match] = [from_guest, *destination_matches]
         draft.add_to_hook(
-            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT), spec_field, family, first=True
+            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT_CHAIN), spec_field, family, first=True
         )
     draft.add_to_hook("nat", "PREROUTING", f"in.guest.{suffix}-done", [from_guest], Return(), spec_field, first=True)

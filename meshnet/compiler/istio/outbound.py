@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import (
-    IN_REDIRECT,
+    IN_REDIRECT_CHAIN,
     OUTPUT,
-    REDIRECT,
+    REDIRECT_CHAIN,
     intercepts_loopback,
     redirects_dns,
     sidecar_owners,
@@ -80,7 +80,7 @@ def add_sidecar_rules(draft: Draft) -> None:
                 *other_ports,
                 owner,
             ]
-            draft.add(CHAIN, f"out.own-pod.{suffix}", to_own_pod, Jump(IN_REDIRECT), spec_field, family)
+            draft.add(CHAIN, f"out.own-pod.{suffix}", to_own_pod, Jump(IN_REDIRECT_CHAIN), spec_field, family)
         if not intercepts_loopback(spec):
             not_dns = (TCP, destination_ports((single_port(53),), negated=True)) if with_dns else ()
             others_on_lo: list[Match] = [TO_LOOPBACK_INTERFACE, *not_dns, not_owned_by(owner)]
@@ -121,11 +121,11 @@ def intercept(draft: Draft) -> None:
         return
     for index, ports in enumerate(outbound.ports):
         matches: list[Match] = [TCP, destination_ports((ports,))]
-        draft.add(CHAIN, f"out.capture.{ports}", matches, Jump(REDIRECT), f"outbound.ports[{index}]")
+        draft.add(CHAIN, f"out.capture.{ports}", matches, Jump(REDIRECT_CHAIN), f"outbound.ports[{index}]")
     if outbound.cidrs == "*":
-        draft.add(CHAIN, "out.capture.all", MATCH_ALL, Jump(REDIRECT), "outbound.cidrs")
+        draft.add(CHAIN, "out.capture.all", MATCH_ALL, Jump(REDIRECT_CHAIN), "outbound.cidrs")
         return
     for index, cidr in enumerate(outbound.cidrs):
         if cidr.family in draft.families:
             spec_field = f"outbound.cidrs[{index}]"
-            draft.add(CHAIN, "out.capture.cidr", [destination((cidr,))], Jump(REDIRECT), spec_field, cidr.family)
+            draft.add(CHAIN, "out.capture.cidr", [destination((cidr,))], Jump(REDIRECT_CHAIN), spec_field, cidr.family)

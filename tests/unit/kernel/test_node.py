@@ -34,7 +34,7 @@ def node() -> Iterator[Namespace]:
             links.add_veth(host, link, pod, link)
             for namespace, address in ((host, node_address), (pod, pod_address)):
                 links.add_address(namespace, link, address)
-                links.set_up(namespace, link)
+                links.bring_up(namespace, link)
         links.delete_link(host, "uplink")
         links.add_route(pod, "default", via="10.9.0.1")
         with pod.entered():

@@ -57,7 +57,7 @@ def test_find_process_for_a_connection(
     scratch: Callable[[], Namespace], monkeypatch: pytest.MonkeyPatch, family: int, host: str
 ) -> None:
     namespace = scratch()
-    links.set_up(namespace, "lo")
+    links.bring_up(namespace, "lo")
     with namespace.entered():
         diag = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)
         server = socket.create_server((host, 0), family=family)

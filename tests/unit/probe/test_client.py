@@ -44,7 +44,7 @@ def test_a_ping_is_answered(identifier: int) -> None:
     """The kernel only replies if the checksum is correct."""
     # Use a new namespace: on the host's loopback, the raw socket would also receive other tests' pings.
     with netns.create_anonymous() as namespace, namespace.entered():
-        links.set_up(namespace, "lo")
+        links.bring_up(namespace, "lo")
         probe_client = ProbeClient(Flow("out", 4, "icmp", LOCALHOST, LOCALHOST, 8, "lo"), identifier)
     probe_client.socket.settimeout(10)
     request, reply = probe_client.socket.recv(64), probe_client.socket.recv(64)
