@@ -188,8 +188,8 @@ def verify(
                     progress=progress,
                 )
                 notices.append("the proxy is running, so results come from tracing each packet through the rules")
-        untouched = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
-        return replace(result, backend=session.backend, rules_untouched=untouched, notices=tuple(notices))
+        unmatched_rules = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
+        return replace(result, backend=session.backend, rules_untouched=unmatched_rules, notices=tuple(notices))
 
 
 def explain(

@@ -82,7 +82,8 @@ def remove_rules(
 
 def _remove_and_summarise(session: Session) -> list[str]:
     """Remove meshnet's rules and routes, and return a summary for the log."""
-    diff_lines = session.remove().changes.differences  # one line for each removed rule, chain or route
+    removal = session.remove()
+    diff_lines = removal.changes.differences  # one line for each removed rule, chain or route
     return [f"removed {len(diff_lines)} rules, chains and routes"]
 
 

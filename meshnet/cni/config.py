@@ -124,7 +124,8 @@ def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
                 raise CniError(BAD_CONFIG, 'the network configuration has no "name"')
             allowed_characters = "letters, digits, '_', '.' and '-', starting with a letter or digit"
             raise CniError(
-                BAD_CONFIG, f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} {allowed_characters}"
+                BAD_CONFIG,
+                f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} characters ({allowed_characters})",
             )
         return _parse_all_settings(basic_config, raw)
     except CniError as error:

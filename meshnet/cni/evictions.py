@@ -37,12 +37,12 @@ class Evictor:
         """Maps a controller's uid to (time of its first eviction, uids of the pods on the node at that time)."""
 
     def start_round(self, uids: Iterable[str]) -> None:
-        """Reset the eviction limit and drop expired cooldowns. ``uids`` are the pods now on the node."""
+        """Reset the eviction count and drop expired cooldowns. ``uids`` identifies the node's current pods."""
         self._remaining, self._current_pods = self._limit, frozenset(uids)
         now = self._clock()
         self._cooldowns = {
-            controller: (evicted_at, pods)
-            for controller, (evicted_at, pods) in self._cooldowns.items()
+            controller: (evicted_at, pods_at_eviction)
+            for controller, (evicted_at, pods_at_eviction) in self._cooldowns.items()
             if now < evicted_at + COOLDOWN_SECONDS
         }
 

@@ -157,9 +157,10 @@ class Installer:
     def install(self, *, allow_partial: bool = False) -> Plan:
         """Install the plugin and return the executed plan.
 
-        Raises NotReady if the entry cannot be added yet, for example because the node has no network. Nothing is
-        changed in that case, except that ``allow_partial`` still updates the support files. Raises ToolError or
-        PermissionMissing if a file cannot be changed.
+        Raises NotReady if the plugin's entry cannot be added yet, for example because the node has no network. By
+        default, nothing is changed in that case. With ``allow_partial``, the support files are still installed.
+
+        Raises ToolError or PermissionMissing if a file cannot be changed.
         """
         try:
             with lock_directory(self._conf_dir):

@@ -68,12 +68,13 @@ class Deadline:
 
 
 def extend_deadline() -> float:
-    """Postpone the active ``Deadline`` by twice its ``grace_seconds``, the time that a child may need to roll back.
+    """Extend the active ``Deadline``, so that a child process that times out can still roll back its changes.
 
     Returns the seconds that were left before the extension, or 0 if there is no deadline.
     """
     seconds, grace_seconds = _signal.getitimer(_signal.ITIMER_REAL)
     if seconds:
+        # After a timeout, the child gets one grace period to roll back and another to exit.
         _signal.setitimer(_signal.ITIMER_REAL, seconds + 2 * grace_seconds, grace_seconds)
     return float(seconds)
 

@@ -67,7 +67,7 @@ class PodReport:
 
 
 def repair_node(paths: NodePaths, node: str, policy: Policy, evictor: Evictor) -> list[PodReport]:
-    """Run ``repair`` with the plugin configuration that is installed on the node.
+    """Check the node's pods against the installed plugin's configuration, and apply ``policy`` to broken pods.
 
     Raises ToolError if the plugin is not installed, and CniError if the pods cannot be listed.
     """

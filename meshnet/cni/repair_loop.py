@@ -16,7 +16,7 @@ MIN_RETRY_SECONDS = 1.0
 
 
 class RepairLoop:
-    """Calls ``check_pods`` repeatedly and passes the reports to ``publish``. If a check fails, it passes None.
+    """Calls ``check_pods`` repeatedly and passes the reports to ``publish``. A failed check publishes None.
 
     ``wait`` sleeps for the given number of seconds and returns False to stop the loop.
     """

@@ -26,7 +26,7 @@ def require_prev_result(raw_config: Mapping[str, Any]) -> dict[str, Any]:
     if version is not None:
         if not isinstance(version, str):
             raise CniError(BAD_CONFIG, "prevResult.cniVersion must be a string")
-        require_version("ADD", version)
+        require_version("ADD", version)  # rejects unsupported CNI versions
     for key in ("ips", "interfaces", "routes"):
         entries = result.get(key)
         if entries is not None and not (

@@ -148,6 +148,6 @@ def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod:
             spec = replace(spec, **{field.attribute: default_value})
     problems = [f"{conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(spec)]
     if problems:
-        message = f'{pod or "the pod"}: its settings conflict with the "interception" defaults in the CNI configuration'
+        message = f'the settings of {pod or "the pod"} conflict with the "interception" defaults in the CNI config'
         raise CniError(BAD_POD_SETTINGS, message, "\n".join(problems))
     return spec

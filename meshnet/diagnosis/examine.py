@@ -121,24 +121,27 @@ def build_context(subject: Subject, settings: PodSettings, family: Family) -> tu
 
     The context has one sidecar for each uid and gid in the spec, unless ``settings`` names a specific uid or gid.
     """
-    packet = Packet()
-    default_sidecar, note = sidecar_behaviour(subject, packet, settings, family)
+    default_packet = Packet()
+    default_sidecar, note = sidecar_behaviour(subject, default_packet, settings, family)
     sidecars = [default_sidecar]
     if subject.spec is not None:
         identity = subject.spec.sidecar
         sidecars += [replace(default_sidecar, uid=uid) for uid in identity.uids if settings.sidecar_uid is None]
         sidecars += [replace(default_sidecar, gid=gid) for gid in identity.gids if settings.sidecar_gid is None]
     if subject.host is not None:
-        hosts = [("", subject.host)]
+        labelled_hosts = [("", subject.host)]
     else:
         localnet_values = (False, True) if settings.route_localnet is None else (settings.route_localnet,)
-        hosts = [
-            (f"route_localnet={int(enabled)}", simulated_host(subject, packet, settings, route_localnet=enabled))
+        labelled_hosts = [
+            (
+                f"route_localnet={int(enabled)}",
+                simulated_host(subject, default_packet, settings, route_localnet=enabled),
+            )
             for enabled in localnet_values
         ]
     context = CheckContext(
         rules=subject.ruleset(family),
-        hosts=tuple(hosts),
+        hosts=tuple(labelled_hosts),
         sidecars=tuple(dict.fromkeys(sidecars)),
         proxies=proxy_ports(subject, settings),
         has_made_up_addresses=subject.host is None,

@@ -228,16 +228,18 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
 
 
 def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
-    """Infer the sidecar's behaviour from rules that have no spec.
+    """Infer the sidecar's behaviour from the rules alone, when no spec is available.
 
     The first --uid-owner and --gid-owner values are taken as the sidecar's uid and gid. A rule that saves or restores a
-    connection mark suggests that the sidecar connects from the client's address. A working setup needs both rules, but
-    the rules being diagnosed may be missing one.
+    connection mark suggests that the sidecar connects from the client's address. Either rule is enough, because a
+    broken setup may lack the other.
     """
     matches = [match for rule in ruleset.rules() for match in rule.matches]
     owners = [match for match in matches if isinstance(match, Owner)]
-    uid = next((first for match in owners if match.field == "uid" for first, _ in match.ranges), names.SIDECAR_ID)
-    gid = next((first for match in owners if match.field == "gid" for first, _ in match.ranges), uid)
+    uid = next(
+        (lowest_id for match in owners if match.field == "uid" for lowest_id, _ in match.ranges), names.SIDECAR_ID
+    )
+    gid = next((lowest_id for match in owners if match.field == "gid" for lowest_id, _ in match.ranges), uid)
     if not any(saves_mark(rule) or restores_mark(rule) for rule in ruleset.rules()):
         return SidecarBehaviour(uid, gid, bind=_passthrough_address(family))
     marks = [mark.number for mark in tproxy_marks(ruleset)]

@@ -113,9 +113,9 @@ def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, si
 def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows to each of the pod's addresses, from a client and from the pod itself."""
     family = context.rules.family
-    matched_values = _matched_values(context, host)
-    uid, gid = _application_ids(matched_values)
-    ports = _sample_ports(context, matched_values, sidecar)
+    values_in_rules = _matched_values(context, host)
+    uid, gid = _application_ids(values_in_rules)
+    ports = _sample_ports(context, values_in_rules, sidecar)
     for link in _reachable_interfaces(context, host):
         pod_address = link.primary_address(family)
         client = _client_address(link, family)

@@ -1,8 +1,8 @@
 """Compare the simulator's predictions with measured outcomes from a JSON scenario file (``explain --scenario``).
 
 Each case in the file has a rule set and a sidecar. Two connections are simulated for it: one from the client, and one
-from inside the pod to the pod's own address, like a readiness check. Some redirect loops show only on the second
-connection, because the client's connection fails earlier with a lost reply.
+from inside the pod to the pod's own address, like a readiness check. The second connection is needed to find some
+redirect loops, because the client's connection can fail before it reaches the loop.
 """
 
 from __future__ import annotations

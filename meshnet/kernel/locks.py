@@ -23,7 +23,8 @@ class NamespaceLock:
     """A context manager that gives one meshnet process exclusive access to a network namespace.
 
     The lock file is named after the namespace's inode. Child processes inherit the lock, so if meshnet is killed, the
-    namespace stays locked until iptables-restore has exited. Entering raises BusyError after ``timeout`` seconds.
+    namespace stays locked until iptables-restore has exited. Raises BusyError if the lock is not free within
+    ``timeout`` seconds.
 
     If /run is not writable, as for non-root users and in some init containers, no lock is taken and ``warning`` is set.
     """

@@ -102,7 +102,7 @@ class Netlink:
         """Send encoded messages and return the first errno, or 0 on success. The last message must request an ACK."""
         self._socket.send(batch)
         _, message_type, _, body = parse_messages(self._receive(), self._subject)[0]
-        if message_type != ERROR:
+        if message_type != ERROR:  # an ACK is also an ERROR message, with errno 0
             raise ToolError(f"{self._subject}: unexpected netlink reply of type {message_type}")
         return parse_errno(body)
 

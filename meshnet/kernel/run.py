@@ -212,7 +212,7 @@ class ChildProcess:
 
     def stop(self) -> None:
         """Kill and reap the process if it is still running, and close its descriptors. Safe to call twice."""
-        if not self._streams:
+        if not self._streams:  # never started, or already stopped
             return
         with SignalsBlocked():
             try:

@@ -284,7 +284,10 @@ class Tracer:
             self._original_logger = ""
 
     def _parse_trace_event(self, message_type: int, body: bytes) -> Event | None:
-        """Parse an nftables trace event for a rule or policy. Return None for other events and for the trace table."""
+        """Parse an nftables trace event that reports a matching rule or a chain policy.
+
+        Return None for any other event, and for events that come from meshnet's temporary trace table.
+        """
         if message_type != TRACE:
             return None
         attrs = parse_attributes(body, NFGENMSG_SIZE)

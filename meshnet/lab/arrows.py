@@ -46,13 +46,15 @@ class Arrow:
     @property
     def data(self) -> dict[str, object]:
         """The arrow as JSON-serialisable data."""
-        position = {
+        return {
             "time_ms": round(self.time_ms, 3),
             "from": self.source,
             "to": self.target,
             "interface": self.interface,
+            "kind": self.kind,
+            "text": self.text,
+            "problem": self.problem,
         }
-        return position | {"kind": self.kind, "text": self.text, "problem": self.problem}
 
 
 @value

@@ -156,7 +156,7 @@ class HttpConnection:
 
 
 def open_socket(endpoints: Endpoints, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
-    """Create a socket in the source namespace, owned by the source user. Several sockets may share a source port."""
+    """Create a client socket with the namespace, uid and source port that ``endpoints`` specifies."""
     with endpoints.namespace.entered(), socket_owner(endpoints.uid):
         sock = socket.socket(INET[endpoints.family], kind)
     if endpoints.source_port:

@@ -31,7 +31,7 @@ def conformance_directory() -> Path:
 
 
 def scenarios() -> tuple[Scenario, ...]:
-    """Return one scenario per measured rule set, or none if the files are missing.
+    """Return one scenario for each rule set in the conformance files, or () if the files are missing.
 
     Raises UsageError if the files are malformed.
     """

@@ -88,7 +88,7 @@ def stop_lab(prefix: str = PREFIX) -> tuple[int, list[str]]:
     while any(_is_alive(pid) for pid in pids) and time.monotonic() < deadline:
         time.sleep(0.02)
     for pid in pids:
-        if pid in find_keepers(prefix):  # check again, because the pid may have been reused
+        if pid in find_keepers(prefix):  # don't kill an unrelated process that has reused the pid
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     leftovers = find_namespaces(prefix)

@@ -47,9 +47,9 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
         change_ids(config["uid"], config["gid"])
     else:
         # Keep CAP_DAC_OVERRIDE until the exec, in case the program is in a root-only directory such as /root.
-        exec_capabilities = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
-        drop_privileges(config["uid"], config["gid"], (*config["capabilities"], *exec_capabilities))
-        set_ambient_capabilities(config["capabilities"], keep_until_exec=exec_capabilities)
+        temporary_capabilities = () if missing_capabilities(("CAP_DAC_OVERRIDE",)) else (CAP_DAC_OVERRIDE,)
+        drop_privileges(config["uid"], config["gid"], (*config["capabilities"], *temporary_capabilities))
+        set_ambient_capabilities(config["capabilities"], keep_until_exec=temporary_capabilities)
     die_with_parent()
     if os.getppid() != config["parent"]:  # the parent exited before die_with_parent took effect
         sys.exit("not starting the server: the lab has already exited")

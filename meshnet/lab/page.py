@@ -133,7 +133,7 @@ def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult])
 def _panel(heading: str, description: str, result: VariantResult | str) -> str:
     """Return a panel with the outcomes and packets of one variant.
 
-    If the variant belongs to a scenario that was not run, ``result`` is its name in the format "scenario/variant".
+    If the variant was not run, ``result`` is just the string "SCENARIO/VARIANT", and the panel suggests running it.
     """
     if isinstance(result, str):
         scenario_name = escape(result.partition("/")[0])

@@ -25,7 +25,8 @@ def main(arguments: list[str]) -> int:
     config = json.loads(arguments[0])
     kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
     try:
-        drop_privileges(config.get("uid"), config.get("uid"), (CAP_NET_BIND_SERVICE,))
+        uid = gid = config.get("uid")  # the group has the same id as the user
+        drop_privileges(uid, gid, (CAP_NET_BIND_SERVICE,))
         die_with_parent()
         sockets = [_bind_socket(host, config["port"], kind) for host in config["hosts"] for kind in kinds]
     except OSError as error:

@@ -36,9 +36,12 @@ class ScenarioResult:
 
     @property
     def exit_code(self) -> int:
-        """0 if all went as expected, or 1 for an unexpected outcome. If errors occurred, their highest exit code."""
-        worst = max((int(record["exit_code"]) for record in self.records), default=0)
-        return worst or (0 if self.ok else 1)
+        """The exit code: 0 if every outcome was as expected, otherwise 1.
+
+        If any runs failed with an error, the highest of their exit codes is used instead.
+        """
+        highest_error_code = max((int(record["exit_code"]) for record in self.records), default=0)
+        return highest_error_code or (0 if self.ok else 1)
 
     def outcomes(self, key: str) -> dict[str, dict[str, str]]:
         """Return outcomes by run name and step name. ``key`` is ``expected``, ``predicted`` or ``measured``."""

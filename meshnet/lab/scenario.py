@@ -193,7 +193,7 @@ class Scenario:
 
 @value
 class Run:
-    """One run: a variant on one backend in one family."""
+    """A scenario variant, together with the backend and IP family to run it on."""
 
     scenario: Scenario
     variant: Variant
@@ -205,7 +205,7 @@ class Run:
         """A name that is unique within the scenario, such as ``tproxy nft ipv4``."""
         variant = self.variant
         backend, family = self.backend.removeprefix("iptables-"), f"ipv{self.family}"
-        if variant.rules is not None:  # ready-made rules run on only one backend and family
+        if variant.rules is not None:  # a variant with literal iptables rules has only one run
             return variant.name
         parts = (variant.name, backend, family) if variant.spec else (variant.name, family)
         return " ".join(filter(None, parts))

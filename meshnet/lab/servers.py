@@ -152,7 +152,8 @@ def _start_envoy(
 ) -> Child:
     """Start Envoy with the bootstrap configuration ``text``. ``suffix`` is its file extension, such as ``.json``."""
     # Envoys in the same network namespace need different base ids, or their abstract sockets collide.
-    base_id = os.getpid() % 100_000 * 1000 + next(_envoy_sequence) % 1000
+    pid_digits, counter_digits = os.getpid() % 100_000, next(_envoy_sequence) % 1000
+    base_id = pid_digits * 1000 + counter_digits
     file = f"bootstrap{suffix}"
     argv = [envoy_binary(), "-c", file, "--base-id", str(base_id), "--concurrency", "1", "-l", "warning"]
     return launch_server(
@@ -196,8 +197,8 @@ def start_nginx(
 ) -> Child:
     """Start an nginx that logs each client's address and returns it as the response body.
 
-    If a request comes from an address in ``trusted``, nginx takes the client's address from ``trusted_header``. nginx
-    runs without worker processes, which would survive if the master were killed.
+    If a request comes from an address in ``trusted``, nginx takes the client's address from ``trusted_header``.
+    ``hosts`` are the addresses to listen on. nginx runs as a single process, so killing it leaves no workers behind.
 
     Raises ToolError if nginx is missing or fails to start.
     """

@@ -86,13 +86,14 @@ class Testbed:
                 self._capture = self._stack.enter_context(Capture(self.topology.pod, interfaces))
             self._configure_network()
             for pod in self.pods:
-                if self.variant.applied:
+                if self.variant.applied:  # otherwise, a later step applies the rules
                     self.apply(pod)
             if self.variant.application.kind in ("echo", "nginx"):
                 self._start_applications()
             for pod in self.pods:
                 self._start_sidecar(pod)
-            if {step.target for step in self.variant.steps} & {"remote", "client", "client-second"}:
+            targets_outside_pod = ("remote", "client", "client-second")
+            if any(step.target in targets_outside_pod for step in self.variant.steps):
                 external_server = start_application(self.topology.client, port=80)
                 self.applications["application outside"] = self._stack.enter_context(external_server)
             if self.variant.balancer != "none":

@@ -111,7 +111,9 @@ def parse_cidr(text: object) -> Cidr:
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, {CIDR_EXAMPLES}")
+        raise InvalidValue(
+            f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]} after the slash, {CIDR_EXAMPLES}"
+        )
     return Cidr(family, address, prefix)
 
 

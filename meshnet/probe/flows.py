@@ -350,7 +350,8 @@ class FlowGenerator:
 def _candidate_addresses(cidr: Cidr) -> Iterable[int]:
     """Return addresses to try: every address of a small CIDR, or a few arbitrary addresses of a large CIDR."""
     size: int = cidr.last - cidr.network + 1
-    offsets = (7, 1, 0, 9, size // 2 + 3, 11, 13, size - 2) if size > 16 else range(size)
+    arbitrary_offsets = (7, 1, 0, 9, size // 2 + 3, 11, 13, size - 2)
+    offsets = arbitrary_offsets if size > 16 else range(size)
     return (cidr.network + offset for offset in offsets if 0 <= offset < size)
 
 

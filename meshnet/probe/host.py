@@ -92,7 +92,10 @@ def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
 
 
 def _convert_policy_rules(family: Family, rules: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
-    """Convert policy rules to the simulator's format. The kernel's three default rules are built into the simulator."""
+    """Convert policy rules to the simulator's format.
+
+    Skip the kernel's default rules (local, main and default), which the simulator already has.
+    """
     for rule in rules:
         has_selector = rule.mark or rule.source or rule.destination or rule.incoming
         if rule.table in RESERVED_TABLES and not has_selector:

@@ -160,8 +160,8 @@ class _RedirectCheck:
     def _check_tproxy_unprivileged(self, port: int, deadline: float) -> str:
         """Check TPROXY rules without CAP_NET_ADMIN, and return a success message. Raises ToolError on failure.
 
-        Without that capability, the listener cannot be transparent, so TPROXY drops intercepted connections. The check
-        relies on this: a connection to ``port`` must time out, while a connection to an excluded port must succeed.
+        Without that capability, the listener cannot be transparent, so TPROXY drops intercepted connections. The rules
+        are therefore working if a connection to ``port`` times out and a connection to an excluded port succeeds.
         """
         inbound = self._spec.inbound
         inbound_excluded = [inbound.tunnel_port, *(ports.first for ports in inbound.exclude_ports)]
@@ -185,7 +185,7 @@ class _RedirectCheck:
                 f"the connection to {self._endpoint(port)} was not redirected; check that the rules are installed"
             )
         return (
-            f"the connection to {self._endpoint(port)} was intercepted for port {inbound.port.first}, "
+            f"the connection to {self._endpoint(port)} was intercepted (proxy port {inbound.port.first}), "
             f"and a connection to excluded port {bypass_port} bypassed the proxy"
         )
 

@@ -274,7 +274,8 @@ class ProbeRun:
         outcome, "direct", whereas the client socket would report "rejected".
         """
         ready = [key for key, _ in self._selector.select(POLL_SECONDS)]
-        for key in sorted(ready, key=lambda key: key.fileobj not in self._veth_by_socket):
+        raw_sockets_first = sorted(ready, key=lambda key: key.fileobj not in self._veth_by_socket)
+        for key in raw_sockets_first:
             handler = key.data
             handler(key.fileobj)
 
@@ -371,12 +372,13 @@ class ProbeRun:
         """
         outcome = self._outcomes.get(index, "direct" if self._may_get_no_reply(index) else "dropped")
         transport, port = self._probes[index].flow.transport, self._probes[index].flow.port
-        is_addressed_to = {
+        is_listening_port = {
             "inbound-proxy": self._spec.inbound.port.covers(port),
             "outbound-proxy": (transport, port) in self._spec.outbound.listeners,
             "dns-proxy": port == self._spec.dns.port,
         }
-        return "direct" if is_addressed_to.get(outcome) else outcome
+        was_sent_to_proxy_port = is_listening_port.get(outcome, False)
+        return "direct" if was_sent_to_proxy_port else outcome
 
     def close(self) -> None:
         self._selector.close()

@@ -105,8 +105,8 @@ def _count_redirects(text: str) -> int:
 def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
     """Merge one family's iptables rules with the nftables tables, and return (rule set, warnings).
 
-    If two chains share a hook and a priority, their order is unknown. In that case, return only the nftables rules,
-    with a warning.
+    If two chains have the same hook and priority, there is no way to tell which runs first. The result then contains
+    only the nftables rules and a warning.
     """
     family = iptables.family
     nft_rules = [rule_set for rule_set in to_rule_sets(tables, "active rules") if rule_set.family == family]

@@ -92,7 +92,7 @@ def describe_changes(session: Session, change_set: ChangeSet) -> Changes:
     """Convert an internal ChangeSet to the ``Changes`` that the Python API returns."""
     # Each difference is "+ ENTRY" if the namespace lacks the entry, or "- ENTRY" if the entry should be removed.
     return Changes(
-        str(session.location),
+        str(session.namespace_ref),
         session.backend,
         session.reason,
         tuple(Difference(missing=line.startswith("+"), entry=line[2:]) for line in change_set.differences),
@@ -102,5 +102,8 @@ def describe_changes(session: Session, change_set: ChangeSet) -> Changes:
 
 
 def tool_inputs(backend: str, steps: Iterable[Step]) -> tuple[ToolInput, ...]:
-    """Return the tool input for each step. ``backend`` is the default for steps that don't specify one."""
+    """Return the text that each step feeds to its tool, such as iptables-restore or nft.
+
+    ``backend`` is used for steps that don't specify a backend.
+    """
     return tuple(ToolInput(step.tool, step.backend or backend, step.family, step.script) for step in steps)

@@ -73,7 +73,7 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
     with NAT keep working.
     """
     old, new = connection_matcher(old_plan), connection_matcher(new_plan)
-    if old.marks <= new.marks:
+    if old.marks <= new.marks:  # the new plan still handles every old mark
         return 0
     return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in list_connections())
 
@@ -92,8 +92,9 @@ def is_stale_udp_entry(entry: Entry, old_ports: frozenset[int], new_ports: froze
     if entry.protocol != IPPROTO_UDP:
         return False
     if not entry.translated:
-        # A direct DNS query may have to be redirected now. Deleting an entry unnecessarily is harmless.
-        return entry.port == DNS_SERVER_PORT and bool(new_ports)
+        # This flow was not redirected. If it is a DNS query, the new rules may need to redirect it.
+        new_rules_redirect_udp = bool(new_ports)
+        return entry.port == DNS_SERVER_PORT and new_rules_redirect_udp
     # A redirected flow is stale if the new rules no longer use its proxy port.
     return entry.reply_port in old_ports and entry.reply_port not in new_ports
 

@@ -30,6 +30,7 @@ def read_counters(host: Host) -> Counters:
         for observed in nft_tables
         for (chain, rule_text), packets in observed.packets.items()
     ]
+    # Only meshnet's rules have a rule id.
     return {(family, table, chain, text): packets for (family, table, chain, text), packets in counts if _rule_id(text)}
 
 

@@ -128,7 +128,10 @@ class Host:
         conntrack.delete_entries(entries)
 
     def run_steps(self, steps: Iterable[Step]) -> None:
-        """Run steps in order, with the IPv4 and IPv6 steps of a tool in parallel. Raises MeshnetError if one fails."""
+        """Run the steps in order. Raises MeshnetError if a step fails.
+
+        IPv4 and IPv6 steps that use the same tool run in parallel.
+        """
         for group in parallel_groups(steps):
             run_all(self.begin, group)
 

@@ -71,15 +71,16 @@ def _managed_part(
     """Return (meshnet's part of a table, lookalike rules).
 
     A lookalike has meshnet's comment or jumps to one of its chains, but contains text that meshnet never generates.
-    ``trusted_rules`` are exempt from that check. With ``adopting``, rules left by istio-iptables count as meshnet's.
+    ``trusted_rules`` skip the text check. With ``adopting``, rules left by istio-iptables count as meshnet's.
     """
     uses_istio_profile = _uses_istio_profile(table)
     adopted_rules: frozenset[tuple[str, str]] = frozenset()
-    if is_adopted := adopting and not uses_istio_profile and _has_istio_iptables_rules(table):
+    adopts_istio_rules = adopting and not uses_istio_profile and _has_istio_iptables_rules(table)
+    if adopts_istio_rules:
         from meshnet.reconciler.leftovers import find_istio_rules
 
         adopted_rules = find_istio_rules(table, family)
-    prefixes = (CHAIN_PREFIX, ISTIO_PREFIX) if uses_istio_profile or is_adopted else (CHAIN_PREFIX,)
+    prefixes = (CHAIN_PREFIX, ISTIO_PREFIX) if uses_istio_profile or adopts_istio_rules else (CHAIN_PREFIX,)
     rules_by_chain: dict[str, list[str]] = {
         chain.name: []
         for chain in table.chains

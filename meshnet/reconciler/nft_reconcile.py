@@ -37,11 +37,12 @@ def reconcile_tables(
     stale = [table for name, table in current.items() if name not in differences]
     differences |= {table.name: _diff_table(table.name, new=None, old=table) for table in stale}
     changed = [table for table in planned_tables if differences[table.name] or rewrite]
+    # A switch from REDIRECT to TPROXY first writes a transitional table that contains both kinds of rule.
     transitional = [merged for table in changed if (merged := _transitional_table(table, current.get(table.name)))]
     scripts: list[str] = []
-    for tables in filter(None, (transitional, changed)):
-        scripts += [render_missing_sets(tables, current.values()), render_transaction(tables, current.values())]
-        current |= {table.name: table for table in tables}
+    for batch in filter(None, (transitional, changed)):
+        scripts += [render_missing_sets(batch, current.values()), render_transaction(batch, current.values())]
+        current |= {table.name: table for table in batch}
     steps = [Step("nft", "inet", text, "nftables") for text in scripts if text]
     steps += _delete_steps(table.name for table in stale if not table.has_foreign_content)
     final_steps = _delete_steps(table.name for table in stale if table.has_foreign_content)

@@ -223,7 +223,7 @@ def _intercepts_inbound(table: TableText) -> bool:
 def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
     """Return the steps that delete iptables-nft tables left empty by the plan. Legacy tables can't be deleted.
 
-    A removal also deletes tables that were already empty, since an interrupted run may have left them. This is safe
+    ``meshnet remove`` also deletes tables that were already empty, to clean up after an interrupted run. This is safe
     because iptables recreates tables on demand.
     """
     planned, current = (

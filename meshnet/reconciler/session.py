@@ -53,7 +53,7 @@ class Session:
 
     def __init__(
         self,
-        location: NamespaceRef,
+        namespace_ref: NamespaceRef,
         backend: BackendOption = "auto",
         *,
         lock: bool = True,
@@ -64,9 +64,9 @@ class Session:
         node_netlink: Netlink | None = None,
     ) -> None:
         # CAP_SYS_ADMIN is only needed to enter another namespace. An init container doesn't have it.
-        capabilities = ("CAP_NET_ADMIN",) if location.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+        capabilities = ("CAP_NET_ADMIN",) if namespace_ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
         netns.require_capabilities(capabilities, "changing the rules of a network namespace")
-        self.location = location
+        self.namespace_ref = namespace_ref
         self.notices: list[str] = []
         self._requested_backend: BackendOption = backend
         self._adopting = adopting
@@ -74,7 +74,7 @@ class Session:
         self._traced = traced
         self._on_facts = on_facts
         self._node_netlink = node_netlink
-        self._namespace = netns.open_namespace(location)
+        self._namespace = netns.open_namespace(namespace_ref)
         self._lock = NamespaceLock(self._namespace, LOCK_TIMEOUT_SECONDS) if lock else None
         self._namespace_context = self._namespace.entered()
 
@@ -132,7 +132,8 @@ class Session:
         """Return the changes that ``remove`` would make, without making them."""
         from meshnet.reconciler.apply import pending_changes
 
-        return self._collect_notices(pending_changes(self.host, Plan()))
+        empty_plan = Plan()
+        return self._collect_notices(pending_changes(self.host, empty_plan))
 
     def remove(self) -> Receipt:
         """Remove everything meshnet added to the namespace, on all backends."""
@@ -214,7 +215,7 @@ class Session:
         import meshnet.reconciler.host
         import meshnet.render.plan  # noqa: F401
 
-        self.facts: Facts = gather_facts(self.location)
+        self.facts: Facts = gather_facts(self.namespace_ref)
         if self._on_facts is not None:
             self._on_facts(self.facts)
 
@@ -258,7 +259,7 @@ class Session:
         return replace(facts, families=(4,))
 
     def _facts_with_node(self, spec: Spec) -> Facts:
-        """Return the namespace's facts. They include the node's addresses if the spec excludes the node's traffic."""
+        """Return ``facts``, after adding the node's IP addresses if the spec excludes traffic from the node."""
         if spec.inbound.excludes_node and not self.facts.node:
             from meshnet.kernel.node import with_node_addresses
 
@@ -272,7 +273,7 @@ class Session:
         from meshnet.compiler.pipeline import compile_spec
         from meshnet.render.plan import render
 
-        # The istio profile uses the same chain names as istio-iptables, so take over any chains that tool left.
+        # The istio profile uses the same chain names as istio-iptables, so it must take over those chains.
         self.host.adopting = self._adopting or spec.profile == "istio"
         if spec.profile == "istio" and self._in_ambient_mode:
             raise UnsupportedError(

@@ -60,7 +60,7 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
 
 
 def extract_rule_id(text: str) -> str:
-    """Return the program rule id that is stored in an nft rule's comment."""
+    """Return the rule id in an nft rule's comment, such as ``nat.in.exclude.ports``."""
     _, _, comment = text.rpartition(' comment "')
     return base_rule_id(parse_rule_id(comment.removesuffix('"')))
 
@@ -101,8 +101,8 @@ class _TableRenderer:
     def render_chain(self, chain: SpecChain) -> Iterator[NftChain]:
         """Yield the nftables chains for one program chain.
 
-        A rule such as "return unless the uid is 1337" needs a ``goto`` in nftables. The rules after it move to
-        a new chain, called ``NAME_2``, ``NAME_3`` and so on.
+        The chain is split at each negated owner match. For example, "return unless the uid is 1337" becomes "if the uid
+        is 1337, go to ``NAME_2``, otherwise return". The chain ``NAME_2`` then holds the remaining rules.
         """
         name = chain_name(chain.table, chain.name)
         current_name, texts, part_number = name, [], 1

@@ -75,7 +75,7 @@ def _infer_table(policies: dict[str, str]) -> str:
 def _parse_commands(lines: list[Line]) -> Iterator[Record]:
     """Yield ``(line number, kind, chain, policy or rule text)`` for each line of ``iptables -S`` output."""
     for number, line in lines:
-        command, chain, rest = [*line.split(None, 2), "", "", ""][:3]
+        command, chain, rest = [*line.split(None, 2), "", "", ""][:3]  # missing fields become ""
         if command == "-P":
             yield number, "policy", chain, rest.split()[0] if rest else ""
         elif command == "-N":

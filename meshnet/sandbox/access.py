@@ -89,6 +89,7 @@ class AccessRules:
         """Return whether ``name`` might be allowed on at least one port. If not, it must not be looked up in DNS."""
         if self.deny.match_name(name, port=None):  # denied on all ports
             return False
+        # If any CIDR is allowed, the name might resolve to an address in that CIDR.
         return not self.default_deny or self.allow.has_name_rule(name) or self.allow.has_cidr_rule()
 
     def check_addresses(self, addresses: Sequence[str], port: int, host: str = "") -> Decision:

@@ -136,7 +136,7 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
         return
     if not os.path.isfile(target):
         return
-    # Stage the content in a temporary tmpfs. A memfd would be simpler, but a nested sandbox could not mount over it.
+    # Put the content in a temporary tmpfs. With a memfd, a nested sandbox could not replace this file again.
     target_fd = os.open(target, os.O_PATH | os.O_CLOEXEC)
     try:
         _mount("tmpfs", SCRATCH_DIR, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=8m")

@@ -51,7 +51,7 @@ class NameTable:
         family, numeric_address = parse_address(address)
         for cidr in SYNTHETIC_CIDRS:
             if cidr.contains(family, numeric_address) and (name := self._names.get(numeric_address - cidr.network)):
-                self._offsets.move_to_end(name)
+                self._offsets.move_to_end(name)  # mark the name as recently used
                 return name
         return None
 

@@ -38,7 +38,11 @@ async def serve(
     *,
     behind_transparent_proxy: bool = False,
 ) -> None:
-    """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record."""
+    """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record.
+
+    Set ``behind_transparent_proxy`` if connections arrive through a proxy such as mitmproxy. A connection is then
+    refused only after that proxy has sent data or disconnected.
+    """
     listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
     host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port
     gateway = Gateway(get_rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)

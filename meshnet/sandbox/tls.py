@@ -98,7 +98,7 @@ def _reassemble_hello(data: bytes) -> bytes | None:
     for _ in range(MAX_RECORDS):
         start = position + RECORD_HEADER_BYTES
         if len(data) < start:
-            raise IncompleteHello(start)
+            raise IncompleteHello(needed=start)
         record_type, major_version, _minor_version, record_size = struct.unpack_from("!BBBH", data, position)
         end = start + record_size
         message += data[start:end]
@@ -108,14 +108,14 @@ def _reassemble_hello(data: bytes) -> bytes | None:
         is_handshake_record = record_type == HANDSHAKE and 0 < record_size <= MAX_RECORD_BYTES
         could_be_hello = message_type in (b"", CLIENT_HELLO) and message_size <= MAX_HELLO_BYTES
         if not (is_handshake_record and could_be_hello):
-            could_be_alert = record_size == ALERT_SIZE
-            if position == 0 and major_version != TLS_MAJOR_VERSION and not could_be_alert:
+            could_be_tls_alert = record_size == ALERT_SIZE
+            if position == 0 and major_version != TLS_MAJOR_VERSION and not could_be_tls_alert:
                 return None  # another protocol whose first byte happens to be a TLS record type
             raise AmbiguousHello("unexpected TLS record before the end of the ClientHello")
         if len(message) >= message_size:
             return message[HANDSHAKE_HEADER_BYTES:message_size]
         if len(data) < end:
-            raise IncompleteHello(end)
+            raise IncompleteHello(needed=end)
         position = end
     raise AmbiguousHello(f"the ClientHello spans more than {MAX_RECORDS} TLS records")
 

@@ -48,7 +48,7 @@ class ClientAddressReader:
     def __init__(self, settings: Settings, ledger: Ledger) -> None:
         self._mode = settings.client_address
         self._trusted_peers = settings.trusted_peers
-        self._ledger = ledger
+        self._ledger = ledger  # counts missing and rejected headers
 
     def needs_inspection(self, connection: Connection) -> bool:
         """Return whether the connection's first bytes must be checked for a load balancer's header.

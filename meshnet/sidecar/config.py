@@ -132,7 +132,8 @@ class Settings:
 
     def to_json(self) -> str:
         """Serialise the settings as one line of JSON."""
-        return json.dumps({name: getattr(self, name) for name in self.__match_args__}, default=str)
+        field_names = self.__match_args__
+        return json.dumps({name: getattr(self, name) for name in field_names}, default=str)
 
     @staticmethod
     def from_json(text: str) -> Settings:

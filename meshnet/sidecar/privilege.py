@@ -39,7 +39,7 @@ def drop_privileges(uid: int | None, gid: int | None, capabilities: Iterable[int
 def change_ids(uid: int | None, gid: int | None) -> None:
     """Permanently switch to ``uid`` and ``gid`` and drop supplementary groups. None leaves an id unchanged."""
     if uid is not None or gid is not None:
-        os.setgroups([])  # iptables rules with --suppl-groups could match them
+        os.setgroups([])  # inherited groups could match an iptables --suppl-groups rule
     if gid is not None:
         os.setresgid(gid, gid, gid)
     if uid is not None:

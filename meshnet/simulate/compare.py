@@ -272,7 +272,7 @@ class Exploration:
                 sample = simpler
         self._tracker.sample = sample
         results = [self._simulate(pod, sample) for pod in self._pods_for_tracing(sample)]
-        self._tracker.pending = []
+        self._tracker.pending = []  # discard any regions that these extra simulations split off
         traces = [pod.trace(result) for pod, result in zip(self._original_pods, results, strict=True)]
         return Difference(
             self._to_flow(sample),
@@ -366,7 +366,7 @@ def _collect_rule_values(rule_sets: list[RuleSet], hosts: list[Host], family: Fa
     left_host, right_host = hosts
     ipsets = tuple(dict.fromkeys((*left_host.sets, *right_host.sets)))
     rule_values = MatchedValues(rule_sets, replace(left_host, sets=ipsets), family)
-    # MatchedValues takes only one host, so add the address ranges of the other separately.
+    # MatchedValues takes only one host, so record the remaining values by calling field_test.
     for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).range_sets("source"):
         rule_values.field_test("source", ranges)
         rule_values.field_test("destination", ranges)
@@ -404,10 +404,10 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
 
 
 def _spare_addresses(family: Family, rule_values: MatchedValues) -> Iterator[Address]:
-    """Yield addresses for added interfaces, each in a separate subnet.
+    """Yield addresses for the simulated pod's extra interfaces, each in a separate subnet.
 
-    Skip any subnet that contains the start or end of a rule's CIDR. Packets to that CIDR would always leave via the
-    added interface, so the rule would never be tested with the others.
+    Skip any subnet that contains the start or end of a rule's CIDR. Otherwise, packets to that CIDR would always be
+    routed to one interface, and the rule would never be tested on other interfaces.
     """
     first_subnet = FIRST_SPARE_SUBNET[family]
     subnet_size = 1 << (ADDRESS_BITS[family] - first_subnet.prefix)
@@ -438,7 +438,8 @@ def _outcome(result: PacketResult) -> tuple[Any, ...]:
     conntrack_entry = None if connection is None else (connection.mark, connection.zones, connection.reply)
     undecided_reason = Hop(*packet.hops[-1]).verdict if result.end == "undecided" else ""
     endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
-    interface = packet.out_interface if result.end in ("left", "forwarded") else ""
+    leaves_pod = result.end in ("left", "forwarded")
+    interface = packet.out_interface if leaves_pod else ""
     return result.end, endpoints, interface, packet.mark, socket_state, conntrack_entry, packet.state, undecided_reason
 
 

@@ -339,9 +339,10 @@ def _range_and_key(rule: Rule) -> tuple[tuple[int, int], object]:
 
 
 def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
-    """Return a copy of the rule set with the rules numbered 1, 2, 3 and so on, and their positions in that order.
+    """Give every rule a unique serial number, and return (numbered rule set, position of each rule).
 
-    The number is stored in ``Rule.line``, which survives merging. It links a merged rule to its original position.
+    The serial number is stored in ``Rule.line``. Even after rules are merged, a rule's original position is
+    ``positions[rule.line - 1]``.
     """
     positions: list[RulePosition] = []
     tables = []
@@ -349,8 +350,8 @@ def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
         chains = []
         for chain in table.chains:
             rules = []
-            for number, rule in enumerate(chain.rules, 1):
-                positions.append(RulePosition(table.name, chain.name, number))
+            for number_in_chain, rule in enumerate(chain.rules, 1):
+                positions.append(RulePosition(table.name, chain.name, number_in_chain))
                 rules.append(replace(rule, line=len(positions)))
             chains.append(replace(chain, rules=tuple(rules)))
         tables.append(replace(table, chains=tuple(chains)))

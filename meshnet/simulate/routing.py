@@ -161,7 +161,10 @@ class Routing:
         return matches != rule.negated
 
     def address_type(self, address: int, link: str = "") -> str:
-        """Return an address's type as ``-m addrtype`` names it, such as "LOCAL" (the kernel's __inet_dev_addr_type)."""
+        """Return an address's type for ``-m addrtype``, such as "LOCAL" (the kernel's __inet_dev_addr_type).
+
+        If ``link`` is given, only routes on that interface count.
+        """
         if MULTICAST[self.family].contains(self.family, address):
             return "MULTICAST"
         if self.family == 4 and address in (0, LIMITED_BROADCAST):
@@ -180,8 +183,8 @@ class Routing:
     def has_address_type6(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Evaluate ``-m addrtype`` for an IPv6 address (match_type6 in xt_addrtype.c).
 
-        In IPv4, any one of ``types`` is enough. In IPv6, MULTICAST, UNICAST and UNSPEC are each a separate requirement.
-        LOCAL, ANYCAST and UNREACHABLE are checked with a route lookup.
+        If ``types`` includes MULTICAST, UNICAST or UNSPEC, the address must have every one that is included.
+        If it includes LOCAL, ANYCAST or UNREACHABLE, the route to the address must also match one of those.
         """
         multicast = MULTICAST[6].contains(6, address)
         if ("MULTICAST" in types and not multicast) or ("UNICAST" in types and (multicast or address == 0)):
@@ -209,7 +212,7 @@ class Routing:
     def default_source(self, destination: int, mark: int, uid: int) -> int | None:
         """Return the source address that the kernel picks for an unbound socket, or None if there is none.
 
-        The route's preferred source wins, so a connection to 127.0.0.11 comes from 127.0.0.1. See
+        The route's ``src`` is used if set. For example, a connection to 127.0.0.11 comes from 127.0.0.1. See
         ip_route_output_key_hash_rcu and ipv6_dev_get_saddr in the kernel.
         """
         route = self.find(destination, source=0, mark=mark, in_interface="lo", uid=uid)

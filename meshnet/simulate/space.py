@@ -150,7 +150,8 @@ class MatchedValues:
 
     def states(self) -> set[str]:
         """Return the conntrack states that the rules test for."""
-        return {name for values in self.by_field.get("state", ()) for name in getattr(values, "states", ())}
+        state_matches = self.by_field.get("state", ())
+        return {state for match in state_matches for state in getattr(match, "states", ())}
 
     def dimension(self, field: str, preferred: Iterable[int], maximum: int) -> Dimension:
         """Return the dimension of a numeric field, using the ``preferred`` values as representatives where possible."""

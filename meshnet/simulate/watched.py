@@ -107,9 +107,8 @@ class WatchedRouting(Routing):
         return multicast_route(destination, link, assume_joined)
 
     def is_multicast(self, address: int) -> bool:
-        is_multicast = super().is_multicast
-        self._split_on_address(address, cache_key="multicast", lookup=is_multicast)
-        return is_multicast(address)
+        self._split_on_address(address, cache_key="multicast", lookup=super().is_multicast)
+        return super().is_multicast(address)
 
     def is_loopback(self, address: int) -> bool:
         """Return whether ``address`` is a loopback address, and split the region into loopback and other addresses."""
@@ -179,12 +178,13 @@ class WatchedWorld(World):
         self._tracker = tracker
 
     def can_use_index(self, packet: Packet) -> bool:
-        """Return whether a chain may skip the rules for other destination addresses.
+        """Return whether a chain may look up its rules by destination address and skip the rest.
 
         A skipped rule gets no chance to split the region, so skipping is safe only if all of the region's packets have
         the same destination. After DNAT, they always do.
         """
-        has_one_destination = self._tracker.region.get("destination", 0).bit_count() <= 1
+        destination_bits = self._tracker.region.get("destination", 0)  # one bit for each destination in the region
+        has_one_destination = destination_bits.bit_count() <= 1
         was_translated = packet.destination != self._tracker.sample.get("destination")
         return has_one_destination or was_translated
 

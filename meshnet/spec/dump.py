@@ -100,6 +100,7 @@ def _format_value(field: Field, data: Any) -> str:
 
 
 def _format_mapping(section: Section, data: dict[str, Any], only_keys: tuple[str, ...] = ()) -> str:
+    """Format a section on one line, as ``{key: value, ...}``. If ``only_keys`` is given, omit all other keys."""
     fields = [field for field in section.fields if not only_keys or field.key in only_keys]
     pairs = [f"{field.key}: {_format_value(field, data[field.key])}" for field in fields]
     return "{" + ", ".join(pairs) + "}"

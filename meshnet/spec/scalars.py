@@ -163,7 +163,8 @@ def parse_passthrough4(text: str) -> Cidr:
     """Parse ``passthrough.ipv4``, which must be a host address in 127.0.0.0/8 other than 127.0.0.1."""
     host = parse_host_address(text)
     network_and_broadcast = (LOOPBACK[4].network, LOOPBACK[4].last)
-    if not LOOPBACK[4].covers(host) or host.network in network_and_broadcast:
+    numeric_address = host.network
+    if not LOOPBACK[4].covers(host) or numeric_address in network_and_broadcast:
         raise InvalidValue(f"not a loopback address ({text})", "use an address in 127.0.0.0/8, such as 127.0.0.6")
     if host == LOCALHOST[4]:
         raise InvalidValue(

@@ -165,6 +165,7 @@ def _parse_events(text: str, make_error: ErrorFactory) -> Iterator[Any]:
         yield from yaml.parse(text, Loader=loader)
     except yaml.reader.ReaderError as error:
         offset = error.position if isinstance(error.position, int) else 0
+        # The offset counts characters if the encoding is "unicode", and bytes otherwise.
         preceding_bytes = (
             text.encode("utf-8", "replace")[:offset] if error.encoding != "unicode" else text[:offset].encode()
         )

@@ -266,9 +266,9 @@ class Pod:
 
     def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
         """Return lines that describe the path the simulator predicts for a flow."""
-        family, step = flow
-        lab_run = self._as_scenario_run(family, step)
-        prediction = predict.simulate_step(lab_run, step)
+        family, scenario_step = flow
+        lab_run = self._as_scenario_run(family, scenario_step)
+        prediction = predict.simulate_step(lab_run, scenario_step)
         if prediction is not None:
             source_note = (
                 ""
@@ -276,11 +276,11 @@ class Pod:
                 else f"; the application sees {format_address(family, prediction.app_sees)}"
             )
             lines = [f"  {prediction.summary}{source_note}"]
-            for predicted_step in prediction.steps:
-                lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
+            for packet in prediction.steps:
+                lines += [f"  {packet.title}", *_format_hops(packet.trace)]
             return lines
         # The whole connection cannot be simulated, so show only its first packet.
-        trace = predict.trace_first_packet(lab_run, step)
+        trace = predict.trace_first_packet(lab_run, scenario_step)
         if trace is None:
             return ["  the simulator cannot predict this connection"]
         return [*_format_hops(trace), f"  {trace.reason}"]

@@ -28,14 +28,14 @@ def exclude_local_traffic(draft: Draft) -> None:
     """Exclude the sidecar's connections to the application, and the application's connections to itself."""
     spec = draft.spec
     marked: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
-    draft.add(("mangle", INBOUND), "in.guard.marked", marked, Return(), "marks.inbound")
+    draft.add(("mangle", INBOUND), "in.guard.marked", marked, Return(), spec_field="marks.inbound")
     for family in draft.families:
         from_passthrough: list[Match] = [TCP, source((spec.passthrough.for_family(family),)), Interface("in", ("lo",))]
         draft.add(
             ("mangle", INBOUND), "in.guard.passthrough", from_passthrough, Return(), f"passthrough.ipv{family}", family
         )
     within_pod: list[Match] = [TCP, Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
-    draft.add(("mangle", INBOUND), "in.guard.itself", within_pod, Return(), "marks.outbound")
+    draft.add(("mangle", INBOUND), "in.guard.itself", within_pod, Return(), spec_field="marks.outbound")
 
 
 def add_chains(draft: Draft) -> None:

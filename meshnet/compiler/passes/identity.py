@@ -35,6 +35,7 @@ def skip_unlisted_groups(draft: Draft) -> None:
     included = draft.spec.outbound.groups
     if included == "*":
         return
+    # If no groups are listed, the rule applies to every process.
     matches: list[Match] = [not_owned_by(group(*included))] if included else []
     target = Jump(REJECT_CHAIN, goto=True) if draft.spec.outbound.otherwise == "reject" else Return()
     draft.add(("nat", OUTPUT_CHAIN), "out.groups.others", matches, target, "outbound.groups")

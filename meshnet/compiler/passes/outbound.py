@@ -96,7 +96,7 @@ def reject_remaining(draft: Draft) -> None:
 def _add_redirects(draft: Draft, chain: tuple[TableName, str], id_prefix: str) -> None:
     """Add rules to ``chain`` that redirect ``outbound.ports`` and ``outbound.cidrs`` to the outbound listener."""
     outbound = draft.spec.outbound
-    loopback_cidrs = set(intercepted_loopback_cidrs(draft.spec))
+    loopback_cidrs = set(intercepted_loopback_cidrs(draft.spec))  # these have separate rules
     for suffix, transport, redirect in _redirect_targets(draft):
         if outbound.ports:
             matches: list[Match] = [transport, destination_ports(outbound.ports)]

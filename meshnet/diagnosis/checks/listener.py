@@ -100,7 +100,7 @@ def _wrong_address_finding(
 ) -> Finding:
     """Build the finding for a listener that has the right port but is bound to the wrong address."""
     bound_to = "loopback" if socket.address in (0x7F000001, 1) else socket  # 127.0.0.1 or ::1
-    destination = "the address of the interface that it arrived on" if redirect.inbound else "localhost"
+    destination = "the address of the incoming interface" if redirect.inbound else "localhost"
     return Finding(
         kind="listener-address",
         family=family,

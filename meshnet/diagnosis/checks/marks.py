@@ -43,7 +43,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     ]
     mesh = detect_mesh(pod)
     reapply_hint = (
-        "run meshnet apply with the pod's spec, or run: " if mesh is not None and mesh.name == "meshnet" else ""
+        "run meshnet apply again, or add the routing manually: " if mesh is not None and mesh.name == "meshnet" else ""
     )
     restored_marks = dict.fromkeys((mark, match.mask) for match in mark_matches for mark in match.numbers)
     for mark, mask in restored_marks:

@@ -66,7 +66,10 @@ def _not_redirected_finding(pod: ObservedPod, mesh: Mesh | None) -> Finding:
 
 
 def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
-    """Yield a finding for each rule in a built-in chain that stops packets before the jump to the mesh's chains."""
+    """Yield a finding for each ACCEPT, DROP or RETURN rule that keeps packets from reaching the mesh's chains.
+
+    Only built-in chains are checked. A rule that matches only on interfaces counts as a deliberate exclusion.
+    """
     context = pod.rule_context(family)
     inbound = next((trace for _, trace in pod.trace_inbound(family)), None)
     for trace in (inbound, pod.trace_outbound(family)):

@@ -142,7 +142,11 @@ class RestoreMark(Target):
         return f"CONNMARK --restore-mark --nfmask {self.packet_mask:#x} --ctmask {self.connection_mask:#x}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Set the packet mark to the connection mark that the rule matches on. Older nft cannot copy masked bits."""
+        """Return an nft statement that restores the mark.
+
+        Older nft versions cannot copy masked bits, so the value is taken from the rule's ``ct mark`` match instead.
+        For example, ``ct mark 0x539`` leads to ``meta mark set 0x539``.
+        """
         bits = _matched_mark(context, HasConnectionMark, self.connection_mask)
         return f"meta mark set {format_nft_mark_update('meta mark', bits, self.packet_mask)}"
 

@@ -60,7 +60,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     modes = tuple(settings.pop("mode", "").split(",")) if "mode" in settings else ()
     burst = parse_number(settings.pop("burst", "5"))
     name = settings.pop("name", None)
-    has_unsupported_options = bool(settings)
+    has_unsupported_options = bool(settings)  # all supported options were popped above
     if name is None or has_unsupported_options or not matching_units or not set(modes) <= set(MODES):
         raise UnknownSyntax
     return [HashLimit(name, parse_number(amount), matching_units[0], above, burst, modes)]

@@ -127,7 +127,8 @@ def masquerade_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 @parses_iptables_target("DNAT")
 def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    if "--to-destination" not in check_options(options, "--to-destination", *FLAGS):
+    check_options(options, "--to-destination", *FLAGS)
+    if "--to-destination" not in options:
         raise UnknownSyntax
     return _parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options))
 

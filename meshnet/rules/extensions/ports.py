@@ -70,7 +70,7 @@ class Port(Match):
         Raises UnsupportedError if ``side`` is "either".
         """
         if self.side == "either":
-            return Match.to_nft(self, context)
+            return Match.to_nft(self, context)  # the base class raises UnsupportedError
         field = f"{context.protocol or 'th'} {'sport' if self.side == 'source' else 'dport'}"
         return context.format_comparison(field, "inet_service", self.ranges, self.negated)
 

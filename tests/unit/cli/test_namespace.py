@@ -35,7 +35,7 @@ class FakeSession:
     backend, reason = "iptables-nft", "it has meshnet rules"
 
     def __init__(self, ref: NamespaceRef, backend: str = "auto") -> None:
-        self.location = ref
+        self.namespace_ref = ref
         self.requested_backend = backend
         self.notices: list[str] = []
         self.calls: list[str] = []

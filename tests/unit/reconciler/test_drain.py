@@ -36,7 +36,7 @@ class FakePod:
         self.clock = 0.0
         self.sleep_count = 0
         self.backend, self.reason = "iptables-nft", "requested explicitly"
-        self.location, self.notices = CURRENT_NAMESPACE, []
+        self.namespace_ref, self.notices = CURRENT_NAMESPACE, []
 
     def __call__(self, *_: object) -> FakePod:
         return self
