@@ -81,7 +81,7 @@ def test_apply_prints_a_summary(run_cli: Any, session: type[FakeSession], spec_f
     code, out, err = run_cli("apply", spec_file, "--netns", "pod", "--backend", "iptables-legacy")
     assert (code, out) == (0, f"applied {spec_file} to pod: 2 changes\n")
     assert err == "using backend iptables-nft (reason: it has meshnet rules)\n"
-    assert (session.last.location, session.last.requested_backend) == (namespace_ref("pod"), "iptables-legacy")
+    assert (session.last.namespace_ref, session.last.requested_backend) == (namespace_ref("pod"), "iptables-legacy")
 
 
 def test_one_change_is_singular(run_cli: Any, session: type[FakeSession], spec_file: str) -> None:
