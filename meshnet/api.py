@@ -356,7 +356,7 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
     )
     if predicted.end != "delivered":
         return result
-    listeners = _find_listeners(sockets, flow, predicted.port, predicted.to)
+    listeners = _find_listeners(sockets, flow, predicted.port, predicted.destination)
     if not listeners:
         return replace(result, refused_port=predicted.port)
     return replace(result, listener=f"{listeners[0].process or 'an unknown process'} on {listeners[0]}")

@@ -97,7 +97,7 @@ MATCHES = [
         "-m addrtype ! --dst-type LOCAL",
         "fib daddr type != local",
     ),
-    (AddressType("source", ("LOCAL",), limit="in"), "-m addrtype --src-type LOCAL --limit-iface-in", ""),
+    (AddressType("source", ("LOCAL",), limit_iface="in"), "-m addrtype --src-type LOCAL --limit-iface-in", ""),
     (InSet("test_set", ("dst",), negated=True), "-m set ! --match-set test_set dst", ""),
     (Fragment(), "-f", ""),
 ]

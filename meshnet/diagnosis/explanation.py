@@ -237,7 +237,7 @@ def describe_trace(trace: Trace, subject: Subject, title: str = "") -> PacketPat
             origin, location = subject.origin(rule)
             hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
         hops.append(hop)
-    is_delivered_directly = trace.end == "delivered" and not trace.captured
+    is_delivered_directly = trace.end == "delivered" and not trace.redirected
     return PacketPath(
         title=title,
         result=trace.disposition,
@@ -245,7 +245,7 @@ def describe_trace(trace: Trace, subject: Subject, title: str = "") -> PacketPat
         app_sees=format_address(trace.family, trace.source) if is_delivered_directly else None,
         end=trace.end,
         reason=trace.reason,
-        destination=format_address(trace.family, trace.to),
+        destination=format_address(trace.family, trace.destination),
         interface=trace.link,
         mark=trace.mark,
         hops=tuple(hops),

@@ -101,9 +101,27 @@ class Packet:
     """A simulated packet. Addresses are integers, ``port`` is the destination port, and ``flags`` are TCP flags."""
 
     __slots__ = (
-        "captured", "connection", "destination", "family", "flags", "forced_state", "hook", "hops", "in_interface",
-        "mark", "out_interface", "port", "protocol", "reply", "route", "sender", "source", "source_port", "state",
-        "tproxy_socket", "zones",
+        "connection",
+        "destination",
+        "family",
+        "flags",
+        "forced_state",
+        "hook",
+        "hops",
+        "in_interface",
+        "mark",
+        "out_interface",
+        "port",
+        "protocol",
+        "redirected",
+        "reply",
+        "route",
+        "sender",
+        "source",
+        "source_port",
+        "state",
+        "tproxy_socket",
+        "zones",
     )  # fmt: skip
 
     def __init__(
@@ -135,7 +153,7 @@ class Packet:
         self.reply = False  # travels in the connection's reply direction
         self.zones: tuple[int, int] | None = None  # (original, reply) zones set by a CT target
         self.tproxy_socket: Sock | None = None
-        self.captured = False  # redirected by DNAT, REDIRECT or TPROXY
+        self.redirected = False  # redirected by DNAT, REDIRECT or TPROXY
         self.route: Any = None
         self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []  # the fields of trace.Hop
 

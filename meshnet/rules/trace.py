@@ -45,12 +45,12 @@ class Trace:
     disposition: Disposition
     source: int
     source_port: int
-    to: int  # destination address
+    destination: int
     port: int
     mark: int
     link: str = ""  # the interface through which the packet left
     socket: str = ""  # the name of the socket that received it
-    captured: bool = False  # whether a rule redirected it
+    redirected: bool = False  # whether a rule redirected it
 
 
 @value

@@ -159,7 +159,7 @@ def _set_up_dnat(
         connection.reply = invert_tuple(translated)
         connection.destination_translated = True
     connection.dnat_decided = True
-    packet.captured = True
+    packet.redirected = True
 
 
 def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translate, connections: Connections) -> int:

@@ -370,13 +370,13 @@ class Pod:
             packet.mark,
             packet.out_interface if result.end in ("left", "forwarded") else "",
             sock.name if sock is not None else "",
-            packet.captured,
+            packet.redirected,
         )
 
     def _disposition(self, result: PacketResult, port: int) -> Disposition:
         """Classify a result for the user, for example as "direct", "inbound-proxy" or "dropped".
 
-        ``port`` is the port that the packet reached. ``packet.captured`` means that a rule redirected it.
+        ``port`` is the port that the packet reached. ``packet.redirected`` means that a rule redirected it.
         """
         match result.end:
             case "undecided":
@@ -386,9 +386,9 @@ class Pod:
             case "dropped" | "unsent":
                 return "dropped"
             case "delivered":
-                return self.proxies.classify(port) if result.packet.captured else "direct"
+                return self.proxies.classify(port) if result.packet.redirected else "direct"
             case _:
-                return "redirected" if result.packet.captured else "direct"
+                return "redirected" if result.packet.redirected else "direct"
 
 
 def _dropped(packet: Packet, reason: str) -> PacketResult:

@@ -473,7 +473,7 @@ def predicted_outcome(trace: Trace, family: int) -> Outcome:
             hits[key] = hits.get(key, 0) + 1
     counted = tuple((*key, count) for key, count in sorted(hits.items()))
     if trace.end in ("left", "forwarded"):
-        return Outcome("left", (trace.link, trace.source, trace.source_port, trace.to, trace.port), counted)
+        return Outcome("left", (trace.link, trace.source, trace.source_port, trace.destination, trace.port), counted)
     if trace.end == "delivered":
         return Outcome("delivered" if trace.socket else "gone", (trace.socket,) if trace.socket else (), counted)
     return Outcome("unsent" if trace.end == "unsent" else "gone", (), counted)

@@ -23,7 +23,9 @@ def check_listeners(pod: ObservedPod) -> Iterator[Finding]:
         for redirect in unique_redirects.values():
             sockets = [socket for socket in pod.sockets if (socket.transport, socket.port) == ("tcp", redirect.port)]
             sockets = [socket for socket in sockets if family in socket.families]
-            is_reachable = any(socket.address is None or socket.address == redirect.trace.to for socket in sockets)
+            is_reachable = any(
+                socket.address is None or socket.address == redirect.trace.destination for socket in sockets
+            )
             if redirect.trace.end == "dropped":
                 yield _dropped_finding(pod, family, redirect)
             elif not sockets:

@@ -65,7 +65,7 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
     saves the mark, a rule that restores the mark, and policy routing. These are checked in order.
     """
     sidecar = group.sidecar
-    if any(step.trace.captured and step.by_sidecar for step in group.steps):
+    if any(step.trace.redirected and step.by_sidecar for step in group.steps):
         return suggest_exemption(context, sidecar, group.culprit)
     if group.culprit is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
         rule_text = context.choose_syntax("-p tcp -m conntrack --ctdir REPLY -j RETURN", "ct direction reply return")

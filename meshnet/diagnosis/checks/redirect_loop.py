@@ -92,7 +92,7 @@ def _hop_to_blame(rules: RuleSet, hops: list[Hop]) -> Hop:
 
 def last_intercepted_sidecar_packet(conversation: ConversationTrace) -> Trace | None:
     """Return the trace of the last intercepted packet that the sidecar sent, or None if there is none."""
-    intercepted = [step.trace for step in conversation.steps if step.trace.captured and step.by_sidecar]
+    intercepted = [step.trace for step in conversation.steps if step.trace.redirected and step.by_sidecar]
     return intercepted[-1] if intercepted else None
 
 
@@ -101,7 +101,7 @@ def _loop_finding(context: CheckContext, group: FailureGroup) -> Finding:
     sidecar = group.sidecar
     sidecar_name = f"the sidecar (uid {sidecar.uid}, gid {sidecar.gid})"
     intercepted_steps = [
-        number for number, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.captured
+        number for number, step in enumerate(group.steps, 1) if step.by_sidecar and step.trace.redirected
     ]
     return Finding(
         kind="loop",

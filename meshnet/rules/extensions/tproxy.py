@@ -80,7 +80,7 @@ class Tproxy(Target):
                 return DROPPED, f"DROP: TPROXY to port {port}, but {reason}"
             packet.mark = (packet.mark & ~self.mask) ^ self.mark
             packet.tproxy_socket = sock
-            packet.captured = True
+            packet.redirected = True
             return ACCEPTED, f"TPROXY to port {port}"
 
         return act

@@ -96,9 +96,9 @@ def test_compiled_rule_shows_its_spec_line() -> None:
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({"captured": True, "port": 15006, "disposition": "inbound-proxy"}, "intercepted (port 15006);"),
-        ({"captured": False}, "not intercepted;"),
-        ({"captured": True, "end": "dropped", "disposition": "dropped"}, "not delivered;"),
+        ({"redirected": True, "port": 15006, "disposition": "inbound-proxy"}, "intercepted (port 15006);"),
+        ({"redirected": False}, "not intercepted;"),
+        ({"redirected": True, "end": "dropped", "disposition": "dropped"}, "not delivered;"),
     ],
 )
 def test_summary_names_port_only_after_redirect(fields: dict[str, Any], expected: str) -> None:

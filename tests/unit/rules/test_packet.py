@@ -18,7 +18,7 @@ def test_new_packet_has_no_state():
         None,
         [],
     )
-    assert not packet.captured and not packet.reply
+    assert not packet.redirected and not packet.reply
 
 
 def test_note_records_hook_and_mark():

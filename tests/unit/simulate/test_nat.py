@@ -31,17 +31,19 @@ def walk_snat(rule, flow=None, pod_host=None):
 @pytest.mark.parametrize(("to", "loopback"), [(REMOTE, "127.0.0.1"), (REMOTE6, "::1")])
 def test_outbound_redirect_goes_to_loopback(to, loopback):
     trace = walk_dnat(outbound_flow(to), "REDIRECT --to-ports 15001")
-    assert (trace.to, trace.port, trace.captured) == (number(loopback), 15001, True)
+    assert (trace.destination, trace.port, trace.redirected) == (number(loopback), 15001, True)
 
 
 def test_inbound_redirect_uses_the_primary_address():
     two_addresses = host(link("eth0", "10.1.0.2/24", "10.1.0.3/24", "fd01::2/64"))
-    assert walk_dnat(inbound_flow("10.1.0.3"), "REDIRECT --to-ports 15006", two_addresses).to == number("10.1.0.2")
+    assert walk_dnat(inbound_flow("10.1.0.3"), "REDIRECT --to-ports 15006", two_addresses).destination == number(
+        "10.1.0.2"
+    )
 
 
 def test_ipv6_redirect_uses_an_address_with_the_same_scope():
     both_scopes = host(link("eth0", "fe80::5/64", "fd01::2/64"))
-    assert walk_dnat(inbound_flow("fd01::2"), "REDIRECT --to-ports 1", both_scopes).to == number("fd01::2")
+    assert walk_dnat(inbound_flow("fd01::2"), "REDIRECT --to-ports 1", both_scopes).destination == number("fd01::2")
     assert (
         walk_dnat(inbound_flow("fd01::2"), "REDIRECT --to-ports 1", host(link("eth0", "fe80::5/64"))).end == "dropped"
     )
@@ -58,7 +60,7 @@ def test_port_range_keeps_a_port_in_range_or_uses_the_first(port, expected):
 
 def test_dnat():
     trace = walk_dnat(outbound_flow(), f"DNAT --to-destination {POD}:9-9")
-    assert (trace.to, trace.port, trace.end) == (number(POD), 9, "delivered")
+    assert (trace.destination, trace.port, trace.end) == (number(POD), 9, "delivered")
     assert walk_dnat(inbound_flow(POD6), f"DNAT --to-destination [{POD6}]:7").port == 7
 
 
@@ -85,7 +87,7 @@ def test_masquerade_without_an_address_drops():
 
 def test_nat_rules_apply_only_to_the_first_packet():
     later = walk(table("nat", "-A PREROUTING -p tcp -j REDIRECT --to-ports 1"), inbound_flow(state="ESTABLISHED"))
-    assert (later.port, later.captured) == (80, False)
+    assert (later.port, later.redirected) == (80, False)
 
 
 def test_redirect_keeps_the_source_address():

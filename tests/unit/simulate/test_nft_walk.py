@@ -66,7 +66,7 @@ def test_tproxy_without_a_listener_continues() -> None:
     no_listeners = replace(host(), assume_listeners=False)
     assert pod(rules, pod_host=no_listeners).walk(inbound_flow()).reason == "is dropped by rule 2 of inet t a"
     listening = replace(no_listeners, listeners=(Listener("sidecar", "tcp", 15006, transparent=True),))
-    assert pod(rules, pod_host=listening).walk(inbound_flow()).captured
+    assert pod(rules, pod_host=listening).walk(inbound_flow()).redirected
 
 
 def test_owner_matches_fail_without_a_socket() -> None:

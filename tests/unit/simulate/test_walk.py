@@ -42,14 +42,18 @@ def test_without_rules_everything_is_direct() -> None:
 @pytest.mark.parametrize(("to", "source", "family"), [(POD, CLIENT, 4), (POD6, CLIENT6, 6)])
 def test_inbound_redirect_uses_the_interface_address(to, source, family) -> None:
     trace = walk(REDIRECT, inbound_flow(to, source=source))
-    assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("inbound-proxy", 15006, to)
+    assert (trace.disposition, trace.port, format_address(family, trace.destination)) == ("inbound-proxy", 15006, to)
     assert matched_rules(trace) == ["nat PREROUTING 1"]
 
 
 @pytest.mark.parametrize(("to", "family", "expected"), [(REMOTE, 4, "127.0.0.1"), (REMOTE6, 6, "::1")])
 def test_redirect_outbound_goes_to_loopback(to, family, expected) -> None:
     trace = walk(REDIRECT, outbound_flow(to))
-    assert (trace.disposition, trace.port, format_address(family, trace.to)) == ("outbound-proxy", 15001, expected)
+    assert (trace.disposition, trace.port, format_address(family, trace.destination)) == (
+        "outbound-proxy",
+        15001,
+        expected,
+    )
     assert [hop.hook for hop in trace.hops if hop.table == "nat"] == ["OUTPUT"], "nat doesn't run again on lo"
 
 
@@ -62,7 +66,12 @@ def test_redirect_on_an_interface_without_an_address_drops() -> None:
 
 def test_tproxy_keeps_the_destination_and_marks() -> None:
     trace = walk(TPROXY, inbound_flow())
-    assert (trace.disposition, trace.port, trace.mark, trace.to) == ("inbound-proxy", 15006, 0x539, number(POD))
+    assert (trace.disposition, trace.port, trace.mark, trace.destination) == (
+        "inbound-proxy",
+        15006,
+        0x539,
+        number(POD),
+    )
 
 
 def test_tproxy_drops_without_a_transparent_listener() -> None:
@@ -274,7 +283,7 @@ def test_marks_and_connection_marks() -> None:
 def test_dnat_to_a_remote_address_counts_as_intercepted() -> None:
     trace = walk(table("nat", "-A OUTPUT -p tcp -j DNAT --to-destination 198.51.100.1:8080"), outbound_flow())
     assert (trace.disposition, trace.end, trace.port, trace.link) == ("redirected", "left", 8080, "eth0")
-    assert format_address(4, trace.to) == "198.51.100.1"
+    assert format_address(4, trace.destination) == "198.51.100.1"
 
 
 def test_masquerade_and_snat() -> None:

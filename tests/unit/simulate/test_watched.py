@@ -48,5 +48,5 @@ def test_watching_does_not_change_the_path():
     rules = table("nat", "-A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 15001")
     watched = WatchedPod([parse_iptables(rules, 4)], host(), make_tracker(80, 443)).walk(outbound_flow())
     plain = pod(rules).walk(outbound_flow())
-    assert (watched.port, watched.to, watched.hops) == (plain.port, plain.to, plain.hops)
-    assert number(REMOTE) != plain.to
+    assert (watched.port, watched.destination, watched.hops) == (plain.port, plain.destination, plain.hops)
+    assert number(REMOTE) != plain.destination

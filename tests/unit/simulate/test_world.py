@@ -98,7 +98,7 @@ def test_tproxy_assigns_a_socket_and_keeps_the_destination(to, any_address):
     trace = walk_mangle(
         TPROXY.format(any_address), flow=inbound_flow(to, source="10.1.0.1" if to == POD else "fd01::1")
     )
-    assert (trace.end, trace.captured, trace.to, trace.mark) == ("delivered", True, number(to), 0x539)
+    assert (trace.end, trace.redirected, trace.destination, trace.mark) == ("delivered", True, number(to), 0x539)
 
 
 def test_tproxy_without_a_listener_drops():
