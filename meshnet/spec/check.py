@@ -103,7 +103,7 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
         reason = " and ".join(f"{path} is {setting}" for path, setting in enabled_fields.items())
         yield Conflict(
             "sidecar",
-            f"no uid, gid or mark is set, so the proxy's own traffic would loop back to it ({reason})",
+            f"a uid, gid or mark is required to prevent a redirect loop when {reason}",
             "identify the proxy, for example with uids: [1337]",
             ("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
@@ -202,7 +202,7 @@ def _check_client_address(spec: Spec) -> Iterator[Conflict]:
             "inbound.clientAddress", message, "list the load balancer's addresses in inbound.trustedPeers", fields
         )
     if not inbound.active:
-        message = f"{inbound.client_address} requires inbound interception, which is off"
+        message = f"cannot use {inbound.client_address} while inbound interception is off"
         involved = ("inbound.clientAddress", "inbound.mode", "inbound.ports")
         yield Conflict(
             "inbound.clientAddress", message, "remove this field, or set inbound.mode and inbound.ports", involved

@@ -17,13 +17,13 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
     [
         (
             NO_IDENTITY,
-            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (outbound.mode"
-            " is redirect): identify the proxy, for example with uids: [1337]",
+            "3: sidecar: a uid, gid or mark is required to prevent a redirect loop when outbound.mode"
+            " is redirect: identify the proxy, for example with uids: [1337]",
         ),
         (
             NO_IDENTITY + "outbound: {mode: none}\ndns: {capture: all}\n",
-            "3: sidecar: no uid, gid or mark is set, so the proxy's own traffic would loop back to it (dns.capture "
-            "is all): identify the proxy, for example with uids: [1337]",
+            "3: sidecar: a uid, gid or mark is required to prevent a redirect loop when dns.capture "
+            "is all: identify the proxy, for example with uids: [1337]",
         ),
         (
             "inbound: {port: 15006-15007}\n",
@@ -188,7 +188,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {clientAddress: x-forwarded-for, trustedPeers: [10.0.0.1], mode: none}\n",
-            "3: inbound.clientAddress: x-forwarded-for requires inbound interception, which is off: remove this "
+            "3: inbound.clientAddress: cannot use x-forwarded-for while inbound interception is off: remove this "
             "field, or set inbound.mode and inbound.ports",
         ),
         (

@@ -44,7 +44,7 @@ def test_all_problems_are_reported_in_line_order() -> None:
         "name: A\nsidecar: {uids: [], gids: []}\ninbound:\n  ports:\n    - http\n    - 0\n  prot: 1\n"
     )
     assert [problem.partition(": ")[0] for problem in problems] == ["3", "4", "7", "8", "9"]
-    assert "no uid, gid or mark" in problems[1]
+    assert "a uid, gid or mark is required" in problems[1]
 
 
 def test_scalars_are_not_coerced_by_yaml() -> None:

@@ -112,7 +112,7 @@ def test_all_problems_are_reported() -> None:
 @pytest.mark.parametrize("uid", ["", "-u 0", "-u -1"])
 def test_uid_or_gid_is_required(uid: str) -> None:
     (line,) = error_lines(f"-p 4143 -o 4140 {uid}")
-    assert line.startswith("--proxy-uid (-u), --proxy-gid (-g): no uid, gid or mark")
+    assert line.startswith("--proxy-uid (-u), --proxy-gid (-g): a uid, gid or mark is required")
     assert build_spec(f"-p 4143 -o 4140 {uid} -g 7").sidecar.gids == (7,)
 
 
