@@ -60,6 +60,6 @@ class CheckContext:
         return tuple(describe_trace(step.trace, self.subject, step.title) for step in steps)
 
     def choose_syntax(self, iptables: str, nft: str) -> str:
-        """Return the ``nft`` text if the rules use nftables, otherwise the ``iptables`` text."""
+        """Choose between the iptables and nft versions of a suggested fix, to match the syntax of the rules."""
         uses_nftables = any(" " in table.name for table in self.rules.tables)  # named like "inet meshnet"
         return nft if uses_nftables else iptables

@@ -74,7 +74,7 @@ def diagnose_pod(
     has_errors = any(finding.severity == "error" for finding in findings)
     for rules in pod.subject.rules:
         context, _ = build_context(pod.subject, _with_observed_proxy(pod, settings, rules.family), rules.family)
-        # If a proxy connects from the client's address, the simulation is reliable only for meshnet's rules.
+        # Another mesh's proxy cannot be simulated reliably if it connects from the client's address.
         is_meshnet = mesh is not None and mesh.name == "meshnet"
         can_simulate = is_meshnet or not context.sidecars[0].uses_client_address
         check_connections = can_simulate and not has_errors and rules.family in pod.families

@@ -44,7 +44,7 @@ class FailureGroup:
 
 
 def group_failures(failures: Iterable[FailureGroup | None], sysctl_count: int) -> list[FailureGroup]:
-    """Return one failure for each combination of sidecar uid, gid and responsible rule. None entries are skipped.
+    """Merge failures that have the same sidecar uid, gid and responsible rule. None entries are skipped.
 
     ``sysctl_count`` is the number of route_localnet values that were simulated: 1 or 2.
     """
@@ -57,7 +57,8 @@ def group_failures(failures: Iterable[FailureGroup | None], sysctl_count: int) -
     representatives = []
     for similar in groups.values():
         failing_sysctls = list(dict.fromkeys(failure.sysctl for failure in similar))
-        required_sysctl = failing_sysctls[0] if len(failing_sysctls) == 1 and sysctl_count > 1 else ""
+        depends_on_sysctl = len(failing_sysctls) == 1 and sysctl_count > 1
+        required_sysctl = failing_sysctls[0] if depends_on_sysctl else ""
         flows = {str(failure.flow) for failure in similar}
         representatives.append(replace(similar[0], similar_count=len(flows) - 1, required_sysctl=required_sysctl))
     return representatives

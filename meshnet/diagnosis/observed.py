@@ -101,7 +101,7 @@ class ObservedPod:
         self.envoy_listeners = envoy_listeners
         self.conntrack_usage = conntrack_usage
         self.unparsed_tables = unparsed_tables
-        self._pod = Pod(subject.rules, self.host)
+        self._simulated_pod = Pod(subject.rules, self.host)
 
     @cached_property
     def families(self) -> tuple[Family, ...]:
@@ -129,7 +129,10 @@ class ObservedPod:
         for interface, pod_address in self._interface_addresses(family):
             client = neighbour_address(pod_address)
             for port in ports:
-                yield interface, self._pod.walk(Flow("in", family, "tcp", client, pod_address.number, port, interface))
+                yield (
+                    interface,
+                    self._simulated_pod.walk(Flow("in", family, "tcp", client, pod_address.number, port, interface)),
+                )
 
     def trace_outbound(
         self,
@@ -150,7 +153,7 @@ class ObservedPod:
     ) -> Trace:
         """Simulate the first packet of a TCP connection from the pod to ``server``."""
         interface, pod_address = next(self._interface_addresses(family))
-        return self._pod.walk(
+        return self._simulated_pod.walk(
             Flow("out", family, "tcp", pod_address.number, server, port, interface, uid, gid, mark, groups=groups)
         )
 

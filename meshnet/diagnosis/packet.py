@@ -94,6 +94,7 @@ class Packet:
                 address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid)
             )
             source = pod_address if preferred_source is None else preferred_source
+        # For policy routing, a locally sent packet has the input interface lo.
         route = routing.find(destination, source, self.mark, in_interface="lo", uid=uid)
         output_interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
@@ -103,13 +104,13 @@ class Packet:
             source,
             destination,
             self.port,
-            self.iface if direction == "in" else output_interface,
-            uid if direction == "out" else None,
-            (self.gid or 0) if direction == "out" else None,
-            self.mark,
-            self.sport or DEFAULT_SPORT,
-            self.groups,
-            self.state,
+            interface=self.iface if direction == "in" else output_interface,
+            uid=uid if direction == "out" else None,
+            gid=(self.gid or 0) if direction == "out" else None,
+            mark=self.mark,
+            source_port=self.sport or DEFAULT_SPORT,
+            groups=self.groups,
+            state=self.state,
         )
 
 

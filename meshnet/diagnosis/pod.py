@@ -93,7 +93,10 @@ def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, r
 
 
 def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[str, list[Address]]:
-    """Return the addresses of each interface. They come from ``settings``, then from the packet, then from defaults."""
+    """Return the addresses of each interface, as given in ``settings``.
+
+    If none is given for eth0, use the pod's address from the packet, or else a default address.
+    """
     addresses = _parse_interface_addresses(settings.addresses)
     pod_address = packet.dst if packet.direction == "in" else packet.src
     uses_eth0 = packet.direction == "out" or packet.iface == "eth0"
@@ -169,6 +172,10 @@ def sidecar_behaviour(
 
 
 def _describe_sidecar(behaviour: SidecarBehaviour) -> str:
+    """Describe the sidecar's uid and gid, and the source address and mark of its connections.
+
+    By default, the passthrough address is 127.0.0.6 or ::6.
+    """
     if behaviour.uses_client_address:
         source = "the client's address"
     else:

@@ -59,11 +59,11 @@ class SidecarPacket:
 
 def simulate_connections(context: CheckContext) -> Iterator[SimulatedConnection]:
     """Simulate each sample connection with every network configuration and sidecar identity in ``context``."""
-    for sysctl, host in context.hosts:
+    for sysctl_label, host in context.hosts:
         for sidecar in context.sidecars:
             pod = _simulated_pod(context, host, sidecar)
             for flow in (*_flows_to_pod(context, host, sidecar), *_flows_from_application(context, host, sidecar)):
-                yield SimulatedConnection(flow, sidecar, sysctl, simulate_connection(pod, flow, sidecar))
+                yield SimulatedConnection(flow, sidecar, sysctl_label, simulate_connection(pod, flow, sidecar))
 
 
 def simulate_sidecar_packets(context: CheckContext) -> Iterator[SidecarPacket]:

@@ -60,7 +60,7 @@ class Case:
     about: str = ""
 
     def pod(self, rules: RuleSet, measurement: Measurement) -> Pod:
-        """Return a simulated pod with the proxy uid and route_localnet value of one measurement."""
+        """Return a simulated pod that has the same proxy uid and route_localnet value as the measured pod."""
         sidecar = self.behaviour
         listeners = [Listener("application", "tcp", APPLICATION_PORT, family=4)]
         listeners += [

@@ -148,7 +148,7 @@ def merge_subjects(subjects: Sequence[Subject]) -> Subject:
     """Merge the saved rules from several files."""
     from meshnet.rules.ruleset import merge_by_family
 
-    names = " and ".join(source.name for source in subjects)
+    names = " and ".join(subject.name for subject in subjects)
     rulesets = merge_by_family(ruleset for subject in subjects for ruleset in subject.rules)
     notes = [note for subject in subjects for note in subject.notes]
     rules = [rule for ruleset in rulesets for table in ruleset.tables for chain in table.chains for rule in chain.rules]

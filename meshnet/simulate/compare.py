@@ -117,8 +117,8 @@ def egress_interfaces(left: Side, right: Side) -> list[str]:
 class Exploration:
     """An exhaustive comparison for one direction, with the default route pointing to one interface.
 
-    Each side has two simulated pods. The watched pod runs simplified rules and splits the regions. The original pod
-    runs the unchanged rules, to produce traces for the user.
+    Each side has two simulated pods. The "watched" pod runs a faster, equivalent form of the rules, and reports every
+    test on the packet for step 3. The "original" pod runs the unchanged rules, to produce traces for the user.
     """
 
     def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:
@@ -393,7 +393,7 @@ def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str)
     missing = [name for name in names if name != "lo" and host.link(name) is None]
     localnet = any(link.route_localnet for link in host.links)
     ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
-    links = tuple(Link(name, (next(ipv4), next(ipv6)), localnet) for name in missing)
+    links = tuple(Link(name, (next(ipv4), next(ipv6)), route_localnet=localnet) for name in missing)
     routes = tuple(
         Route(route.cidr, egress_interface, route.table, route.kind, route.source)
         if route.cidr.covers_all and route.kind == "unicast"

@@ -187,12 +187,13 @@ class _Conversation:
         self._record_step(step_title, result)
         packet = result.packet
         leaves_pod = result.end in ("left", "forwarded")
-        reaches_client = leaves_pod if client.sock is None else result.sock is client.sock
+        client_is_remote = client.sock is None
+        reaches_client = leaves_pod if client_is_remote else result.sock is client.sock
         if not reaches_client:
             raise ConversationEnded(
                 f"the reply from {leg.server_name} never reaches {client.name}: it {result.reason}", "lost-reply"
             )
-        if client.sock is not None:
+        if not client_is_remote:
             return
         # A remote client only accepts a reply from the address and port that it connected to.
         _, source, source_port, destination, port = client.five_tuple

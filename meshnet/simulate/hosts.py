@@ -21,7 +21,7 @@ MAX_EXTRA_ADDRESSES = 16
 
 
 def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
-    """Return a copy of the host with an extra address in each CIDR that the rules match on.
+    """Return a copy of the host with extra addresses: one in the first CIDR of each address match in the rules.
 
     Use this if the pod's real addresses are unknown. Otherwise a rule could look unreachable just because the assumed
     pod address is outside its CIDR.

@@ -49,7 +49,7 @@ def rewrite_packet(packet: Packet, connections: Connections) -> bool:
         return False
     rewrites_source = packet.hook in SNAT_HOOKS
     if needs_rule_lookup(packet):  # no NAT rule matched
-        _set_up_null_binding(packet, connection, connections)
+        _record_no_translation(packet, connection, connections)
     # Replies are translated in reverse: DNAT changes their source, and SNAT their destination.
     is_snat = rewrites_source != packet.reply
     if not (connection.source_translated if is_snat else connection.destination_translated):
@@ -64,7 +64,7 @@ def rewrite_packet(packet: Packet, connections: Connections) -> bool:
     return packet.five_tuple() != before
 
 
-def _set_up_null_binding(packet: Packet, connection: Connection, connections: Connections) -> None:
+def _record_no_translation(packet: Packet, connection: Connection, connections: Connections) -> None:
     """Record that no NAT rule applies to the connection at this hook (nf_nat_alloc_null_binding).
 
     The source port is still changed if the tuple collides with another connection's.

@@ -67,10 +67,10 @@ class UnreachableRule:
 
 
 def find_unreachable_rules(rule_set: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
-    """Return the rules that are unreachable on all of the hosts, in rule order.
+    """Return the rules that no packet can reach, in rule order.
 
-    If every jump to a chain is unreachable, the jumps are reported but the chain's rules are not. The hosts' sysctls
-    are ignored. Raises RulesError if the rules are invalid.
+    ``hosts`` are the network configurations to try. Their sysctls are ignored. If every jump to a chain is unreachable,
+    only the jumps are reported. Raises RulesError if the rules are invalid.
     """
     search = _Search(rule_set, [permissive_host(host) for host in hosts])
     return tuple(sorted(search.run(), key=search.sort_key))

@@ -83,7 +83,8 @@ class RegionTracker:
 
     def split_on_connection_mark(self) -> None:
         """Split the region when a rule tests the connection mark."""
-        # The connection mark may be a copy of the packet mark (--save-mark), so try each packet mark separately.
+        # Keep only the packets whose marks equal the sample's. The packet mark matters too, because --save-mark may
+        # have copied it to the connection.
         self.pin("mark")
         self._pin_connection_mark()
 

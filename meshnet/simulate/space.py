@@ -205,13 +205,14 @@ def _initial_mark_comparisons(rule_marks: set[tuple[int, int]], masks: set[int])
     for 0x1200/0xffffff00. Rules can also flip bits with ``--xor-mark``.
     """
     flipped_bits = {0, *(mark & ~mask & FULL_MASK for mark, mask in rule_marks)}
+    # Each of ``masks`` is a set of bits that a rule may overwrite or keep. Allow for any two such rules in a row.
     masks_and_inverses = masks | {~mask & FULL_MASK for mask in masks}
-    surviving_bits = {first & second for first in masks_and_inverses for second in masks_and_inverses}
+    preserved_masks = {first & second for first in masks_and_inverses for second in masks_and_inverses}
     return {
-        ((mark ^ flipped) & mask & surviving, mask & surviving)
+        ((mark ^ flipped) & mask & preserved, mask & preserved)
         for mark, mask in rule_marks
         for flipped in flipped_bits
-        for surviving in surviving_bits
+        for preserved in preserved_masks
     }
 
 

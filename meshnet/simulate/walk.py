@@ -266,7 +266,7 @@ class Pod:
         rules = self._rules.get(packet.family)
         if stopped := self._run_hook(packet, rules):
             return stopped
-        if packet.route is None:
+        if packet.route is None:  # only packets that were sent to lo already have a route
             error = self._route_in(packet, link, routing)
             if error:
                 return _dropped(packet, error)
@@ -332,7 +332,7 @@ class Pod:
             return PacketResult(packet, "delivered", "reaches the pod", sock)
         if sock is None:
             return PacketResult(packet, "delivered", f"reaches port {port}, where nothing is listening")
-        # "application" is only the default name for an unknown listener, which could be the proxy, so don't show it.
+        # Name the listener only if it is known. "application" is a placeholder.
         receiver = "" if sock.name in ("", "application") else f" ({sock.name})"
         return PacketResult(packet, "delivered", f"reaches port {port}{receiver}", sock)
 

@@ -141,6 +141,7 @@ class WatchedSockets(Sockets):
     def find_receiver(
         self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int
     ) -> Sock | None:
+        """Return a placeholder listener on ``port``. The addresses are ignored, so the region is not split."""
         del peer, peer_port, address
         return self.assumed_listener(family, protocol, port)
 
@@ -258,10 +259,10 @@ class WatchedWorld(World):
     def _state_splitter(self, values: Values, predicate: Callable[[Any], bool]) -> Callable[[Packet], object]:
         """Return a function that splits the region for a conntrack state match."""
         tracker = self._tracker
-        nat_states = {"DNAT", "SNAT"} & getattr(values, "states", frozenset())
+        matches_on_nat = bool({"DNAT", "SNAT"} & getattr(values, "states", frozenset()))
 
         def split(packet: Packet) -> None:
-            if nat_states:  # a rule can change the NAT status, so try each state separately
+            if matches_on_nat:  # a rule can change the NAT status, so try each state separately
                 tracker.pin("state")
                 return
             state, is_reply, _ = conntrack_state(packet)

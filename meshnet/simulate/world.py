@@ -78,7 +78,7 @@ class World:
         self.routing = routing
         self.sockets = sockets
         self.connections = connections
-        self.sets = {match.name: match for match in host.sets}
+        self.sets = {ipset.name: ipset for ipset in host.sets}
 
     def can_use_index(self, packet: Packet) -> bool:
         """Return whether a chain may look up its rules by destination address instead of testing them all."""
