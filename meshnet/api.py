@@ -348,14 +348,20 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         flow = packet.flow(subject.host)
         predicted = Pod(subject.rules, subject.host).walk(flow)
         events = tracing.send_and_trace(namespace, flow, peer_namespace, active_rules.rule_numbers(flow.family))
-        real = tracing.matched_rules(events, subject.ruleset(flow.family))
+        kernel_matches = tracing.matched_rules(events, subject.ruleset(flow.family))
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
-    path = describe_trace(predicted, subject)
+    predicted_path = describe_trace(predicted, subject)
     result = tracing.TraceResult(
-        flow, path.result, path.summary, tracing.predicted_rules(predicted), real, subject.notes
+        flow,
+        predicted_path.result,
+        predicted_path.summary,
+        tracing.predicted_rules(predicted),
+        kernel_matches,
+        subject.notes,
     )
     if predicted.end != "delivered":
         return result
+    # The packet stays in the pod, so report which process, if any, listens at its final destination.
     listeners = _find_listeners(sockets, flow, predicted.port, predicted.destination)
     if not listeners:
         return replace(result, refused_port=predicted.port)
@@ -394,7 +400,7 @@ def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int 
 def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[str, str]:
     """Read a UTF-8 file, or standard input for ``-``, and return (text, display name).
 
-    ``file_type`` is used in error messages, such as "spec". ``errors`` is passed to ``bytes.decode``.
+    ``file_type``, such as "spec", appears in error messages. ``errors`` is passed to ``bytes.decode``.
     Raises UsageError if the file is unreadable, too large or not text.
     """
     name = "<stdin>" if file == "-" else str(file)
@@ -493,7 +499,7 @@ def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
 
 
 def _local_facts(spec: Spec) -> Facts:
-    """Return the facts for compiling without a pod. Resolvers and node addresses are taken from this machine."""
+    """Return this machine's DNS resolvers and addresses, if the spec needs them, for compiling without a pod."""
     from meshnet.model.facts import Facts
 
     facts = Facts()

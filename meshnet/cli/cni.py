@@ -215,7 +215,11 @@ def repair(
 
     if every:
         stop = _stop_event()
-        RepairLoop(check_pods, publish, output.print_log, lambda seconds: not stop.wait(seconds)).run(every)
+
+        def sleep_unless_stopped(seconds: float) -> bool:
+            return not stop.wait(seconds)
+
+        RepairLoop(check_pods, publish, output.print_log, wait=sleep_unless_stopped).run(interval=every)
         return EXIT_OK
     reports = check_pods()
     for line in format_reports(reports):

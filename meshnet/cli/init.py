@@ -120,7 +120,7 @@ class _Request:
         self.settings = settings
 
     def build_spec(self, facts: Facts) -> None:
-        """Convert the settings to a spec for a namespace with these facts, and store both."""
+        """Build ``self.spec`` from the user's settings and the namespace's properties (``facts``)."""
         from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
 
         settings = self.settings

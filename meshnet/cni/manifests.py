@@ -304,7 +304,7 @@ def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
         "command": ["meshnet", "cni", "repair", *arguments, "--node", "$(NODE_NAME)", "--every", "60"],
         "env": [_node_name_env()],
         "securityContext": {"privileged": True, "runAsUser": 0},  # it enters every pod's namespace
-        "resources": _resources("20m", "128Mi", REPAIR_MEMORY_LIMIT),
+        "resources": _resources(cpu="20m", memory="128Mi", memory_limit=REPAIR_MEMORY_LIMIT),
         "volumeMounts": [
             {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir, "readOnly": True},
             {"name": "results", "mountPath": HOST_ROOT + RESULT_CACHE_DIR, "readOnly": True},

@@ -48,9 +48,10 @@ PROFILES = {
 def resolve_paths(
     profile: str, binaries: str | None, networks: str | None, root: str = "", network: str = ""
 ) -> NodePaths:
-    """Return a distribution's paths, overridden by the --binaries and --networks options if given.
+    """Return the CNI directories of the Kubernetes distribution named by ``profile``, such as "k3s".
 
-    Raises UsageError if either is a relative path.
+    ``binaries`` and ``networks`` override the plugin and configuration directories. Raises UsageError if either is a
+    relative path. ``network`` is the name of the CNI network to use.
     """
     for option, directory in (("--binaries", binaries), ("--networks", networks)):
         if directory and not directory.startswith("/"):

@@ -61,10 +61,10 @@ class PluginAccount:
             file.write(token)
         os.replace(f"{self.directory}/new", f"{self.directory}/token")
         self._renew_at = self._clock() + min(RENEWAL_SECONDS, lifetime / 2)
-        self._log_once("")
+        self._last_problem = ""
 
     def _log_once(self, problem: str) -> None:
-        """Log a problem unless it repeats the previous one. Pass "" once the problem is resolved."""
-        if problem and problem != self._last_problem:
+        """Log a problem unless it repeats the previous one."""
+        if problem != self._last_problem:
             self._log(problem)
         self._last_problem = problem

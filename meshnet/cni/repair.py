@@ -149,7 +149,10 @@ def _enforce_policy(
 
 
 def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> PodReport | None:
-    """Add the warning label if the pod's rules have drifted, otherwise remove it. Return the updated report."""
+    """Add the warning label if the pod's rules are missing or wrong, otherwise remove the label.
+
+    Returns the updated report. ``report`` is None for a pod that should not be intercepted.
+    """
     if report is not None and report.state == "unknown":
         return report
     drifted = report is not None and report.state == "drifted"

@@ -99,7 +99,7 @@ def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
 
 
 def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
-    """Decide from a pod's manifest, using the ``interception`` setting for defaults.
+    """Decide whether to intercept a pod, and with which spec. ``config.interception`` provides the defaults.
 
     ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
     defaults are invalid.
@@ -127,7 +127,7 @@ def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
         spec = load_data(config.interception or {}, "interception")
     except SpecError as error:
         raise CniError(BAD_CONFIG, f"interception: {error}", "\n".join(error.problems)) from None
-    return spec, frozenset(spec.source.key_lines)  # ``lines`` maps each field in the source to its line number
+    return spec, frozenset(spec.source.key_lines)  # key_lines has one key per explicitly set field
 
 
 def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod: str) -> Spec:

@@ -107,12 +107,12 @@ class Draft:
         """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
         return self._build_program(_sort_chains(self._chains), tuple(self._builtin_chain_rules))
 
-    def _build_program(self, chains: Chains, entries: tuple[Entry, ...]) -> Program:
+    def _build_program(self, chains: Chains, hook_rules: tuple[Entry, ...]) -> Program:
         return Program(
             self.spec.name,
             self.families,
             tuple(SpecChain(table, name, tuple(rules)) for (table, name), rules in chains.items()),
-            entries,
+            hook_rules,
             tuple(self.policy_rules),
             tuple(self.local_routes),
             tuple(self.loopback_addresses),

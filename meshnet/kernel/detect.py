@@ -330,10 +330,10 @@ def _state_without_tools(family: Family, variant: Variant) -> VariantState:
 
 
 def _default_variant(families: Sequence[Family]) -> tuple[Variant | Literal[""], str]:
-    """Return (variant, program) for the plain ``iptables`` or ``ip6tables`` command, or ("", "") if neither works.
+    """Return which variant the plain ``iptables`` or ``ip6tables`` command uses, as (variant, evidence).
 
-    If the command is a symlink, its target gives the answer: ("nft", "xtables-nft-multi"). Otherwise ``--version``
-    does: ("nft", "iptables v1.8.9 (nf_tables)").
+    The evidence is the command's symlink target, such as "xtables-nft-multi", or else its ``--version`` output. Returns
+    ("", "") if neither command works.
     """
     for family in families:
         command = "ip6tables" if family == 6 else "iptables"

@@ -35,8 +35,8 @@ def option_entries(table: Any) -> Iterator[Any]:
 
 def patch_option_lookup(library: Any) -> None:
     """Patch an ``iptc.xtables.xtables`` object so that it finds every option in either layout."""
-    original = type(library)
-    library._option_lookup = lambda table, name: original._option_lookup(library, option_entries(table), name)
-    library._options_fcheck = lambda name, flags, table: original._options_fcheck(
+    unpatched_class = type(library)
+    library._option_lookup = lambda table, name: unpatched_class._option_lookup(library, option_entries(table), name)
+    library._options_fcheck = lambda name, flags, table: unpatched_class._options_fcheck(
         library, name, flags, option_entries(table)
     )

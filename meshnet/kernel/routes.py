@@ -140,9 +140,10 @@ def _change_error(change: RoutingChange, code: int) -> ToolError:
 
 
 def _parse_deleted(family: Family, entry_type: int, body: bytes) -> PolicyRule | Route | None:
-    """Parse the kernel's echo of a deleted policy rule or route.
+    """Parse the copy of a policy rule or route that the kernel sends back after deleting it.
 
-    ``entry_type`` is NEW_RULE, NEW_ROUTE or NEW_ADDRESS. Returns None for addresses, and if ``body`` is empty.
+    ``entry_type`` is the netlink message type that creates such an entry, such as NEW_RULE. Returns None for an address
+    or an empty ``body``.
     """
     if not body or entry_type == NEW_ADDRESS:
         return None

@@ -166,13 +166,13 @@ def socket_namespace(sock: socket.socket) -> os.stat_result:
         os.close(namespace_fd)
 
 
-def processes_in(namespace: os.stat_result) -> list[Process]:
+def processes_in(namespace_stat: os.stat_result) -> list[Process]:
     """Return the processes in a network namespace, skipping those that the caller may not inspect."""
     processes = []
     for pid in _all_pids():
         with contextlib.suppress(OSError):
-            process_ns = os.stat(f"/proc/{pid}/ns/net")
-            if (process_ns.st_dev, process_ns.st_ino) == (namespace.st_dev, namespace.st_ino):
+            process_stat = os.stat(f"/proc/{pid}/ns/net")
+            if (process_stat.st_dev, process_stat.st_ino) == (namespace_stat.st_dev, namespace_stat.st_ino):
                 processes.append(_read_process(pid))
     return processes
 

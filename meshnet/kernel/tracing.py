@@ -245,7 +245,7 @@ class Tracer:
                     f"cannot read the kernel's packet log: {os.strerror(code)}",
                     hint="stop any other trace that is running in this namespace",
                 )
-        if self._original_nf_log_backend:
+        if self._original_nf_log_backend:  # empty if the nf_log sysctl, which selects the logger, is unavailable
             self._set_nf_log_backend(NETLINK_LOGGER)
         return sock
 

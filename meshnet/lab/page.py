@@ -98,7 +98,7 @@ def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
         if candidates:
             step = candidates[0]
             names = names_by_outcome.setdefault(_colour_outcomes(step, result.outcomes(step)), [])
-            if result.variant.name != result.mode:
+            if result.variant.name != result.mode:  # the table already shows the inbound mode
                 names.append(result.variant.name)
     entries = [
         f"<p><small>{escape(' · '.join(names))}</small>{outcome}</p>" for outcome, names in names_by_outcome.items()
@@ -161,7 +161,7 @@ def _run_details(result: VariantResult) -> str:
 
 
 def _annotate_arrows(record: dict[str, Any], steps: Sequence[Step]) -> list[dict[str, Any]]:
-    """Return the diagram's arrows, with a warning on each SYN that timed out or lacks the client's source address."""
+    """Return the diagram's arrows, with a warning on each SYN that timed out or has the wrong source address."""
     steps_by_name = {step.name: step for step in steps}
     step = steps[0]
     arrows = [dict(arrow) for arrow in record["arrows"]]
@@ -171,6 +171,7 @@ def _annotate_arrows(record: dict[str, Any], steps: Sequence[Step]) -> list[dict
         outcome, _ = split_outcome(record, step)
         if arrow["kind"] != "SYN" or arrow["problem"] or rate(step, outcome) != "bad":
             continue
+        # The outcome is either a failure or the source address that the application saw.
         if outcome == "timeout":
             arrow["problem"] = "the connection times out"
         elif arrow["to"] == APPLICATION and arrow["text"].startswith((f"SYN {outcome}:", f"SYN [{outcome}]:")):

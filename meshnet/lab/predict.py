@@ -41,7 +41,8 @@ MESHNET_PRIORITY = 109
 def predict_outcomes(run: Run) -> dict[str, str]:
     """Return the predicted outcomes by step name. Steps that the simulator cannot predict are left out."""
     variant = run.variant
-    if variant.application.kind == "zookeeper" or not (variant.applied and (variant.spec or variant.rules)):
+    starts_with_rules = variant.applied and (variant.spec or variant.rules)
+    if variant.application.kind == "zookeeper" or not starts_with_rules:
         return {}
     if variant.sidecar.address_header != "nothing":  # the simulator does not model headers
         return {}
@@ -57,7 +58,7 @@ def predict_outcomes(run: Run) -> dict[str, str]:
         if flow is not None and step.port in variant.application.ports:
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
             outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
-    # The conformance scenarios report "loop" for the client if the pod's connection to itself loops.
+    # In scenarios that use saved rules, a loop on the pod's connection to itself also counts as the client's outcome.
     if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
         outcomes[CLIENT_STEP] = LOOP
     return {name: outcome for name, outcome in outcomes.items() if name in run.expected}
@@ -70,7 +71,7 @@ def trace_first_packet(run: Run, step: Step) -> Trace | None:
 
 
 def simulate_step(run: Run, step: Step) -> ConversationTrace | None:
-    """Simulate a step's whole connection. Return None if the target is not the pod, or the origin is not supported."""
+    """Simulate a step's connection to the pod, from the pod itself or a neighbouring host. Otherwise return None."""
     flow = _step_flow(run, step) if step.target == "pod" else None
     return simulate_connection(_simulated_pod(run), flow, _sidecar_behaviour(run)) if flow is not None else None
 

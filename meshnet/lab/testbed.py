@@ -278,7 +278,7 @@ def sidecar_settings(run: Run) -> Settings:
     identity = {key: number for key, number in (("uid", sidecar.uid), ("gid", sidecar.gid)) if number is not None}
     keeps_source = settings.original_source if sidecar.original_source is None else sidecar.original_source
     if sidecar.connect_to is not None:
-        ports = tuple(PortRange(declared.port, declared.port) for declared in sidecar.declared)
+        ports = tuple(PortRange(app_port.port, app_port.port) for app_port in sidecar.declared)
         settings = replace(
             settings, connect_to=sidecar.connect_to, loopback_ports=ports if sidecar.connect_to == "loopback" else ()
         )

@@ -73,6 +73,7 @@ def _wait_for_quorum(testbed: Testbed, members: list[Child]) -> bool:
             _failed_rounds(member) - initial >= MAX_FAILED_ROUNDS
             for member, initial in zip(members, initial_failures, strict=True)
         )
+        # A member logs each peer that connects to it.
         are_isolated = all_keep_failing and not logged_peers("".join(member.stderr for member in members))
         if are_isolated or time.monotonic() > deadline:
             return False

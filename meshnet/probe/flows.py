@@ -342,7 +342,7 @@ class FlowGenerator:
             yield from self._sample_addresses(self.spec.outbound.cidrs)
 
     def _is_usable(self, address: int) -> bool:
-        """Return whether an address is routable and not assigned to the pod or the peer."""
+        """Return whether an address is routable and not already assigned to an interface in the test network."""
         is_unroutable = any(cidr.contains(self.family, address) for cidr in UNROUTABLE_CIDRS)
         return not is_unroutable and (self.family, address) not in self.layout.used_addresses
 

@@ -64,7 +64,7 @@ def listener_configs(
         add("dns-proxy", "tcp", spec.dns.port)
         add("dns-proxy", "udp", spec.dns.port)
     for transport, port in app_ports:
-        add("direct", transport, port)
+        add("direct", transport, port)  # traffic that arrives here has bypassed the proxy
     return tuple(configs.values())
 
 

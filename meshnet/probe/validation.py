@@ -175,7 +175,7 @@ class _RedirectCheck:
         if bypass_port is None:
             raise ToolError(
                 "cannot validate TPROXY rules without CAP_NET_ADMIN; add that capability to the container, "
-                "or exclude an inbound port for the check to use"
+                "or exclude at least one inbound port from interception"
             )
         if self._connect(bypass_port, [self._listen(bypass_port)], deadline) is None:
             raise ToolError(f"{self._endpoint(bypass_port)}: {TIMEOUT_MESSAGE}")

@@ -59,9 +59,8 @@ class Host:
         observed = observe(self.dump_iptables(), routing, planned_rules, adopting=self.adopting)
         nft_tables, foreign_tables = self.read_nft()
         installed = replace(observed.managed, nft=tuple(nft.table for nft in nft_tables), sets=self.read_sets())
-        has_marker_route = any(
-            map(is_localnet_marker, installed.routing)
-        )  # records that meshnet enabled route_localnet
+        # When meshnet enables route_localnet, it adds a marker route to record that it changed the sysctl.
+        has_marker_route = any(map(is_localnet_marker, installed.routing))
         if has_marker_route or plan.route_localnet:
             localnet_enabled = self.read_localnet()
             installed = replace(installed, route_localnet=has_marker_route and localnet_enabled)

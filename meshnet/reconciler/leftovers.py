@@ -158,12 +158,15 @@ def _matched_marks(match: Match) -> tuple[int, ...]:
 
 
 def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
-    """Return whether a rule is one of the four TCP mark rules that istio-iptables adds in TPROXY mode."""
+    """Return whether a rule is one of the four TCP mark rules that istio-iptables adds in TPROXY mode.
+
+    ``marks`` holds the accepted values for MARK in the rules quoted below.
+    """
     if TCP not in rule.matches:
         return False
     matches = {match for match in rule.matches if match != TCP}
     mark_matches = {match for match in matches if marks.intersection(_matched_marks(match))}
-    mark_type = type(next(iter(mark_matches), None))
+    mark_type = type(next(iter(mark_matches), None))  # HasMark (-m mark) or HasConnectionMark (-m connmark)
     if hook == "PREROUTING":  # -m mark --mark MARK -j CONNMARK --save-mark
         return isinstance(rule.target, SaveMark) and mark_type is HasMark and matches == mark_matches
     if isinstance(rule.target, SetMark):  # -o lo ! -d LOCALHOST -m owner ... -j MARK --set-mark MARK

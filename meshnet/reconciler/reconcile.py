@@ -137,12 +137,12 @@ def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed:
     return str(address) in observed.loopback_addresses and LocalAddress(address) not in managed
 
 
-def _route_key(entry: RoutingEntry) -> tuple[Cidr, int, int] | None:
-    """Return the key that identifies a route in the kernel, or None if the entry isn't a route.
+def _route_key(item: RoutingEntry) -> tuple[Cidr, int, int] | None:
+    """Return the key that identifies a route in the kernel, or None for a policy rule or an address.
 
     A new route with an existing key must replace the old route.
     """
-    return (entry.destination, entry.table, entry.metric) if isinstance(entry, Route) else None
+    return (item.destination, item.table, item.metric) if isinstance(item, Route) else None
 
 
 def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:

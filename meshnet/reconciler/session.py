@@ -144,7 +144,7 @@ class Session:
         return self.host.observe().managed
 
     def apply_plan(self, plan: Plan) -> Receipt:
-        """Apply an already compiled plan, using the backends that the plan specifies."""
+        """Apply a compiled plan and return the changes made. The plan determines which backends are used."""
         from meshnet.reconciler.apply import apply
 
         return self._receipt(apply(self.host, plan))
@@ -186,11 +186,14 @@ class Session:
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
         )
-        installed_families = [
-            state for state in family_states if state.family == 4 or any(dump.installed for dump in state.variants)
+        supported_states = [
+            # IPv6 is only supported if ip6tables is installed.
+            state
+            for state in family_states
+            if state.family == 4 or any(dump.installed for dump in state.variants)
         ]
         if self._requested_backend == "auto":
-            choice = detect.choose_backend(installed_families, detect.managed_tables(), nft=detect.has_nft())
+            choice = detect.choose_backend(supported_states, detect.managed_tables(), nft=detect.has_nft())
             self.backend: Backend = choice.backend
             self.reason = choice.reason
         else:
@@ -203,7 +206,7 @@ class Session:
                 for problem in detect.describe_unreadable(family_states)
             ]
         self.families: tuple[Family, ...] = (
-            (4, 6) if self.backend == "nftables" else tuple(state.family for state in installed_families)
+            (4, 6) if self.backend == "nftables" else tuple(state.family for state in supported_states)
         )
         self.host = self._create_host(family_states)
         self.host.adopting = self._adopting
@@ -220,7 +223,10 @@ class Session:
             self._on_facts(self.facts)
 
     def _create_host(self, family_states: tuple[FamilyState, ...]) -> Host:
-        """Return a Host that can access every usable iptables variant, since any of them may hold meshnet rules."""
+        """Create the Host object that reads and writes the namespace's rules.
+
+        Give it both iptables-nft and iptables-legacy where they work, because either may contain meshnet rules.
+        """
         from meshnet.reconciler.host import Host
 
         dumps = {

@@ -93,6 +93,7 @@ class _TableRenderer:
     """Renders the chains of one table and collects the named sets they use, in order of first use."""
 
     def __init__(self, program: Program, traced: bool) -> None:
+        """If ``traced`` is true, the rendered rules also log the packets that they match."""
         self._program = program
         self._traced = traced
         self.sets: dict[tuple[SetType, Ranges], NftSet] = {}

@@ -205,7 +205,10 @@ def _owning_clause(clauses: list[Clause], option: str) -> Clause:
 
 
 def _parse_matches(clause: Clause, family: Family) -> list[Match]:
-    """Parse a ``-m`` or ``-p`` clause. Unrecognised syntax becomes an UnknownMatch."""
+    """Parse a ``-m`` clause. Unrecognised syntax becomes an UnknownMatch.
+
+    ``-p tcp --dport 80`` is also accepted, because iptables loads ``-m tcp`` implicitly.
+    """
     if clause.flag == "-p" and not clause.options:
         return []
     if clause.flag == "-p" and clause.name not in IMPLICIT_MATCHES:

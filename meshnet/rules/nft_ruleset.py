@@ -84,9 +84,7 @@ def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...
         except UnknownSyntax as error:
             problems.append(f"{location}: {error}")
     if problems:
-        raise RulesError(
-            problems, hint="remove the table from the input, unless it affects the traffic you are checking"
-        )
+        raise RulesError(problems, hint="if the table does not affect your traffic, remove it from the input")
     return tuple(RuleSet(family, tuple(family_tables)) for family, family_tables in sorted(tables_by_family.items()))
 
 

@@ -82,7 +82,7 @@ class AccessRules:
         if self.default_deny and allow_rule is None and not self.allow.has_cidr_rule(port):
             return Decision("refused", NO_ALLOW_RULE)
         if self.deny.has_cidr_rule(port) or (self.default_deny and allow_rule is None):
-            return Decision("needs lookup")
+            return Decision("needs lookup")  # CIDR rules can only be checked once the name is resolved
         return Decision("allowed", allow_rule.label if allow_rule else "")
 
     def may_allow(self, name: str) -> bool:

@@ -156,7 +156,7 @@ def drop_bounding_capabilities() -> None:
 
 
 def set_no_new_privs() -> None:
-    """Stop setuid programs such as sudo from gaining privileges. Root could escape by editing the host's files."""
+    """Stop setuid programs such as sudo from gaining privileges, which would let the command escape the sandbox."""
     _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
 
 

@@ -49,8 +49,8 @@ class PolicyFile:
         version = self._current_version()
         mtime_ns = version[0] if version else 0
         may_be_half_written = 0 <= time.time_ns() - mtime_ns < RELOAD_DELAY_NS
-        has_changed = version not in (self._version, PIPE_VERSION)  # a pipe cannot be read twice
-        if has_changed and not may_be_half_written:
+        is_pipe = version == PIPE_VERSION  # a pipe cannot be read twice
+        if version != self._version and not is_pipe and not may_be_half_written:
             self._reload(version)
         return self._rules
 

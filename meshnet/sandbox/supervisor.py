@@ -105,7 +105,8 @@ def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: 
             sockets, transparent_proxy_pid = _receive_sockets(parent_end)
             set_subreaper(enabled=False)
             _lock_down_imports()
-            if sandbox.groups is not None:  # --user was given, and root is no longer needed
+            has_user_option = sandbox.groups is not None  # only --user sets the groups
+            if has_user_option:
                 drop_privileges(sandbox.uid, sandbox.gid, (CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE))
             with contextlib.suppress(BrokenPipeError):  # the child was killed by a signal
                 parent_end.send(MSG_CONTINUE)

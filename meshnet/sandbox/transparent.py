@@ -99,7 +99,7 @@ def _execute(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], 
 def exit_with_parent(parent_pid: int) -> None:
     """Make the kernel kill this process when ``parent_pid`` exits. Raises MeshnetError if it already has."""
     deadline = time.monotonic() + REPARENT_TIMEOUT_SECONDS
-    while os.getppid() != parent_pid:  # after a double fork, it takes a moment to be adopted
+    while os.getppid() != parent_pid:  # this process was double-forked, so wait until it is reparented
         if time.monotonic() > deadline:
             raise MeshnetError("cannot start the command: the parent meshnet process exited unexpectedly")
         time.sleep(0.001)

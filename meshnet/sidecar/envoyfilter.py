@@ -67,7 +67,7 @@ def pod_patch(spec: Spec) -> dict[str, Any]:
 
 
 def _check_spec_supported(spec: Spec) -> None:
-    """Raise UsageError if the spec does not preserve client addresses, or reads them from a load balancer's header."""
+    """Raise UsageError unless the spec preserves client addresses and takes them from the connection itself."""
     if not (spec.inbound.active and spec.inbound.original_source):
         raise UsageError(
             "no EnvoyFilter is needed: this spec does not preserve client addresses",

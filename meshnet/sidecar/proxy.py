@@ -114,7 +114,7 @@ class Proxy:
             except BlockingIOError:
                 return
             except OSError as error:
-                # Back off if resources are short. Any other error affects only one connection (see accept(2)).
+                # Pause when out of memory or file descriptors. Other errors affect only one connection (accept(2)).
                 if error.errno in RESOURCE_ERRNOS:
                     loop = asyncio.get_running_loop()
                     loop.remove_reader(listener.socket)
@@ -145,6 +145,7 @@ class Proxy:
             original_destination(client_socket), local, listener.port, self._listener_ports, inbound=inbound
         )
         connection = Connection(listener.direction, client, destination or local, client_socket)
+        # ``destination`` is None if the client connected to one of the proxy's own ports.
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
             self.ledger.direct_refused += 1
             connection.refusal_reason = "direct connection to the proxy" if destination is None else "loopback address"

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 def capture(draft: Draft) -> None:
     """Redirect DNS queries to the DNS proxy."""
-    resolvers = _resolver_matches(draft, match_address=destination)
+    resolvers = _resolver_matches(draft, build_address_match=destination)
     target = redirect_to(single_port(draft.spec.dns.port))
     for family in dict.fromkeys(family for family, _ in resolvers):
         draft.add(("nat", OUTPUT), "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS), "dns.capture", family)
@@ -50,21 +50,21 @@ def assign_zones(draft: Draft) -> None:
     for suffix, spec_field, owner in sidecar_owners(spec):
         draft.add(chain, f"out.dns.asks.{suffix}", [*queries, owner], zone(ISTIO_ZONE_SIDECAR), spec_field)
         draft.add(chain, f"out.dns.answers.{suffix}", [*proxy_replies, owner], zone(ZONE_CAPTURED), spec_field)
-    resolvers = _resolver_matches(draft, match_address=destination)
+    resolvers = _resolver_matches(draft, build_address_match=destination)
     for family in dict.fromkeys(family for family, _ in resolvers):
         draft.add_to_hook("raw", "PREROUTING", "in.dns.enter", MATCH_ALL, Jump(INBOUND), "dns.capture", family)
     for family, to_resolver in resolvers:
         draft.add(chain, "out.dns.query", [*queries, *to_resolver], zone(ZONE_CAPTURED), "dns.capture", family)
-    for family, from_resolver in _resolver_matches(draft, match_address=source):
+    for family, from_resolver in _resolver_matches(draft, build_address_match=source):
         resolver_reply: list[Match] = [UDP, source_ports((single_port(53),)), *from_resolver]
         draft.add(("raw", INBOUND), "in.dns.answer", resolver_reply, zone(ISTIO_ZONE_SIDECAR), "dns.capture", family)
 
 
 def _resolver_matches(
-    draft: Draft, match_address: Callable[[tuple[Cidr, ...]], Match]
+    draft: Draft, build_address_match: Callable[[tuple[Cidr, ...]], Match]
 ) -> list[tuple[Family | None, list[Match]]]:
-    """Return (family, matches) for each resolver. ``match_address`` builds a source or a destination match."""
+    """Return a (family, matches) pair for each DNS resolver, to select packets by that resolver's address."""
     if draft.spec.dns.capture == "all":
         return [(None, [])]  # any family, any address
     resolvers = [cidr for cidr in draft.spec.dns.resolvers if cidr.family in draft.families]
-    return [(cidr.family, [match_address((cidr,))]) for cidr in resolvers]
+    return [(cidr.family, [build_address_match((cidr,))]) for cidr in resolvers]

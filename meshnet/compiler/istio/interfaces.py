@@ -22,10 +22,14 @@ def exclude(draft: Draft) -> None:
     if not names:
         return
     tables: tuple[TableName, ...] = ("nat", "mangle") if draft.spec.inbound.mode == "tproxy" else ("nat",)
-    suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
+    id_suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
     for table in tables:
-        draft.add_to_hook(table, "PREROUTING", f"in.interface.{suffix}", [Interface("in", names)], Return(), spec_field)
-        draft.add_to_hook(table, "OUTPUT", f"out.interface.{suffix}", [Interface("out", names)], Return(), spec_field)
+        draft.add_to_hook(
+            table, "PREROUTING", f"in.interface.{id_suffix}", [Interface("in", names)], Return(), spec_field
+        )
+        draft.add_to_hook(
+            table, "OUTPUT", f"out.interface.{id_suffix}", [Interface("out", names)], Return(), spec_field
+        )
 
 
 def intercept_guests(draft: Draft) -> None:
@@ -37,7 +41,7 @@ def intercept_guests(draft: Draft) -> None:
     names = draft.spec.interfaces.guest
     if not names:
         return
-    suffix, spec_field = interface_rule_labels(names, "interfaces.guest")
+    id_suffix, spec_field = interface_rule_labels(names, "interfaces.guest")
     from_guest = Interface("in", names[::-1])
     outbound = draft.spec.outbound
     destinations: list[tuple[Family | None, list[Match]]] = []
@@ -51,6 +55,6 @@ def intercept_guests(draft: Draft) -> None:
     for family, destination_matches in reversed(destinations):
         matches: list[Match] = [from_guest, *destination_matches]
         draft.add_to_hook(
-            "nat", "PREROUTING", f"in.guest.{suffix}", matches, Jump(REDIRECT_CHAIN), spec_field, family, first=True
+            "nat", "PREROUTING", f"in.guest.{id_suffix}", matches, Jump(REDIRECT_CHAIN), spec_field, family, first=True
         )
-    draft.add_to_hook("nat", "PREROUTING", f"in.guest.{suffix}-done", [from_guest], Return(), spec_field, first=True)
+    draft.add_to_hook("nat", "PREROUTING", f"in.guest.{id_suffix}-done", [from_guest], Return(), spec_field, first=True)

@@ -41,10 +41,10 @@ def exclude_interfaces(draft: Draft) -> None:
     names = draft.spec.interfaces.exclude
     if not names:
         return
-    suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
+    id_suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
     for table in PREROUTING_TABLES:
-        draft.add((table, PREROUTING_CHAIN), f"in.guard.{suffix}", [Interface("in", names)], Return(), spec_field)
-        draft.add((table, OUTPUT_CHAIN), f"out.guard.{suffix}", [Interface("out", names)], Return(), spec_field)
+        draft.add((table, PREROUTING_CHAIN), f"in.guard.{id_suffix}", [Interface("in", names)], Return(), spec_field)
+        draft.add((table, OUTPUT_CHAIN), f"out.guard.{id_suffix}", [Interface("out", names)], Return(), spec_field)
 
 
 def exclude_open_connections(draft: Draft) -> None:

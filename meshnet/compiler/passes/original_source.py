@@ -28,11 +28,11 @@ def add_mark_rules(draft: Draft) -> None:
     spec_field = "inbound.originalSource"
     mark = draft.spec.marks.inbound_mark
     marked: list[Match] = [TCP, has_mark(mark)]
-    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, SaveMark(mark.mask, mark.mask), spec_field)
+    save = SaveMark(packet_mask=mark.mask, connection_mask=mark.mask)
+    restore = RestoreMark(packet_mask=mark.mask, connection_mask=mark.mask)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, save, spec_field)
     draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)
     reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
-    draft.add(
-        ("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, RestoreMark(mark.mask, mark.mask), spec_field
-    )
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, restore, spec_field)
     # Without this rule, a non-root sidecar would be redirected to itself, as happens with istio-iptables.
     draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)

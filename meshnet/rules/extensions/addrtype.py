@@ -49,7 +49,9 @@ class AddressType(Match):
         """Return a ``fib`` expression. Only LOCAL is supported, as nft defines the other types differently."""
         del context
         if self.types != ("LOCAL",) or self.limit_iface:
-            raise UnsupportedError("the nftables backend can match only the LOCAL address type, and not per interface")
+            raise UnsupportedError(
+                "the nftables backend supports addrtype only for LOCAL, without --limit-iface-in or --limit-iface-out"
+            )
         return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 
     def build_test(self, simulator: Simulator) -> PacketTest:

@@ -91,7 +91,8 @@ class _MatchingStates:
             if match.states:
                 has_nat_state = tracked and any(nat_state in applied_nat for nat_state in nat_states)
                 has_state = state in match.states or has_nat_state
-                if has_state == match.negated:
+                state_matches = not has_state if match.negated else has_state
+                if not state_matches:
                     return False
             if not match.direction:
                 return True

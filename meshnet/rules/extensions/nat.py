@@ -76,10 +76,11 @@ class Translate(Target):
         return " ".join([*options, *self.flags])
 
     def _format_endpoint(self, family: Family) -> str:
-        """Format the value of ``--to-destination`` or ``--to-source``."""
+        """Format the value of ``--to-destination`` or ``--to-source``, such as ``10.0.0.1-10.0.0.9:80``."""
         addresses = ""
         if self.addresses is not None:
-            addresses = "-".join(format_address(family, address) for address in dict.fromkeys(self.addresses))
+            first, last = (format_address(family, address) for address in self.addresses)
+            addresses = first if first == last else f"{first}-{last}"
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses

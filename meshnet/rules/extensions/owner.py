@@ -61,7 +61,9 @@ class Owner(Match):
         in_primary = simulator.field_test("gid", ranges)
         in_supplementary = simulator.field_test("groups", ranges)
         has_owner = simulator.field_test("gid", ANY_ID)
-        return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet)) != self.negated
+        if self.negated:
+            return lambda packet: has_owner(packet) and not (in_primary(packet) or in_supplementary(packet))
+        return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet))
 
 
 @value

@@ -45,7 +45,8 @@ class Port(Match):
         """Return the iptables options, one string per rule.
 
         A long list uses an ipset, and a single range uses ``--sport`` or ``--dport``. Anything else uses multiport,
-        split into several clauses if necessary. Each clause needs its own rule, but negated clauses share one.
+        which holds 15 ports per clause. Each clause gets a separate rule. For a negated match, all clauses go into one
+        rule, because the port must be in none of them.
         """
         option, negation = OPTIONS[self.side], iptables_negation(self.negated)
         if name := context.ipset_name("bitmap:port", self.ranges):

@@ -95,7 +95,7 @@ def _build_spec(reader: _OptionReader, profile: Profile, families: Families) -> 
     mark = reader.get("istio-inbound-tproxy-mark", scalars.parse_mark, names.INBOUND_MARK)
     is_istio_profile = profile == "istio"
     fits_default_mask = (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK == 0
-    # istio-iptables uses all 32 bits of the mark. Only the meshnet profile preserves the unused bits.
+    # istio-iptables uses all 32 bits of the mark. The meshnet profile uses a narrower mask if the marks fit.
     mask = names.MARK_MASK if fits_default_mask and not is_istio_profile else FULL_MASK
     dns_capture: Literal["off", "all", "resolvers"] = "off"
     if reader.get_bool("redirect-dns"):
