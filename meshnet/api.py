@@ -531,7 +531,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
         "addresses": pod.addresses,
         "route_localnet": pod.route_localnet is not None,
         "src_valid_mark": pod.src_valid_mark,
-        "policy_route": not pod.policy_route,
+        "policy_route": not pod.policy_route,  # the default is True
     }
     conflicts = [name for name, is_set in overrides.items() if is_set]
     if conflicts:

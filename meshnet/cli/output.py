@@ -99,6 +99,7 @@ def print_error(error: MeshnetError, output_format: str) -> None:
     from meshnet.model.errors import SpecError
 
     for line in error.lines():
+        # Spec errors already start with a location, such as the file name.
         print_stderr(line if isinstance(error, SpecError) else f"meshnet: {line}")
     if output_format == "json":
         print_result({"error": {"kind": error.kind, "lines": error.lines()}}, output_format)

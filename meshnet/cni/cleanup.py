@@ -56,8 +56,9 @@ def remove_rules(
 ) -> None:
     """Remove meshnet's rules from the network namespace at ``path``. Raises CniError on failure.
 
-    ``key`` is the attachment's (network, container, interface). Does nothing if the namespace is gone or another
-    attachment still uses it. If ``record`` is given, also does nothing if ``path`` now refers to a different namespace.
+    ``key`` identifies the CNI attachment: (network, container, interface). ``record`` is its saved state, if known.
+
+    Does nothing if the namespace is gone, is still used by another attachment, or differs from the one in ``record``.
     """
     _, container, _ = key
     try:

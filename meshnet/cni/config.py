@@ -149,7 +149,10 @@ def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) ->
 
 
 def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
-    """Validate all settings and add those that ``basic_config`` lacks. Raises CniError if any is invalid."""
+    """Return the complete Config. Raises CniError if any setting in ``raw`` is invalid.
+
+    ``basic_config`` holds the settings that are already parsed, such as the log level and the state directory.
+    """
     _reject_misspelled_keys(raw)
     _validate_scalars(raw)
     namespaces = raw.get("excludeNamespaces") or []

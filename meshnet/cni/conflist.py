@@ -1,4 +1,4 @@
-"""Adds the plugin's entry to a CNI configuration list (.conflist) or removes it, preserving every other byte.
+"""Adds or removes the plugin's entry in a CNI configuration list (.conflist), leaving the rest of the text intact.
 
 The text is edited in place, because re-serialising the JSON would reformat a file that another program owns. Functions
 raise NotReady if the text is not a usable configuration.

@@ -24,7 +24,9 @@ def require_mapped_uids_and_gids(spec: Spec) -> None:
                 ids = str(first) if first == last else f"{first}-{last}"
                 problems.append(f"{field} {ids}: id not mapped in the pod's user namespace")
     if problems:
-        raise UnsupportedError(problems, hint="run the proxy with a mapped id, or set hostUsers: true on the pod")
+        raise UnsupportedError(
+            problems, hint="use an id that exists in the pod's user namespace, or set hostUsers: true on the pod"
+        )
 
 
 def _id_ranges(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:

@@ -314,7 +314,7 @@ class Installer:
                 return ()
             new_text = wrap_in_list(text, entry) if is_single_plugin else add_entry(text, entry)
             existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
-            if existing_list and find_entry(existing_list) is None:
+            if existing_list and find_entry(existing_list) is None:  # never overwrite another program's .conflist
                 raise NotReady(
                     f"cannot convert this file to a .conflist: {list_path} already exists",
                     "remove or rename one of the two files",

@@ -371,7 +371,7 @@ def _connect(host: str, port: int) -> socket.socket:
 def _resolve(host: str) -> list[str]:
     """Return the IP addresses of ``host``.
 
-    The lookup runs in a child process, because the deadline's signal cannot interrupt getaddrinfo().
+    The lookup runs in a child process, because getaddrinfo() cannot be interrupted when the request times out.
     """
     import socket
 

@@ -73,7 +73,7 @@ class RepairLoop:
 
 
 def format_reports(reports: list[PodReport]) -> list[str]:
-    """Return a log line for each pod that had differences or could not be checked."""
+    """Return a log line for each pod that had incorrect rules or could not be checked."""
     return [
         f"{report.namespace}/{report.name}: {report.state}: {printable(report.details, MAX_DISPLAY_LENGTH)}"
         for report in reports

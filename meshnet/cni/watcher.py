@@ -118,7 +118,7 @@ class TaintRemover:
             if removed:
                 self._log(f"removed taint {self._key} from node {self._node}")
             self._is_done = True
-        except MeshnetError as error:  # the plugin's entry may have been removed since the readiness check
+        except MeshnetError as error:  # the API request failed, or the plugin has just been uninstalled
             if error.message != self._last_problem:
                 self._log(f"cannot remove taint {self._key}, will retry: {error.message}")
             self._last_problem = error.message

@@ -86,7 +86,10 @@ def diagnose_pod(
 
 
 def _build_diagnosis(subject: Subject, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
-    """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity."""
+    """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity.
+
+    ``setup`` is a short description of the pod's mesh, interception mode and proxy.
+    """
     unique: dict[object, Finding] = {}
     for finding in findings:
         unique.setdefault((finding.kind, finding.family, finding.culprit or finding.summary), finding)

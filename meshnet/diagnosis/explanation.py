@@ -167,10 +167,11 @@ class Explanation:
 
 
 def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
-    """Simulate one packet and return its path."""
+    """Simulate one packet and return its path. ``subject`` holds the rules of a spec, file or namespace."""
     host = simulated_host(subject, packet, settings, route_localnet=bool(settings.route_localnet))
     flow = packet.flow(host)
-    path = describe_trace(Pod(subject.rules, host, proxy_ports(subject, settings)).walk(flow), subject)
+    pod = Pod(subject.rules, host, proxy_ports(subject, settings))
+    path = describe_trace(pod.walk(flow), subject)
     notes = _notes(subject, packet.family)
     return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
 

@@ -242,7 +242,8 @@ class ObservedPod:
 
     def rule_context(self, family: Family) -> CheckContext:
         """Return a minimal CheckContext, which is enough to locate rules but not to simulate the sidecar."""
-        return CheckContext(self.subject.ruleset(family), hosts=(("", self.host),), sidecars=(), subject=self.subject)
+        unlabelled_host = ("", self.host)
+        return CheckContext(self.subject.ruleset(family), hosts=(unlabelled_host,), sidecars=(), subject=self.subject)
 
     @cached_property
     def keeps_client_address(self) -> bool:

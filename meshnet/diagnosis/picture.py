@@ -71,14 +71,14 @@ def draw_explanation(explanation: Explanation) -> str:
     canvas = _Canvas()
     canvas.add_text(explanation.headline(), colour, bold=True)
     canvas.add_text(f"packet: {explanation.flow}", BLACK)
-    for number, path in enumerate(explanation.steps, 1):
+    for number, step in enumerate(explanation.steps, 1):
         # The simulation stops at the first failure, so only the last step can have failed.
         step_colour = colour if number == len(explanation.steps) else BLACK
         canvas.y += LINE_HEIGHT
-        if path.title:
-            canvas.add_text(f"{number}. {path.title}", step_colour, bold=True)
+        if step.title:
+            canvas.add_text(f"{number}. {step.title}", step_colour, bold=True)
             canvas.y += PADDING // 2
-        _draw_path(canvas, path, step_colour)
+        _draw_path(canvas, step, step_colour)
     title = escape(printable(explanation.headline(), MAX_DISPLAY_LENGTH))
     return "\n".join(
         [

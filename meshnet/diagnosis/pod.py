@@ -68,7 +68,7 @@ def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, r
     For a live namespace, this is the real configuration. Otherwise it is built from the addresses in ``settings`` and
     ``packet``, plus the policy routing that the rules need.
     """
-    if subject.host is not None:
+    if subject.host is not None:  # the rules came from a live namespace
         return subject.host
     addresses = _assume_interface_addresses(packet, settings)
     localnet = route_localnet or subject.route_localnet

@@ -189,7 +189,7 @@ def _sample_servers(
     family = context.rules.family
     routing = Routing(host, family)
     _, default_server = parse_address(REMOTE_ADDRESS[family])
-    for server in matched_values.addresses("destination", (default_server,)).values:
+    for server in matched_values.addresses("destination", preferred=(default_server,)).values:
         route = routing.find(server, source=0, mark=0, in_interface="lo")
         if route is None or route.kind != "unicast" or route.link == "lo" or routing.is_loopback(server):
             continue

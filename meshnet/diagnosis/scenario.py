@@ -141,7 +141,7 @@ def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[
     cases = [cases_by_name[name] for name in names] or list(cases_by_name.values())
     predictions: list[CasePrediction] = []
     for case in cases:
-        rules = parse_iptables(read_file(case.rules), 4, case.rules)
+        rules = parse_iptables(read_file(case.rules), family=4, name=case.rules)
         predictions += _predict_case(case, rules)
     return Predictions(tuple(predictions))
 

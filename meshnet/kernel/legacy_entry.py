@@ -210,6 +210,6 @@ def _format_interface(name: bytes, mask: bytes) -> str:
     if not mask[0]:
         return ""
     unpadded, mask_length = name.split(b"\0")[0], mask.count(b"\xff")
-    if mask_length > len(unpadded):
+    if mask_length > len(unpadded):  # the mask includes the terminating NUL, so the whole name must match
         return unpadded.decode(errors="replace")
     return f"{unpadded[:mask_length].decode(errors='replace')}+"

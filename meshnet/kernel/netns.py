@@ -121,7 +121,7 @@ class Namespace:
     @property
     def fd_ref(self) -> NamespaceRef:
         """A reference to this namespace as /proc/self/fd/N. Unlike a name or pid, it stays valid until ``close``."""
-        return NamespaceRef("path", f"/proc/self/fd/{self.fd}", str(self.ref))
+        return NamespaceRef("path", f"/proc/self/fd/{self.fd}", label=str(self.ref))
 
     @property
     def is_current(self) -> bool:
@@ -156,7 +156,7 @@ class Namespace:
 class NamespaceSwitch:
     """A context manager that moves the calling thread into a namespace, and back on exit.
 
-    Entering raises PermissionMissing without CAP_SYS_ADMIN.
+    Raises PermissionMissing if the thread lacks CAP_SYS_ADMIN.
     """
 
     __slots__ = ("_namespace", "_previous_fd")
@@ -180,7 +180,7 @@ class NamespaceSwitch:
         if self._previous_fd >= 0:
             previous_fd, self._previous_fd = self._previous_fd, -1
             try:
-                _enter_netns(previous_fd, CURRENT_NAMESPACE)
+                _enter_netns(previous_fd, ref=CURRENT_NAMESPACE)  # ref appears only in error messages
             finally:
                 posix.close(previous_fd)
 

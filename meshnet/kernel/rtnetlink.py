@@ -116,8 +116,8 @@ def read_routing(family: Family, protocol: int = 0) -> RoutingState:
     """
     try:
         with Netlink(ROUTE, f"IPv{family} rules and routes") as netlink:
-            # Dump the addresses first. After a socket's first dump, the kernel sends larger datagrams, so the rules
-            # usually arrive in a single, consistent one.
+            # Dump the addresses first. The kernel uses larger datagrams after a socket's first dump. All rules then
+            # usually fit in one datagram, which gives a consistent snapshot.
             all_addresses = _dump_addresses(netlink, family)
             rules = [parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE))]
             # Let the kernel filter by protocol, because a router may have a million routes.

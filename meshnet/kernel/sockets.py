@@ -83,7 +83,7 @@ def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
 class ClientProcesses:
     """Finds the process that opened a TCP connection in one namespace.
 
-    ``diag`` is a NETLINK_SOCK_DIAG socket created in that namespace. Raises OSError without CAP_NET_ADMIN there.
+    ``diag`` is a NETLINK_SOCK_DIAG socket created in that namespace. Raises OSError if CAP_NET_ADMIN is missing.
     """
 
     def __init__(self, diag: socket.socket) -> None:
@@ -178,7 +178,7 @@ def processes_in(namespace_stat: os.stat_result) -> list[Process]:
 
 
 def _find_owners(
-    inodes: set[int], namespace: os.stat_result, pids: Iterable[int], deadline: float
+    inodes: set[int], netns_stat: os.stat_result, pids: Iterable[int], deadline: float
 ) -> dict[int, Process]:
     """Map socket inodes to the processes that own them. Searches ``pids``, skipping processes in other namespaces.
 
@@ -190,7 +190,7 @@ def _find_owners(
             break
         with contextlib.suppress(OSError):  # the process exited or belongs to another user
             process_ns = os.stat(f"/proc/{pid}/ns/net")
-            if (process_ns.st_dev, process_ns.st_ino) != (namespace.st_dev, namespace.st_ino):
+            if (process_ns.st_dev, process_ns.st_ino) != (netns_stat.st_dev, netns_stat.st_ino):
                 continue
             owned = {inode for inode in _socket_inodes(pid, deadline) if inode in inodes and inode not in owners}
             if owned:

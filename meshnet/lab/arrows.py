@@ -135,22 +135,22 @@ class _ArrowBuilder:
         # Two connections can use the same source address and port, so prefer the one on this packet's interface.
         syn = self._syns_by_interface.get((segment.frame.interface, *origin)) or self._syns.get(origin, segment)
         initiator, responder = self._initiator(syn), self._responder(syn)
-        source, target = (responder, initiator) if is_reply else (initiator, responder)
+        from_lane, to_lane = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface
         if interface != "lo":
             # The packet enters or leaves the pod, so exactly one end of the arrow must be in the client lane.
             if segment.frame.is_outgoing:
-                source = APPLICATION if source == CLIENT else source
-                target = CLIENT
+                from_lane = APPLICATION if from_lane == CLIENT else from_lane
+                to_lane = CLIENT
             else:
-                source = CLIENT
-                target = SIDECAR if target == CLIENT else target
+                from_lane = CLIENT
+                to_lane = SIDECAR if to_lane == CLIENT else to_lane
         label = f"{segment.kind} (retransmitted)" if is_retransmission else segment.kind
         text = f"{label} {_format_endpoint(*sender)} → {_format_endpoint(*receiver)}"
         return Arrow(
             time_ms,
-            source,
-            target,
+            from_lane,
+            to_lane,
             interface,
             segment.kind,
             text,

@@ -43,7 +43,7 @@ class Frame:
 
 
 class Capture:
-    """Captures packets on a namespace's interfaces, starting at construction. Raises OSError without CAP_NET_RAW.
+    """Captures packets on a namespace's interfaces from the moment it is created. Requires CAP_NET_RAW.
 
     Create it well before the first packet of interest. The kernel enables timestamps asynchronously (netstamp_work in
     net/core/dev.c), and until then packets are stamped when they are read.

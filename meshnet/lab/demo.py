@@ -107,8 +107,9 @@ def can_probe() -> bool:
 def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
     """Create a client and a pod, and measure each setup. ``progress`` is called with each setup's name as it starts.
 
-    Needs root. Probes are skipped without scapy. Raises UnsupportedError if the backend is unavailable, and ToolError
-    if a server fails to start.
+    Needs root. If scapy is installed, the rules are also checked with test packets.
+
+    Raises UnsupportedError if the backend is unavailable, and ToolError if a server fails to start.
     """
     rows = []
     with Topology(Layout()) as topology:

@@ -111,6 +111,7 @@ def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult])
     scenario, variants = result.scenario, group_by_variant(result)
     if scenario.problem_variant:
         problem, fix = find_problem_and_fix(result, all_variants)
+        # A variant that was not run is None. Its panel then gets only the variant's name.
         panels = _panel("Problem", scenario.symptom, problem or scenario.problem_variant)
         panels += _panel("Fix", scenario.fix, fix or scenario.fix_variant)
         shown_variants = [problem, fix]

@@ -251,13 +251,13 @@ class Testbed:
 
     def _start_resolvers(self) -> None:
         """Start two DNS servers: a stand-in for the sidecar's DNS proxy, and an upstream resolver outside the pod."""
-        uid = self.settings().uid
-        upstream_hosts = list(ADDRESSES["resolver"].values())
-        for name, namespace, port, hosts, owner in (
-            ("dns-proxy", "pod", 15053, list(ADDRESSES["loopback"].values()), uid),
-            ("upstream", "client", 53, upstream_hosts, None),
+        sidecar_uid = self.settings().uid
+        upstream_addresses = list(ADDRESSES["resolver"].values())
+        for name, namespace, port, listen_addresses, run_as_uid in (
+            ("dns-proxy", "pod", 15053, list(ADDRESSES["loopback"].values()), sidecar_uid),
+            ("upstream", "client", 53, upstream_addresses, None),
         ):
-            config = json.dumps({"name": name, "port": port, "hosts": hosts, "uid": owner})
+            config = json.dumps({"name": name, "port": port, "hosts": listen_addresses, "uid": run_as_uid})
             command = module_command("meshnet.lab.resolver", config)
             self.applications[name] = self._stack.enter_context(start(name, command, self.topology[namespace]))
 

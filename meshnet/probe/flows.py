@@ -62,7 +62,10 @@ class Probe:
 
 
 def generate_probes(spec: Spec, layout: NetworkLayout) -> tuple[Probe, ...]:
-    """Return one probe per distinct test flow. The spec's namespace-dependent defaults must already be filled in."""
+    """Return one probe per distinct test flow.
+
+    The spec must already contain the node's addresses and the DNS resolvers, if it uses them.
+    """
     probes: dict[Flow, Probe] = {}
     for name, flow, link_index in _named_flows(spec, layout):
         probes.setdefault(flow, Probe(name, flow, predict(spec, flow), link_index))

@@ -52,9 +52,10 @@ def _compute_changes(host: Host, plan: Plan, observed: Observed, *, rewrite: boo
         return changes
     from meshnet.reconciler.connections import count_broken_connections
 
-    old_backends = [name for name in observed.managed.backends if plan.backends and name not in plan.backends]
+    installs_rules = bool(plan.backends)  # false when removing everything
+    old_backends = [name for name in observed.managed.backends if installs_rules and name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
-    if plan.backends and (count := count_broken_connections(observed.managed, plan, host.connections)):
+    if installs_rules and (count := count_broken_connections(observed.managed, plan, host.connections)):
         notices.append(
             f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"

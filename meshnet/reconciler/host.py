@@ -93,7 +93,7 @@ class Host:
         tables = []
         for listing in list_tables(managed):
             observed = normalise_table(listing)
-            if observed.table.name not in created_by_meshnet:
+            if observed.table.name not in created_by_meshnet:  # label the table as created by Istio
                 observed = replace(observed, table=replace(observed.table, extras=(ADOPTED_MARKER,)))
             tables.append(observed)
         return tuple(tables), foreign

@@ -115,8 +115,8 @@ def _find_policy_rules(
 ) -> list[PolicyRule]:
     """Return the fwmark policy rules that istio-iptables added, including duplicates from repeated runs.
 
-    A rule is normally recognised by a mark that Istio's chains use. Those chains may already have been deleted, so with
-    ``has_istio_route``, a rule that points to Istio's default routing table counts too.
+    A rule is recognised by a mark that Istio's chains use. If Istio's routing table still contains its local route
+    (``has_istio_route``), rules that point to that table count too. This works even after the chains were deleted.
     """
     fwmark_rules = [
         (rule, rule.mark.number)

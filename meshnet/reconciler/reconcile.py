@@ -92,7 +92,9 @@ def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list
     for entry in sorted(plan.routing, key=_routing_order):
         if installed_counts.get(entry):
             installed_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
-        elif entry not in installed_counts and not _is_set_by_another_program(entry, observed, installed_counts):
+        elif entry not in installed_counts and not _is_set_by_another_program(
+            entry, observed, managed=installed_counts
+        ):
             missing.append(entry)
     surplus = [entry for entry, count in installed_counts.items() for _ in range(count)]
     surplus.sort(key=_routing_order, reverse=True)
@@ -292,7 +294,7 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
             for planned, installed in zip(positioned_entries, old_entries, strict=False)
             if foreign.hook == hook and planned.position <= foreign.position < installed.position
         ]
-        yield from lines[:1]
+        yield from lines[:1]  # one line per chain is enough
 
 
 def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:

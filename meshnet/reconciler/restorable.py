@@ -70,5 +70,5 @@ def restorable_nft(table: NftTable) -> NftTable | None:
             for chain in table.chains
             if chain.name in safe_chains
         ),
-        extras=(),
+        extras=(),  # drop table flags and any other objects
     )

@@ -108,8 +108,10 @@ class Session:
     def apply(self, spec: Spec, *, rewrite: bool = False) -> Receipt:
         """Apply a spec with the chosen backend, and remove meshnet's rules from all other backends.
 
-        With ``rewrite``, write the tables even if they are already up to date. If the attempt fails and the namespace
-        doesn't need IPv6, retry with IPv4 only. On failure, rolls back and raises MeshnetError.
+        With ``rewrite``, write the tables even if they are already up to date.
+
+        A failed attempt is rolled back. If the namespace doesn't need IPv6, a second attempt uses IPv4 only. Raises
+        MeshnetError if no attempt succeeds.
         """
         from meshnet.reconciler.apply import apply
 

@@ -28,7 +28,7 @@ DEFAULT_MAX_ELEMENTS = 65536
 
 
 class SetRegistry:
-    """The ipsets that a program's rules use, in order of first use. Equal lists share one set."""
+    """The ipsets that the rendered rules refer to, in order of first use. Equal lists share one set."""
 
     def __init__(self) -> None:
         self._name_cache: dict[tuple[int, Family], tuple[Ranges, str]] = {}

@@ -21,10 +21,10 @@ def render_transaction(desired: Iterable[NftTable], current: Iterable[NftTable] 
     An existing table is flushed and refilled. Recreating its base chains would let a few packets bypass both the old
     and the new rules (about 1 in 10,000 connections in tests).
 
-    A table that another tool has added to is deleted and recreated instead. This keeps untrusted names out of the
-    script.
+    If a table contains another tool's rules or objects, it is deleted and recreated instead, so that the script
+    never has to mention their untrusted names.
 
-    Apply ``render_missing_sets`` first, because the kernel activates new rules just before it fills new sets.
+    Run the script from ``render_missing_sets`` before this one. Otherwise the new rules would briefly see empty sets.
     """
     tables = tuple(desired)
     current_by_name = {table.name: table for table in current}

@@ -84,8 +84,11 @@ def base_chain_header(table: TableName, hook: Hook) -> str:
     mangle OUTPUT needs the ``route`` type, the only one that reroutes a packet when its mark changes. The priority is
     numeric because nft 1.0.6 accepts the name ``dstnat`` only for prerouting.
     """
-    chain_type = "nat" if table == "nat" else "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
-    priority = NAT_PRIORITIES[hook] if table == "nat" else PRIORITIES[table]
+    if table == "nat":
+        chain_type, priority = "nat", NAT_PRIORITIES[hook]
+    else:
+        chain_type = "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
+        priority = PRIORITIES[table]
     return f"type {chain_type} hook {hook.lower()} priority {priority}; policy accept;"
 
 

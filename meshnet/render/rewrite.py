@@ -81,7 +81,8 @@ def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
         expressions = [f"meta nfproto ipv{context.family}", *expressions]
     counter = ["counter"] if " counter " in f" {text}" else []
     comment = [f'comment "{rule.comment}"'] if rule.comment else []
-    if not families or not is_quotable(rule.comment):
+    has_conflicting_families = not families  # the rule requires both IPv4 and IPv6
+    if has_conflicting_families or not is_quotable(rule.comment):
         return placeholder
     return " ".join([*expressions, *counter, target, *comment])
 

@@ -93,7 +93,7 @@ def _run_in_sandbox(function: pytest.Function, rules: AccessRules) -> tuple[dict
     sys.stderr.flush()
     pid = os.fork()
     if pid == 0:
-        _supervise(function, rules, outcome_fd, refusals_fd)
+        _supervise(function, rules, outcome_fd, refusals_fd)  # never returns
     os.waitpid(pid, 0)
     crash_outcome = {"status": "failed", "message": "the test process exited or crashed before the test finished"}
     return _read_json(outcome_fd) or crash_outcome, sorted(set(_read_json(refusals_fd) or ()))

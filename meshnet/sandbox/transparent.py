@@ -46,7 +46,7 @@ def command_spec(spec: Spec) -> Spec:
 
 
 def proxy_spec(spec: Spec, listener_port: int) -> Spec:
-    """Return the spec for the proxy's namespace, which redirects the command's connections to ``listener_port``."""
+    """Return the spec to apply in the proxy's namespace. Inbound connections are redirected to ``listener_port``."""
     inbound = Inbound(
         mode="redirect",
         port=port(listener_port),
@@ -62,7 +62,7 @@ def start(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], Non
     """Start the proxy in ``namespace`` and return its pid. ``prepare`` is called in the new process before exec.
 
     The caller later execs the user's command, which should not inherit the proxy as a child. The proxy is therefore
-    double-forked, and the main meshnet process adopts it as a subreaper.
+    double-forked, and becomes a child of the main meshnet process, which is a subreaper.
     """
     read_fd, write_fd = os.pipe()
     pid = os.fork()

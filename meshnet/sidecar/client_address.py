@@ -209,5 +209,5 @@ def _client_endpoint(family: Family, address: int, port: int) -> Endpoint:
     """Return the endpoint for an address from a header. Raises NotAllowed if it is loopback, multicast or reserved."""
     family, address = _unmap_ipv4(family, address)
     if any(cidr.contains(family, address) for cidr in INVALID_CLIENT_CIDRS):
-        raise NotAllowed("header reports a loopback, multicast or reserved client address")
+        raise NotAllowed("the load balancer reported a loopback, multicast or reserved client address")
     return Endpoint(format_address(family, address), port)

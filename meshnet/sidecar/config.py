@@ -127,7 +127,7 @@ class Settings:
         return self.connect_to == "loopback" and any(ports.covers(port) for ports in self.loopback_ports)
 
     def passthrough_address(self, family: Family) -> str:
-        """Return the address to connect to the application from, if the client's address is not preserved."""
+        """Return the source address for connections to the application when the client's address is not preserved."""
         return self.passthrough4 if family == 4 else self.passthrough6
 
     def to_json(self) -> str:

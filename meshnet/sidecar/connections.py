@@ -81,6 +81,7 @@ class Connection:
         self.sent = self.received = 0
         self.refusal_reason: str | None = None
         self.error: str | None = None
+        # All open connections from the same client, least recently used first.
         self._client_queue: OrderedDict[Connection, None] = NO_CONNECTIONS
 
     @property

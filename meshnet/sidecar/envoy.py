@@ -302,7 +302,7 @@ def _use_forwarded_for(config: Config, settings: Settings) -> None:
         {"name": "envoy.http.original_ip_detection.xff", "typed_config": detection}
     ]
     if settings.original_source:
-        # The listener's original_src filter runs before any header is read, so the HTTP version is needed too.
+        # The original_src listener filter cannot see headers, so add the original_src HTTP filter as well.
         original_src = {
             "@type": TYPE_URL_PREFIX + "extensions.filters.http.original_src.v3.OriginalSrc",
             "mark": settings.inbound_mark,

@@ -76,6 +76,6 @@ def _check_spec_supported(spec: Spec) -> None:
     if spec.inbound.client_address != "connection":
         raise UsageError(
             f"--envoyfilter does not support `inbound.clientAddress: {spec.inbound.client_address}`, because "
-            "Istio would accept the header from any peer, not only from inbound.trustedPeers",
+            "Istio would let any peer report a client address, not only inbound.trustedPeers",
             hint="remove inbound.clientAddress from the spec, or run meshnet envoy without --envoyfilter",
         )

@@ -77,7 +77,7 @@ class Relay:
         self._loop = asyncio.get_running_loop()
         self._epoll = select.epoll()
         self._loop.add_reader(self._epoll.fileno(), self._handle_events)
-        self._sides: dict[int, Side] = {}
+        self._sides: dict[int, Side] = {}  # the client side and upstream side of each connection, by file descriptor
         self._backlog: dict[Side, None] = {}  # ordered set of sides that were paused and may have more data to read
         self._buffer = memoryview(bytearray(CHUNK_BYTES))
 

@@ -278,7 +278,8 @@ class _Search:
 
     def _original_position(self, position: RulePosition) -> RulePosition:
         """Convert a position in the merged rule set to a position in the original."""
-        sequence_number = self._rules[position].line  # set by _number_rules, starting at 1
+        # Before merging, the rules were numbered 1, 2, 3 and so on. That number is stored in Rule.line.
+        sequence_number = self._rules[position].line
         return self._original_positions[sequence_number - 1]
 
     def _find_shadowed_in_runs(self) -> Iterator[UnreachableRule]:

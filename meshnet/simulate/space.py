@@ -187,6 +187,7 @@ class MatchedValues:
         mark_values = [values for values in all_values if isinstance(values, MaskedValues)]
         rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers}
         masks = {FULL_MASK, *(values.mask for values in mark_values)}
+        # The (value, mask) tests that the rules effectively apply to the mark that a packet starts with.
         comparisons = _initial_mark_comparisons(rule_marks, masks)
         candidates = sorted({mark for mark, _ in comparisons | rule_marks})
         with_other_bits_set = [mark | (~mask & FULL_MASK) for mask in sorted(masks) for mark in candidates]

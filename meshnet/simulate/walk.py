@@ -171,16 +171,15 @@ class Pod:
                 if route is None
                 else f"the route to the destination has type {route.kind}"
             )
-        link = "lo" if route.kind == "local" else route.link
-        if packet.family == 4 and link != "lo" and routing.is_loopback(packet.source):
-            interface = routing.links.get(link)
+        interface_name = "lo" if route.kind == "local" else route.link
+        if packet.family == 4 and interface_name != "lo" and routing.is_loopback(packet.source):
+            interface = routing.links.get(interface_name)
             if interface is None or not interface.route_localnet:
-                packet.note(f"{route}: loopback source not allowed, {link} has route_localnet=0")
-                return f"packets from 127.0.0.0/8 cannot leave via {link} because route_localnet is 0"
+                packet.note(f"{route}: loopback source not allowed, {interface_name} has route_localnet=0")
+                return f"packets from 127.0.0.0/8 cannot leave via {interface_name} because route_localnet is 0"
         packet.route = route
-        packet.out_interface = (
-            packet.out_interface or link
-        )  # after rerouting, OUTPUT rules still see the first interface
+        if not packet.out_interface:  # rerouting doesn't change the interface that OUTPUT rules see
+            packet.out_interface = interface_name
         packet.note(str(route))
         return ""
 
@@ -345,6 +344,7 @@ class Pod:
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
         packet.hook, packet.out_interface = "FORWARD", route.link
+        # FORWARD has no conntrack or NAT step, so all of its chains run in a single stage.
         if rules is not None and (stopped := self._run_stage(packet, rules, "tracked")):
             return stopped
         stopped = self._postrouting(packet, rules)
@@ -376,7 +376,7 @@ class Pod:
     def _disposition(self, result: PacketResult, port: int) -> Disposition:
         """Classify a result for the user, for example as "direct", "inbound-proxy" or "dropped".
 
-        ``port`` is the port that the packet reached. ``packet.redirected`` means that a rule redirected it.
+        ``port`` is the port that the packet reached.
         """
         match result.end:
             case "undecided":

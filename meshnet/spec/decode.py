@@ -140,26 +140,29 @@ class Decoder:
         self._check_length(node, path, shape.max_items)
         return self._decode_items(lambda item, item_path: self._decode_list_entry(shape, item, item_path), node, path)
 
-    def _decode_list_entry(self, shape: SectionList, node: Node, path: str) -> object:
+    def _decode_list_entry(self, list_definition: SectionList, node: Node, path: str) -> object:
         """Decode one entry of a list of mappings, checking that it has the required keys."""
         if not isinstance(node, Mapping):
             raise self._report(
                 node.line,
                 path,
                 f"expected a mapping, got {describe_node(node)}",
-                f"use an entry such as {_format_example(shape)}",
+                f"use an entry such as {_format_example(list_definition)}",
             )
         initial_problem_count = len(self.problems)
-        entries = self._nodes_by_key(node, path, [field.key for field in shape.entry_section.fields])
-        for key in shape.required_keys:
-            if key not in entries:
+        nodes_by_key = self._nodes_by_key(node, path, [field.key for field in list_definition.entry_section.fields])
+        for key in list_definition.required_keys:
+            if key not in nodes_by_key:
                 self._report(
-                    node.line, f"{path}.{key}", "missing required field", f"add it, as in {_format_example(shape)}"
+                    node.line,
+                    f"{path}.{key}",
+                    "missing required field",
+                    f"add it, as in {_format_example(list_definition)}",
                 )
-        values = self._decode_fields(shape.entry_section, entries, path)
+        values = self._decode_fields(list_definition.entry_section, nodes_by_key, path)
         if len(self.problems) > initial_problem_count:
             raise SpecError(path)
-        return shape.entry_section.factory(**values)
+        return list_definition.entry_section.factory(**values)
 
     def _check_length(self, node: ListNode, path: str, max_items: int) -> None:
         if len(node.items) > max_items:

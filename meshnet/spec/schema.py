@@ -191,6 +191,7 @@ def _list_entry_schema(shape: SectionList) -> dict[str, Any]:
 
 
 def _scalar_list_schema(shape: ScalarList) -> dict[str, Any]:
+    """Return the schema for a list field. Some fields also accept a keyword, such as "*", instead of a list."""
     items = {"$ref": f"#/$defs/{shape.scalar_type.key}"}
     value_schema: dict[str, Any] = {"type": "array", "items": items, "maxItems": shape.max_items, "uniqueItems": True}
     if shape.min_items:

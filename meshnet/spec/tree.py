@@ -199,4 +199,4 @@ def _describe_syntax_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int,
             "missing value or unbalanced bracket",
             'check for an extra comma or bracket, or an IPv6 address that needs quotes, as in ["::6"]',
         )
-    return (line, f"invalid YAML ({printable(reason, 160)})", "check the indentation, quotes and brackets")
+    return (line, f"invalid YAML ({printable(reason, max_length=160)})", "check the indentation, quotes and brackets")

@@ -73,6 +73,7 @@ def add_mark_rules(draft: Draft) -> None:
     marked: list[Match] = [TCP, has_mark(mark)]
     spec_field = "inbound.originalSource"
     draft.add_to_hook("mangle", "PREROUTING", "in.source.save", marked, SaveMark(mark.mask, mark.mask), spec_field)
+    # Packets on lo that already have the inbound mark must keep it, so they skip the rules below.
     on_lo: list[Match] = [TCP, TO_LOOPBACK_INTERFACE, has_mark(mark)]
     draft.add_to_hook("mangle", "OUTPUT", "out.source.done", on_lo, Return(), spec_field)
     for suffix, owner_field, owner in sidecar_owners(spec):

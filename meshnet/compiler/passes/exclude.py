@@ -108,7 +108,7 @@ def _exclude_users(
 
 
 def _traffic_matches(entry: UserExclusion, chain_transports: tuple[Transport, ...]) -> list[tuple[str, list[Match]]]:
-    """Return (rule id suffix, protocol and port matches) for each rule that a user exclusion needs."""
+    """Return (rule id suffix, protocol and port matches) for each rule that an ``excludeUsers`` entry needs."""
     if entry.ports == "*" and entry.transport == "all":
         return [("", [])]  # a single rule that covers all traffic
     ports: list[Match] = [] if entry.ports == "*" else [destination_ports(entry.ports)]

@@ -64,7 +64,7 @@ def add_loopback_rules(draft: Draft) -> None:
                 )
     cidrs_by_family = draft.group_by_family(intercepted_loopback_cidrs(draft.spec))
     if any(family == 4 for family, _ in cidrs_by_family):
-        # outbound.loopbackCidr is reserved for the application, even if outbound.cidrs covers it.
+        # Exclude outbound.loopbackCidr (127.0.0.1 by default), even if outbound.cidrs covers it.
         to_application: list[Match] = [destination((outbound.loopback_cidr,))]
         draft.add(chain, "out.loopback.application", to_application, Return(), "outbound.loopbackCidr", family=4)
     for family, cidrs in cidrs_by_family:
@@ -77,7 +77,7 @@ def add_loopback_rules(draft: Draft) -> None:
 def intercept(draft: Draft) -> None:
     """Intercept outbound traffic from the pod's processes."""
     if not excludes_all_processes(draft.spec):
-        _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
+        _add_redirects(draft, ("nat", OUTPUT_CHAIN), id_prefix="out")
 
 
 def intercept_guests(draft: Draft) -> None:

@@ -110,7 +110,7 @@ def range_from_iptables(options: list[Option], family: Family) -> Iterable[Match
 
 @parses_nft_match("ip saddr", "ip daddr", "ip6 saddr", "ip6 daddr")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
-    """Parse an address match. Even when negated, it restricts the rule to the address's IP family."""
+    """Parse an address match. ``ip`` limits the rule to IPv4 and ``ip6`` to IPv6, even if the match is negated."""
     protocol, field = tokens.keywords
     family: Family = 4 if protocol == "ip" else 6
     tokens.restrict_family(family)

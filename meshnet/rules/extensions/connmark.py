@@ -239,7 +239,9 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     """Parse ``-j CONNMARK``, which sets, saves or restores a mark."""
     del family
     saves, restores = "--save-mark" in options, "--restore-mark" in options
-    if saves == restores:  # neither option, or both (which the next line rejects)
+    if saves and restores:
+        raise UnknownSyntax
+    if not saves and not restores:
         return SetConnectionMark(*parse_iptables_mark_update(options))
     check_options(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
     default_mask = options.get("--mask", hex(FULL_MASK))

@@ -38,13 +38,13 @@ class InSet(Match):
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a packet test. Its result is undecided if the set is unknown or has an unsupported type."""
         ipset = simulator.sets.get(self.name)
-        tokens = ("set", self.name, *self.sides)
+        match_id = ("set", self.name, *self.sides)
         if (
             ipset is None
             or not set(ipset.dimensions) <= {"ip", "net", "port"}
             or len(self.sides) < len(ipset.dimensions)
         ):
-            return simulator.opaque_test(tokens, self.negated)
+            return simulator.opaque_test(match_id, self.negated)
         is_source = self.sides[0] == "src"
         if ipset.dimensions in (("net",), ("ip",)):
             return simulator.field_test(
@@ -55,7 +55,7 @@ class InSet(Match):
             # A packet without ports is never in the set, so it matches only if the match is negated.
             return simulator.field_test(field, RangeSet(ipset.port_ranges), self.negated, if_missing=self.negated)
         return simulator.opaque_test(
-            tokens, self.negated, lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
+            match_id, self.negated, lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
         )
 
 

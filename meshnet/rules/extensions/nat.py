@@ -136,7 +136,8 @@ def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 @parses_iptables_target("SNAT")
 def snat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    if "--to-source" not in check_options(options, "--to-source", *FLAGS):
+    check_options(options, "--to-source", *FLAGS)
+    if "--to-source" not in options:
         raise UnknownSyntax
     return _parse_translation(options["--to-source"], "SNAT", family, _nat_flags(options))
 

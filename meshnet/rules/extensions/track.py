@@ -104,7 +104,7 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
 @parses_iptables_target("NOTRACK")
 def notrack_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    check_options(options)  # NOTRACK takes none
+    check_options(options)  # NOTRACK accepts no options
     return Track(notrack=True)
 
 

@@ -77,7 +77,8 @@ def spec_from_options(
     spec = _build_spec(reader, profile, families)
     if not reader.problems:
         for conflict in find_conflicts(spec):
-            option = OPTION_BY_FIELD.get(conflict.path.partition("[")[0], "")
+            path_without_index, _, _ = conflict.path.partition("[")
+            option = OPTION_BY_FIELD.get(path_without_index, "")
             location = reader.label(option) if option else conflict.path
             reader.problems.append(f"{location}: {conflict.message}: {conflict.hint}")
     if reader.problems:
@@ -220,7 +221,7 @@ class _OptionReader:
         except InvalidValue as error:
             from meshnet.spec.nodes import printable
 
-            self.problems.append(f"{self.label(name)}: {printable(error.message, 160)}: {error.hint}")
+            self.problems.append(f"{self.label(name)}: {printable(error.message, max_length=160)}: {error.hint}")
             return default
 
 

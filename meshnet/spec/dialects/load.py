@@ -63,7 +63,7 @@ def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars:
 
 
 def _with_file_name(file_name: str, load: Callable[[], T]) -> T:
-    """Return ``load()``, prefixing each problem with the file name if it raises SpecError."""
+    """Return ``load()``. If the call raises SpecError, prefix each problem with the file name."""
     try:
         return load()
     except SpecError as error:

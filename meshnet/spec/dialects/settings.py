@@ -35,7 +35,8 @@ class SettingsReader:
         """Record a problem, unless it is a duplicate or ``MAX_PROBLEMS`` has been reached."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
-        parts = (printable(location, 160), printable(message, 160), hint)  # hints never contain user input
+        # The hint needs no escaping, because it never contains user input.
+        parts = (printable(location, max_length=160), printable(message, max_length=160), hint)
         problem = ": ".join(part for part in parts if part)
         if problem not in self.problems:
             self.problems.append(problem)

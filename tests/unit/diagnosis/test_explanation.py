@@ -109,7 +109,7 @@ def test_summary_names_port_only_after_redirect(fields: dict[str, Any], expected
 def test_app_sees_is_set_only_for_direct_delivery(family: int, source: str) -> None:
     direct = trace(family, source=number(source))
     assert describe_trace(direct, NO_RULES).app_sees == source
-    assert describe_trace(replace(direct, captured=True), NO_RULES).app_sees is None
+    assert describe_trace(replace(direct, redirected=True), NO_RULES).app_sees is None
     assert describe_trace(replace(direct, end="dropped"), NO_RULES).app_sees is None
 
 

@@ -86,12 +86,12 @@ def test_header_can_arrive_byte_by_byte() -> None:
         (
             BALANCER,
             b"PROXY TCP4 127.0.0.1 10.0.0.1 4000 80\r\n",
-            "header reports a loopback, multicast or reserved client address",
+            "the load balancer reported a loopback, multicast or reserved client address",
         ),
         (
             BALANCER,
             b"PROXY TCP6 ::ffff:127.0.0.1 ::1 4000 80\r\n",
-            "header reports a loopback, multicast or reserved client address",
+            "the load balancer reported a loopback, multicast or reserved client address",
         ),
         (UNTRUSTED, HEADER, "PROXY header from an untrusted peer"),
     ],
