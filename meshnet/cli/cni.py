@@ -65,6 +65,8 @@ def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> i
     By default this changes the network that Kubernetes pods use: the one whose file name sorts first. A podman or
     nerdctl network is changed only if you select it with --network. Exits with code 1 if there is no usable network.
 
+    To copy the plugin to the node too, build it with `make cni-binary` and pass the resulting directory to --packed.
+
     \b
     Examples:
       meshnet cni install --packed dist/meshnet-cni --dry-run

@@ -30,7 +30,7 @@ def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) 
 
     proxy_kind = choose_sidecar(sidecar)
     if not can_probe():
-        output.print_stderr(f"skipping the rule checks: scapy is not installed ({pip_install_hint('scapy')})")
+        output.print_stderr(f"skipping the test packets: scapy is not installed ({pip_install_hint('scapy')})")
     result = run(backend, proxy_kind, lambda name: output.print_stderr(f"… {name}"))
     output.print_result(result, output_format)
     return EXIT_OK if result.ok else EXIT_NEGATIVE

@@ -97,7 +97,9 @@ def choose_target_network(paths: NodePaths) -> Network:
         )
     else:
         hints += _other_distribution_hints(paths) or [SETUP_HINT]
-    raise NotReady(f"{directory}/{network.file} is {network.unsuitable_reason} and was not changed", "\n".join(hints))
+    raise NotReady(
+        f"{directory}/{network.file} is {network.unsuitable_reason}, so meshnet did not change it", "\n".join(hints)
+    )
 
 
 def count_dependent_containers(root: str) -> int:
@@ -133,7 +135,7 @@ def _read_network(directory: str, file: str) -> Network:
         return Network(file)
     if not isinstance(data, dict):
         return Network(file)
-    entries = data.get("plugins", [data])  # a .conf file is itself the only plugin
+    entries = data.get("plugins", [data])  # a .conf file describes one plugin, and has no "plugins" list
     plugins = [plugin for plugin in entries if isinstance(plugin, dict)] if isinstance(entries, list) else []
     types = tuple(plugin["type"] for plugin in plugins if isinstance(plugin.get("type"), str))
     name = data.get("name")

@@ -104,7 +104,7 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
     namespace, name, uid = _pod_identity(pod)
     if namespace in config.exclude_namespaces:
         return None
-    report = PodReport(namespace, name, state="captured")
+    report = PodReport(namespace, name, state="captured")  # the state of a pod whose rules are correct
     try:
         spec = decide_from_manifest(config, pod, f"{namespace}/{name}", source="the pod's manifest").spec
         if spec is None:
@@ -117,10 +117,10 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
             return report
         state: State = "drifted"
         if apply:
-            remaining = _run_in_sandboxes(
+            remaining_drift = _run_in_sandboxes(
                 sandbox_index, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
             )
-            state, drift = ("drifted", remaining) if remaining else ("repaired", drift)
+            state, drift = ("drifted", remaining_drift) if remaining_drift else ("repaired", drift)
         summary = drift[0] if len(drift) == 1 else f'{len(drift)} differences, such as "{drift[0]}"'
         return replace(report, state=state, details=summary)
     except MeshnetError as error:
@@ -140,7 +140,7 @@ def _enforce_policy(
         if policy != "delete" or report is None or report.state != "drifted":
             return report
         if reason := evictor.evict(api, pod):
-            return replace(report, details=f"not deleted because {reason} ({report.details})")
+            return replace(report, details=f"{report.details}; not deleted because {reason}")
         return replace(report, state="deleted")
     except CniError as error:
         if report is None:

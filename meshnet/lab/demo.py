@@ -31,10 +31,10 @@ CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FA
 PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
 TABLE_HEADER = (
     "rules in the pod",
-    "application sees (IPv4)",
-    "(IPv6)",
+    "app sees (IPv4)",
+    "app sees (IPv6)",
     "requests proxied",
-    "rule checks",
+    "test packets OK",
     "as expected",
 )
 WITHOUT_RULES = "without rules"

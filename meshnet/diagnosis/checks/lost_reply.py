@@ -69,7 +69,7 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
         return suggest_exemption(context, sidecar, group.culprit)
     if group.culprit is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
         rule_text = context.choose_syntax("-p tcp -m conntrack --ctdir REPLY -j RETURN", "ct direction reply return")
-        return f"exempt replies by inserting this before {group.culprit}: {rule_text}"
+        return f"exempt replies: insert '{rule_text}' before {group.culprit}"
     if not sidecar.uses_client_address:
         return "run with -v to see why the reply's addresses are not translated back after NAT"
     mark = f"{sidecar.mark:#x}"

@@ -121,7 +121,7 @@ def suggest_exemption(context: CheckContext, sidecar: SidecarBehaviour, location
     if sidecar.uses_client_address and sidecar.mark:
         mark = f"{sidecar.mark:#x}"
         rule_text = context.choose_syntax(f"-m mark --mark {mark} -j RETURN", f"meta mark {mark} return")
-        return f"exempt the sidecar's mark by inserting this {position}: {rule_text}"
+        return f"exempt the sidecar's mark: insert '{rule_text}' {position}"
     uid = sidecar.uid
     rule_text = context.choose_syntax(f"-m owner --uid-owner {uid} -j RETURN", f"meta skuid {uid} return")
-    return f"run the sidecar as an exempt uid, or exempt its uid by inserting this {position}: {rule_text}"
+    return f"run the sidecar as an exempt uid, or exempt its uid: insert '{rule_text}' {position}"

@@ -79,7 +79,7 @@ def test_missing_probes_are_explained(
     code, _, err = run_cli("demo", "--sidecar", "envoy")
     assert code == 0
     assert (
-        f"skipping the rule checks: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
+        f"skipping the test packets: scapy is not installed ({sys.executable} -m pip install scapy)" in err.splitlines()
     )
 
 

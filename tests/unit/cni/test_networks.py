@@ -73,7 +73,7 @@ def error_lines(root: Path, name: str = "", directory: str = CONF_DIR) -> list[s
 def test_podman_network_is_not_chosen_by_default(root: Path) -> None:
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     problem, podman_hint, cluster_hint = error_lines(root)
-    assert problem == f"{root}{CONF_DIR}/87-podman-bridge.conflist is a podman network and was not changed"
+    assert problem == f"{root}{CONF_DIR}/87-podman-bridge.conflist is a podman network, so meshnet did not change it"
     assert "--network podman" in podman_hint
     assert "set up the cluster network first" in cluster_hint
     assert choose_target_network(NodePaths(root=str(root), network="podman")).owner == "podman"

@@ -135,7 +135,7 @@ def test_report_explains_why_a_pod_was_not_deleted(node: Node) -> None:
     node.start_pod("web")
     node.manifests[0]["metadata"]["ownerReferences"] = []
     assert node.repair("delete") == {"web": "drifted"}
-    assert node.reports[0].details == "not deleted because it has no controller to recreate it (+ rules of web)"
+    assert node.reports[0].details == "+ rules of web; not deleted because it has no controller to recreate it"
 
 
 @pytest.mark.parametrize("policy", ["report", "apply"])
