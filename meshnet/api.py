@@ -248,7 +248,8 @@ def doctor(
 
     Without ``rules``, inspect the namespace's rules, routes, listening sockets and proxy. Nothing is changed.
     ``envoy_config`` is a file with Envoy's ``/config_dump``, which is otherwise fetched from Envoy's admin port.
-    With ``thorough``, also search for unreachable rules.
+    ``pod`` overrides assumptions about the pod, such as the sidecar's uid. With ``thorough``, also search for
+    unreachable rules.
 
         for finding in meshnet.doctor(netns="pod"):
             print(finding.summary, finding.fix)
@@ -456,7 +457,7 @@ def load_subject(
 
 
 def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> Subject:
-    """Load and combine an iptables-save file and an ip6tables-save file. Either may be None."""
+    """Load an iptables-save file and an ip6tables-save file as one subject for analysis. Either may be None."""
     from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 
     _reject_double_stdin(ipv4_file, ipv6_file)

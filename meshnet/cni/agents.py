@@ -49,7 +49,7 @@ class Agent:
         fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=self._directory)
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.replace(temp_path, f"{self._directory}/{LEADER_FILE}")
-        self.resign()  # release the previous leader file, if this agent locked one
+        self.resign()  # if this agent has been leader before, close its old lock file
         self._lock_fd = fd
 
 

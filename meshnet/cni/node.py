@@ -26,9 +26,10 @@ STATUS_VERSION = "1.1.0"
 
 
 def parse_entry(text: str, source: str) -> dict[str, Any]:
-    """Parse and validate the plugin's JSON configuration. ``source`` names the file in error messages.
+    """Parse and validate the JSON entry that configures the plugin in a CNI network.
 
-    Raises SpecError if it is invalid. An invalid configuration must not be installed: no pod could start.
+    ``source`` names the file in error messages. Raises SpecError for an invalid entry, which would stop all pods from
+    starting if it were installed.
     """
     try:
         entry = decode_config(text.encode())
@@ -39,7 +40,7 @@ def parse_entry(text: str, source: str) -> dict[str, Any]:
         parse_config("ADD", full_config)
     except CniError as error:
         raise SpecError([f"{source}: {error}"]) from None
-    load_data(entry.get("interception") or {}, f"{source}: interception")
+    load_data(entry.get("interception") or {}, f"{source}: interception")  # validates the spec
     return entry
 
 
@@ -71,7 +72,7 @@ def installed_config(paths: NodePaths) -> Config:
 def credentials_path(config: Config, root: str) -> str:
     """Return the path of the API credentials: this pod's service account, or else the plugin's kubeconfig.
 
-    ``root`` is where the node's file system is mounted. Raises ToolError if neither is available.
+    ``root`` is where the node's file system is mounted. Raises ToolError if there are no credentials.
     """
     if account := in_cluster_account_dir():
         return account

@@ -88,7 +88,7 @@ def execute_step(step: Step) -> None:
             os.replace(step.path, step.target)
             _sync(os.path.dirname(step.target))
         case Remove():
-            _remove(step.path, wait_seconds=MAX_PLUGIN_RUN_SECONDS)
+            _remove(step.path, wait_seconds=MAX_PLUGIN_RUN_SECONDS)  # a running plugin may still need these files
         case CopyPlugin():
             _copy_plugin(step)
 

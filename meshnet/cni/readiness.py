@@ -71,7 +71,7 @@ def _trial_specs(config: Config, families: tuple[Family, ...]) -> list[Spec]:
     has_per_pod_settings = bool(config.kubeconfig) or config.annotations is not None
     if config.interception is not None and not has_per_pod_settings:
         spec, _ = load_configured_spec(config)
-        # Keep only the CIDRs in excludeSources. The keyword "node" needs a route from the node, which is missing here.
+        # Remove "node" from excludeSources, because the temporary namespace is not connected to the node.
         spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=spec.inbound.excluded_cidrs))
         return [replace(spec, families=families) if spec.families == "auto" else spec]
     tproxy_spec = Spec(families=families, dns=Dns("all"))

@@ -80,7 +80,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
         return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
-    if not annotations:  # kubelet annotates every pod, so this runtime does not pass annotations
+    if not annotations:  # some runtimes don't pass annotations to plugins, so there is no fallback
         return decide_from_manifest(config, _fetch_manifest(config, identity), pod, source="the pod's manifest")
     source = "the pod's manifest"
     try:

@@ -85,9 +85,9 @@ def check(request: Request, config: Config, logger: Logger) -> str:
     if drift:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
-        overflow = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
+        truncation_note = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
         message = f"the pod's rules have changed: {count} (+ missing, - unexpected), starting with: {lines[0]}"
-        raise CniError(DRIFTED, message, "\n".join([*lines, *overflow]))
+        raise CniError(DRIFTED, message, "\n".join([*lines, *truncation_note]))
     return ""
 
 

@@ -80,6 +80,6 @@ def needs_localnet(spec: Spec) -> bool:
 def excludes_all_processes(spec: Spec) -> bool:
     """Return whether ``outbound.groups`` is empty, which exempts every process from interception.
 
-    The rule for unlisted groups then matches all packets, so callers must not add rules after it.
+    The outbound chains then contain an unconditional RETURN, so any rule added after it would be unreachable.
     """
     return spec.outbound.groups == ()

@@ -86,7 +86,7 @@ class Draft:
         return [(family, tuple(group)) for family, group in by_family.items() if group]
 
     def finish(self) -> Program:
-        """Return the finished Program for the meshnet profile.
+        """Return the finished Program for a spec with ``profile: meshnet``.
 
         Unused chains are removed, and jumps from PREROUTING and OUTPUT to meshnet's chains are added.
         """

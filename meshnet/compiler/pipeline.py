@@ -36,7 +36,7 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
             raise SpecError(
                 [
                     "inbound.excludeSources: 'node' is listed, but the node's IP addresses are unknown; "
-                    f"set the environment variable {NODE_VARIABLE} to them (in Kubernetes, use status.hostIPs)"
+                    f"list them in the environment variable {NODE_VARIABLE} (in Kubernetes, use status.hostIPs)"
                 ]
             )
         sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))

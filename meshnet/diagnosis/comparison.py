@@ -108,8 +108,8 @@ class Comparison:
 def compare(first: Subject, second: Subject, settings: PodSettings) -> Comparison:
     """Simulate the same packets against both rule sets, and return the first difference in each address family.
 
-    If both sides are specs, the families of either side are compared. Otherwise only their common families are
-    compared, and UsageError is raised if they have none.
+    Two specs are compared in every family that at least one of them uses. Other inputs are compared only in the
+    families that both use. Raises UsageError if that leaves no family.
     """
     first_families = {ruleset.family for ruleset in first.rules}
     second_families = {ruleset.family for ruleset in second.rules}

@@ -45,12 +45,12 @@ def diagnose(subject: Subject, settings: PodSettings, *, thorough: bool = False)
     findings: list[Finding] = []
     notes, assumptions = list(subject.notes), []
     for rules in subject.rules:
-        context, sidecar_note = build_context(subject, settings, rules.family)
+        context, assumed_sidecar = build_context(subject, settings, rules.family)
         family_findings, family_notes = examine(context, thorough=thorough)
         findings += family_findings
         notes += family_notes
         if has_redirect_rule(rules):
-            assumptions.append(f"IPv{rules.family}: {sidecar_note}")
+            assumptions.append(f"IPv{rules.family}: {assumed_sidecar}")
     return replace(_build_diagnosis(subject, findings, notes), assumptions=tuple(assumptions))
 
 

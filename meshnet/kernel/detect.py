@@ -139,11 +139,13 @@ def has_nft() -> bool:
     return find_program("nft") is not None
 
 
-def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *, nft: bool = False) -> BackendChoice:
+def choose_backend(
+    states: Sequence[FamilyState], nft_tables: Sequence[str] = (), *, nft: bool = False
+) -> BackendChoice:
     """Choose one backend for all the given address families.
 
-    ``tables`` are meshnet's existing nftables tables, and ``nft`` is whether the nft program is installed. The order of
-    preference is:
+    ``nft_tables`` are meshnet's existing nftables tables. Pass ``nft=True`` if the nft program is installed. The order
+    of preference is:
 
     1. nftables, if meshnet already has an nftables table.
     2. The iptables variant with the most managed rules or, if there are none, the most foreign rules.
@@ -157,24 +159,24 @@ def choose_backend(states: Sequence[FamilyState], tables: Sequence[str] = (), *,
     managed_variants = [
         variant for variant in VARIANTS if any(state.for_variant(variant).managed_rules for state in states)
     ]
-    if tables:
+    if nft_tables:
         other_backends = " and ".join(BACKEND[variant] for variant in managed_variants)
         note = f" (it also has active rules in {other_backends})" if other_backends else ""
-        return BackendChoice("nftables", f"meshnet already manages table inet {printable(tables[0])}{note}")
+        return BackendChoice("nftables", f"meshnet already manages table inet {printable(nft_tables[0])}{note}")
     usable = tuple(variant for variant in VARIANTS if all(state.for_variant(variant).usable for state in states))
-    conflicts = [
+    unusable_variant_errors = [
         f"iptables-{variant} has meshnet rules but cannot be used"
         for variant in managed_variants
         if variant not in usable
     ]
     unreadable_warnings = describe_unreadable(states)
-    if usable and not conflicts:
+    if usable and not unusable_variant_errors:
         choice = _choose_variant(states, usable)
         return BackendChoice(choice.backend, "; ".join((choice.reason, *unreadable_warnings)))
-    if conflicts or unreadable_warnings:
+    if unusable_variant_errors or unreadable_warnings:
         # Don't fall back to nftables: the iptables rules would stay active, so traffic could be intercepted twice.
         hint = f"{install_hint('iptables')}, or use the nftables backend if the existing rules don't intercept traffic"
-        raise UnsupportedError((*conflicts, *_describe_unusable(states)), hint=hint)
+        raise UnsupportedError((*unusable_variant_errors, *_describe_unusable(states)), hint=hint)
     if not nft:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))
     problems = dict.fromkeys(state.problem for state in states[0].variants if not state.usable)

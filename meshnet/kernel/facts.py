@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def gather_facts(ref: NamespaceRef) -> Facts:
-    """Return the namespace's address families, whether it has global addresses, and its DNS resolvers.
+    """Return the namespace's address families, whether other hosts can reach it, and its DNS resolvers.
 
     IPv4 is always included. IPv6 is included if any interface has an IPv6 address. ``ref`` must refer to the current
     namespace, and is only used to locate its resolv.conf.

@@ -77,7 +77,7 @@ class Extensions:
     def pack(self, kind: str, name: str, options: tuple[Option, ...], header: RuleHeader) -> PackedExtension:
         """Return the binary form of a match or target, from the cache if possible."""
         # Include the rule's protocol in the key, because the multiport match depends on it.
-        protocol_negated = header.inverted & legacy_entry.INVERT_FLAGS["-p"]
+        protocol_negated = header.invert_flags & legacy_entry.INVERT_FLAGS["-p"]
         key = (kind, name, options, header.protocol, protocol_negated)
         packed = self._pack_cache.get(key)
         if packed is None:

@@ -51,12 +51,12 @@ EXTENSION_HEADER = struct.Struct("=H29sB")
 class RuleHeader:
     """The addresses, interfaces and protocol that a rule matches. Call ``set`` for each option, then ``pack``."""
 
-    __slots__ = ("family", "goto", "inverted", "protocol", "values")
+    __slots__ = ("family", "goto", "invert_flags", "option_values", "protocol")
 
     def __init__(self, family: Family) -> None:
         self.family = family
-        self.values: dict[str, str] = {}
-        self.inverted = 0
+        self.option_values: dict[str, str] = {}
+        self.invert_flags = 0
         self.protocol = 0
         self.goto = False
 
@@ -66,23 +66,23 @@ class RuleHeader:
             self.protocol = _parse_protocol(text)
             if negated and not self.protocol:
                 raise ToolError("invalid rule: `! -p all` can never match")
-        self.values[option] = text
+        self.option_values[option] = text
         if negated:
-            self.inverted |= INVERT_FLAGS[option]
+            self.invert_flags |= INVERT_FLAGS[option]
 
     def pack(self, matches_size: int = 0, target_size: int = 0) -> bytes:
         """Return the binary header, given the sizes in bytes of the matches and the target that follow it."""
-        source, source_mask = _pack_address(self.family, self.values.get("-s"))
-        destination, destination_mask = _pack_address(self.family, self.values.get("-d"))
-        in_name, in_mask = _pack_interface(self.values.get("-i"))
-        out_name, out_mask = _pack_interface(self.values.get("-o"))
+        source, source_mask = _pack_address(self.family, self.option_values.get("-s"))
+        destination, destination_mask = _pack_address(self.family, self.option_values.get("-d"))
+        in_name, in_mask = _pack_interface(self.option_values.get("-i"))
+        out_name, out_mask = _pack_interface(self.option_values.get("-o"))
         flags = GOTO_FLAG[self.family] if self.goto else 0
         addresses = (source, destination, source_mask, destination_mask)
-        protocol_fields: tuple[int, ...] = (self.protocol, flags, self.inverted)
+        protocol_fields: tuple[int, ...] = (self.protocol, flags, self.invert_flags)
         if self.family == 6:  # IPv6 has an extra TOS field, and a flag that enables the protocol check
             tos = 0
             flags |= PROTOCOL_FLAG if self.protocol else 0
-            protocol_fields = (self.protocol, tos, flags, self.inverted)
+            protocol_fields = (self.protocol, tos, flags, self.invert_flags)
         header = IP_FIELDS[self.family].pack(*addresses, in_name, out_name, in_mask, out_mask, *protocol_fields)
         target_start = HEADER_SIZE[self.family] + matches_size
         rule_size = target_start + target_size

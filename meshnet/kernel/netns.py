@@ -287,7 +287,7 @@ def _ip_netns(verb: str, name: str) -> None:
 
 
 def _is_valid_name(name: str) -> bool:
-    """Return whether iproute2 accepts ``name`` and it contains no control characters."""
+    """Return whether ``name`` is printable and is a valid namespace name for ``ip netns``."""
     return 0 < len(name.encode()) <= 255 and name not in (".", "..") and "/" not in name and name.isprintable()
 
 
@@ -331,7 +331,9 @@ def _enter_netns(fd: int, ref: NamespaceRef) -> None:
     try:
         setns(fd, CLONE_NEWNET)
     except PermissionError as error:
-        raise PermissionMissing(f"entering {ref} needs CAP_SYS_ADMIN", hint="run it as root on the host") from error
+        raise PermissionMissing(
+            f"entering {ref} needs CAP_SYS_ADMIN", hint="run meshnet as root on the host"
+        ) from error
     except OSError as error:
         raise NamespaceError(f"cannot enter {ref}: {error.strerror}") from error
 

@@ -59,10 +59,10 @@ def with_this_machine_as_node(facts: Facts) -> Facts:
     Addresses set in the environment take precedence. Raises SpecError if they are invalid.
     """
     if configured := _addresses_from_environment():
-        return _set_node_addresses(facts, configured, NODE_VARIABLE)
+        return _set_node_addresses(facts, configured, origin=NODE_VARIABLE)
     with Netlink(ROUTE, "the routes of this machine") as node_netlink:
         return _set_node_addresses(
-            facts, _source_addresses(node_netlink, EXTERNAL_ADDRESSES), "assuming that this machine is the node"
+            facts, _source_addresses(node_netlink, EXTERNAL_ADDRESSES), origin="assuming that this machine is the node"
         )
 
 

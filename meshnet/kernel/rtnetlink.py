@@ -155,7 +155,7 @@ def source_address_for(netlink: Netlink, family: Family, address: int) -> int | 
 def parse_rule(family: Family, body: bytes) -> PolicyRule:
     """Parse a policy rule message (see fib_nl_fill_rule in net/core/fib_rules.c).
 
-    Unless it is a simple "fwmark X lookup N" rule, the result includes the raw message for deleting or restoring it.
+    For rules more complex than "fwmark X lookup N", the raw message is kept, so that they can be deleted or restored.
     """
     _, destination_prefix, source_prefix, tos, table, _, _, action, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)

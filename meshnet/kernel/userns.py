@@ -55,7 +55,8 @@ def enter_as_root(userns_fd: int, namespace: Namespace) -> None:
         _become_root()
     except PermissionError as error:
         raise PermissionMissing(
-            f"cannot enter the user namespace of {namespace.ref}: {error.strerror}", hint="run it as root on the node"
+            f"cannot enter the user namespace of {namespace.ref}: {error.strerror}",
+            hint="run meshnet as root on the node",
         ) from error
     except OSError as error:
         raise NamespaceError(f"cannot enter the user namespace of {namespace.ref}: {error.strerror}") from error

@@ -188,7 +188,7 @@ def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIM
     kind = socket.SOCK_DGRAM if transport == "udp" else socket.SOCK_STREAM
     with open_socket(endpoints, kind) as sock:
         sock.settimeout(timeout)
-        # Close with a reset to skip TIME_WAIT, so that another user can reuse the source port immediately.
+        # Close with a reset to skip TIME_WAIT, so that the next query can reuse the source port immediately.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         try:
             sock.connect((endpoints.host, endpoints.port))

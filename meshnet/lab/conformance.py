@@ -1,7 +1,7 @@
 """Build lab scenarios from the conformance files: 20 historical rule sets, and the outcomes measured with them.
 
-Each scenario connects to the pod twice: once from the client, and once from the pod itself. The files record ``loop``
-if either connection loops. docs/guides/lab.md explains why the two can differ.
+Each scenario connects to the pod twice: once from the client, and once from the pod itself. The outcome is ``loop``
+if either connection causes a redirect loop. See docs/guides/lab.md for details.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
     variants = tuple(_build_variant(case, measurement, rules_text) for measurement in case.measured)
     outcomes = sorted({measurement.outcome for measurement in case.measured})
     symptom = f"Previously measured outcomes: {', '.join(outcomes)}"
-    # The first step is the client's request. A variant is broken unless the application sees the client's address.
+    # In a working variant, the first step (the client's request) shows the client's address to the application.
     broken = [variant.name for variant in variants if variant.steps[0].expect != format_address(4, case.client)]
     if not broken:
         return Scenario(case.name, case.about, symptom, fix="", variants=variants)

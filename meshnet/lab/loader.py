@@ -148,11 +148,11 @@ def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
     The ``outcomes`` key changes the expected outcome of the steps that it names. Raises InvalidValue for an unknown
     step name.
     """
-    outcomes = {step.name: step for step in overrides.pop("outcomes", ())}
+    step_overrides = {step.name: step for step in overrides.pop("outcomes", ())}
     variant = replace(base, **overrides)
-    steps = tuple(_with_expected_outcome(step, outcomes.pop(step.name, step)) for step in variant.steps)
-    if outcomes:
-        message = f"variant {variant.name}: 'outcomes' refers to an unknown step: {', '.join(outcomes)}"
+    steps = tuple(_with_expected_outcome(step, step_overrides.pop(step.name, step)) for step in variant.steps)
+    if step_overrides:
+        message = f"variant {variant.name}: 'outcomes' refers to an unknown step: {', '.join(step_overrides)}"
         raise InvalidValue(message, "use a name that is listed under 'steps'")
     return replace(variant, steps=steps)
 

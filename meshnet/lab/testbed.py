@@ -110,7 +110,7 @@ class Testbed:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for child in self.applications.values():  # signal all first, because each JVM takes 0.4 s to exit
+        for child in self.applications.values():  # stop them in parallel, because ZooKeeper servers exit slowly
             child.terminate()
         self._stack.close()
 

@@ -171,6 +171,7 @@ class Topology:
                 [*_interface_commands("eth0", ADDRESSES[host_name]), *_external_address_commands(host_name)],
             )
         run_ip_batch(node, _interface_commands("br0", ADDRESSES["node"]))
+        # The client's namespace also has the addresses that represent hosts outside the cluster.
         external_routes = [
             f"route add {ADDRESSES[host_name][family]} via {ADDRESSES['client'][family]}"
             for host_name in EXTERNAL_NAMES

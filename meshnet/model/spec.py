@@ -106,7 +106,7 @@ class Inbound:
 
     @property
     def excluded_cidrs(self) -> tuple[Cidr, ...]:
-        """The CIDRs in ``exclude_sources``, which may also contain the keyword "node"."""
+        """The entries of ``exclude_sources``, without the keyword "node"."""
         return tuple(source for source in self.exclude_sources if not isinstance(source, str))
 
     @property

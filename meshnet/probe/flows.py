@@ -135,7 +135,8 @@ class FlowGenerator:
     def _excluded_interface_flows(self, link: PodLink) -> Iterator[tuple[str, Flow]]:
         """Yield one inbound and one outbound flow over an excluded interface."""
         yield f"inbound: excluded interface {link.interface}", self._inbound_flow(self._intercepted_port(), link)
-        outbound = self._app_flow(link.outside[self.family], self.unlisted_port)
+        remote_address = link.outside[self.family]
+        outbound = self._app_flow(remote_address, self.unlisted_port)
         outbound = replace(outbound, interface=link.interface, source=link.pod[self.family])
         yield f"outbound: excluded interface {link.interface}", outbound
 
@@ -332,7 +333,7 @@ class FlowGenerator:
         return port != inbound.tunnel_port and not any(entry.covers(port) for entry in inbound.exclude_ports)
 
     def _sample_addresses(self, cidrs: Sequence[Cidr]) -> Iterator[tuple[Cidr, int]]:
-        """Yield (CIDR, usable test address in it) for a sample of the CIDRs, skipping those that have none."""
+        """Pick a few of the CIDRs, and yield (CIDR, test address) for each one that contains a usable address."""
         for cidr in sample([cidr for cidr in cidrs if cidr.family == self.family]):
             address = next((candidate for candidate in _candidate_addresses(cidr) if self._is_usable(candidate)), None)
             if address is not None:

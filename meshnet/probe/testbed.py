@@ -122,7 +122,7 @@ class ProbeTestbed:
     def _create_veth(self, name: str, index: int) -> VethPair:
         """Create and configure a veth pair whose pod end is called ``name``.
 
-        Each ``index`` gets a separate /30 subnet (/126 for IPv6).
+        ``index`` selects the pair's /30 subnet (/126 for IPv6), and an address that represents an outside host.
         """
         peer_interface = f"probe{index}"
         links.add_veth(self.pod, name, self.peer, peer_interface)

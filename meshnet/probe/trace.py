@@ -289,7 +289,10 @@ def watch_packets(
     namespace: Namespace, family: Family, nft_filter: str, rules: RuleSet, rule_numbers: RuleNumbers | None = None
 ) -> Iterator[LivePacket]:
     """Yield live packets that match an nft expression ("" matches all), until the caller stops iterating."""
-    with namespace.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracer:
+    with (
+        namespace.entered(),
+        Tracer(family, incoming=nft_filter, outgoing=nft_filter, inet_rule_numbers=rule_numbers) as tracer,
+    ):
         while True:
             tracer.packets.clear()
             events = tuple(tracer.events(IDLE_TIMEOUT_SECONDS))

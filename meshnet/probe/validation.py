@@ -97,7 +97,7 @@ def _is_excluded(spec: Spec, family: Family, address: int) -> bool:
 
 
 def _choose_port(spec: Spec, preferred: int) -> int | None:
-    """Return a destination port for the test connection, or None if the spec would not redirect it on any port."""
+    """Return a port on which the spec redirects the sidecar's connections to its own pod, or None if there is none."""
     inbound = spec.inbound
     included: tuple[PortRange, ...] = ()
     excluded = list(spec.outbound.exclude_ports)
@@ -142,15 +142,15 @@ class _RedirectCheck:
         if self._spec.profile != "istio" and self._spec.inbound.mode == "tproxy" and not self._has_net_admin:
             return self._check_tproxy_unprivileged(port, deadline)
         proxy_port = self._spec.inbound.port.first
-        listener = self._listen(proxy_port)
-        receiver = self._connect(port, [listener, *self._listen_if_free(port)], deadline)
-        if receiver is None:
+        proxy_listener = self._listen(proxy_port)
+        accepted_by = self._connect(port, [proxy_listener, *self._listen_if_free(port)], deadline)
+        if accepted_by is None:
             raise ToolError(f"{self._endpoint(port)}: {TIMEOUT_MESSAGE}")
-        if receiver is not listener:
+        if accepted_by is not proxy_listener:
             raise ToolError(
                 f"the connection to {self._endpoint(port)} was not redirected; check that the rules are installed"
             )
-        destination = self._original_destination(listener)
+        destination = self._original_destination(proxy_listener)
         if destination != (self._address, port):
             raise ToolError(
                 f"the connection to {self._endpoint(port)} arrived with the wrong original destination {destination}"

@@ -253,6 +253,7 @@ class ProbeRun:
         while len(self._outcomes) < len(self._probes):
             done_before, poll_start = len(self._outcomes), time.monotonic()
             self._poll()
+            # Count at most one poll interval, so that a pause on a busy machine doesn't cause a timeout.
             idle_seconds += min(time.monotonic() - poll_start, POLL_SECONDS)
             if len(self._outcomes) > done_before:
                 idle_seconds = 0.0

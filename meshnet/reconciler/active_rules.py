@@ -122,8 +122,8 @@ def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tu
 def _parse_iptables(state: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
     """Parse one family's iptables rules, and return (rule set, warnings, notes about unreadable tables).
 
-    If both iptables-nft and iptables-legacy have rules, parse only the variant with more meshnet rules, and warn about
-    it. In a tie, choose the variant with more rules from other programs.
+    If both iptables-nft and iptables-legacy have rules, parse only one of them and return a warning. Prefer the one
+    with more meshnet rules, then the one with more rules from other programs.
     """
     dumps = [dump for dump in state.variants if "-A " in dump.text]
     dumps.sort(key=lambda dump: (dump.managed_rules, dump.foreign_rules), reverse=True)

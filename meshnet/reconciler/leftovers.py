@@ -64,7 +64,8 @@ def find_istio_rules(table: SavedTable, family: Family) -> frozenset[tuple[str, 
         for rule in table.rules
         if rule.chain in DIRECTION_BY_HOOK
     ]
-    vm_return_rules = _guest_return_rules([(text, rule) for hook, text, rule in rules if hook == "PREROUTING"])
+    # Istio adds RETURN rules for the interfaces of guests (VMs or nested containers).
+    guest_return_rules = _guest_return_rules([(text, rule) for hook, text, rule in rules if hook == "PREROUTING"])
     has_dns_capture = any(_is_dns_rule(hook, rule) and _uses_dns_proxy_port(rule) for hook, _, rule in rules)
     # An excluded interface has a RETURN rule in both directions.
     inbound_bypassed = {_bypassed_interface(rule, "in") for hook, _, rule in rules if hook == "PREROUTING"}
@@ -77,7 +78,7 @@ def find_istio_rules(table: SavedTable, family: Family) -> frozenset[tuple[str, 
         or _is_trace_rule(rule)
         or (has_dns_capture and _is_dns_rule(hook, rule))
         or _bypassed_interface(rule, DIRECTION_BY_HOOK[hook]) in excluded_interfaces
-        or (hook == "PREROUTING" and text in vm_return_rules)
+        or (hook == "PREROUTING" and text in guest_return_rules)
     )
 
 
@@ -221,7 +222,11 @@ def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
     if rule.target != Return() or len(rule.matches) != 1:
         return ""
     (match,) = rule.matches
-    return match.names[0] if isinstance(match, Interface) and match == Interface(direction, match.names) else ""
+    return (
+        match.names[0]
+        if isinstance(match, Interface) and match == Interface(direction, match.names, negated=False)
+        else ""
+    )
 
 
 def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:

@@ -160,16 +160,16 @@ def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], 
             scripts.append(render_create(ipset))
             differences.append(f"+ ipset {ipset.name} {ipset.type}, {len(ipset.members)} members")
         elif (old.type, old.family) != (ipset.type, ipset.family):
-            # Same name but wrong type: meshnet didn't create this set and doesn't use it yet, so recreate it.
+            # A set's type cannot be changed, so destroy the set and create it again. No meshnet rule uses it yet.
             scripts.append(f"destroy {ipset.name}\n{render_create(ipset)}")
             differences.append(f"+ ipset {ipset.name} {ipset.type}, replacing a set of another type")
         elif old != ipset:
             scripts.append(render_repair(old, ipset))
             differences.append(f"+ ipset {ipset.name}: its members were changed")
     differences += [f"- ipset {name}" for name in unused]
-    fill_steps = [Step("ipset", "inet", "".join(scripts))] if scripts else []
+    update_steps = [Step("ipset", "inet", "".join(scripts))] if scripts else []
     destroy_steps = [Step("ipset destroy", "inet", names=tuple(unused))] if unused else []
-    return fill_steps, destroy_steps, differences
+    return update_steps, destroy_steps, differences
 
 
 def _reconcile_iptables(
@@ -335,7 +335,8 @@ def _restore_input(new: TableText, old: TableText) -> str:
 
 def _is_in_place(new: EntryText, old: EntryText, family: Family) -> bool:
     """Return whether the existing entry ``old`` has the rule and the position that ``new`` requires."""
-    return new.position in (APPENDED, old.position) and _same_rule(new.rule, old.rule, family)
+    allows_any_position = new.position == APPENDED
+    return (allows_any_position or new.position == old.position) and _same_rule(new.rule, old.rule, family)
 
 
 def _same_rule(left: str, right: str, family: Family | None) -> bool:

@@ -296,7 +296,7 @@ class Session:
     def _can_use_sets(self, program: Program) -> bool:
         """Return whether long port and CIDR lists may be rendered as sets.
 
-        If that requires ipset and it is missing, add a notice and return False.
+        The iptables backends need the ipset program for this. If ipset is missing, add a notice and return False.
         """
         from meshnet.render.iptables import has_long_lists
 

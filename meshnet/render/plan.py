@@ -38,8 +38,8 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
 def routing_entries(program: Program) -> tuple[RoutingEntry, ...]:
     """Return the program's loopback addresses, routes and policy rules.
 
-    The kernel does not record who added an address. meshnet therefore adds a marker route for each of its addresses,
-    so that it can later tell which ones it may delete.
+    The kernel does not record who added an address. meshnet therefore pairs each address with a route that marks it as
+    meshnet's. Cleanup deletes only addresses that have such a route.
     """
     entries: list[RoutingEntry] = []
     for loopback in program.loopback_addresses:

@@ -103,8 +103,8 @@ def check_options(options: dict[str, str], *allowed: str) -> dict[str, str]:
 def parse_number(text: str, maximum: int = FULL_MASK) -> int:
     """Parse a decimal or hexadecimal number from 0 to ``maximum``. Raises UnknownSyntax otherwise.
 
-    Leading zeros are rejected because iptables would treat them as octal. So are forms that only Python accepts, such
-    as ``1_000``, ``+5``, surrounding spaces and non-ASCII digits.
+    Leading zeros are rejected because iptables would treat them as octal. Unlike ``int()``, this also rejects
+    ``1_000``, ``+5``, surrounding spaces and non-ASCII digits.
     """
     hexadecimal = text[:2].lower() == "0x"
     digits = text[2:] if hexadecimal else text

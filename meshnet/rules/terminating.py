@@ -42,6 +42,7 @@ def _classify_chains(table: SavedTable) -> dict[str, bool]:
         if rule.chain in chain_terminates and not chain_terminates[rule.chain]:
             _, target = _parse_target(rule)
             callers.setdefault(target, []).append(rule.chain)
+            # A rule with line breaks cannot be parsed reliably, so assume that it terminates.
             chain_terminates[rule.chain] = rule.is_multiline or _may_terminate(target, chain_terminates)
     # If a chain may terminate, so may every chain that jumps to it.
     pending = [chain for chain, terminates in chain_terminates.items() if terminates]

@@ -126,7 +126,7 @@ class SandboxNetwork:
         """Open the listeners in the network namespace where the command runs."""
         if self._proxy_namespace is None:
             self._open_egress_sockets()
-        else:  # other traffic leaves through the transparent proxy's namespace
+        else:  # only DNS is served here; the egress listeners are in the transparent proxy's namespace
             for family in self._families:
                 self.sockets += _dns_sockets(family)
         for family in self._families:

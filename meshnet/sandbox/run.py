@@ -65,17 +65,17 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
             "--udp cannot be used with --proxy, because UDP would bypass the proxy",
             hint="remove one of the two options",
         )
-    get_rules = _rules_provider(options)
+    get_access_rules = _rules_provider(options)
     sandbox = _sandbox_settings(options)
     environment = {name: text for name, text in os.environ.items() if name.lower() not in PROXY_VARIABLES}
     if options.ca_file is not None:
         environment |= dict.fromkeys(trust.CA_VARIABLES, trust.system_bundle_path())
-    writer = _open_log(options.log) if options.log is not None else None
+    log_writer = _open_log(options.log) if options.log is not None else None
     proxy_variables = [
         name for name in ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy") if os.environ.get(name)
     ]
     journal = Journal(
-        writer,
+        log_writer,
         show_summary=options.summary,
         ignored_proxy_variable=proxy_variables[0] if proxy_variables and not upstream_proxy else "",
     )
@@ -85,7 +85,9 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
             sandbox,
             command,
             environment,
-            lambda: _load_proxy(get_rules, upstream_proxy, journal, behind_transparent_proxy=has_transparent_proxy),
+            lambda: _load_proxy(
+                get_access_rules, upstream_proxy, journal, behind_transparent_proxy=has_transparent_proxy
+            ),
         )
     finally:
         journal.finish()

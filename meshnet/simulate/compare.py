@@ -305,6 +305,7 @@ class Exploration:
         return outcomes[LEFT] != outcomes[RIGHT]
 
     def _to_flow(self, sample: dict[str, Any]) -> Flow:
+        """Convert a sample to a Flow, the packet description that is shown to the user."""
         names = {TCP: "tcp", UDP: "udp"}
         protocol = names.get(sample["protocol"], "icmp")
         is_outbound = self.direction == "out"
@@ -327,7 +328,7 @@ class Exploration:
             sample["source_port"],
             sample["groups"] if is_outbound else (),
             sample["state"].name,
-            transparent=is_outbound,
+            transparent=is_outbound,  # lets the sender use any source address
         )
 
     def _extra_conditions(self, sample: dict[str, Any]) -> tuple[str, ...]:

@@ -224,7 +224,7 @@ class _Conversation:
         for leg in reversed(self._legs):
             if leg.server_sock is not None:
                 self._send_to_client(leg, ACK, f"{leg.server_name} sends data to {leg.client.name}")
-        if last_leg.server_sock is None:
+        if last_leg.server_sock is None:  # the server is outside the pod, so its socket isn't simulated
             raise ConversationEnded(
                 f"{last_leg.client.name} reaches the server at {self._format_endpoint(*last_leg.original_destination)}"
             )

@@ -84,8 +84,9 @@ class _Search:
     """
 
     def __init__(self, rule_set: RuleSet, hosts: list[Host]) -> None:
-        numbered, self._original_positions = _number_rules(rule_set)
-        self._merged = merge_similar_rules(numbered, MIN_MERGED_RUN)
+        """Prepare the search. ``hosts`` are the network configurations (interfaces and routes) to try."""
+        numbered_rules, self._original_positions = _number_rules(rule_set)
+        self._merged = merge_similar_rules(numbered_rules, MIN_MERGED_RUN)
         self._hosts = hosts
         self._original = rule_set
         self._base_chains = _find_base_chains(rule_set)
@@ -201,8 +202,8 @@ class _Search:
     def _possible_blockers(self, position: RulePosition) -> set[RulePosition]:
         """Return every rule that could keep packets from reaching ``position``. These are:
 
-        - terminal rules in its chain, or in a chain that leads to it
-        - rules with a final verdict, such as ACCEPT, that are reached from the same base chain
+        - any terminal rule, including RETURN, in the same chain or in a chain that jumps there
+        - rules that end the whole table, such as ACCEPT, in other chains under the same base chain
         - rules anywhere else that drop or rewrite packets
         """
         jumps_by_chain = self._jumps_by_chain()
@@ -404,7 +405,7 @@ class _PathExploration(Exploration):
         super().__init__(side, side, direction, egress_interface)
 
     def simplify(self, rules: RuleSet) -> RuleSet:
-        """Return the rules unchanged, because the caller has already merged them."""
+        """Skip the base class's simplification, because similar rules have already been merged."""
         return rules
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:

@@ -58,6 +58,7 @@ class RegionTracker:
         """Split the region in two by applying ``predicate`` to the values of ``field``.
 
         The part that contains the sample remains the current region. The other part is added to ``pending``.
+        ``cache_key`` identifies the predicate, so that its results can be reused.
         """
         dimension = self.dimensions.get(field)
         if dimension is None:

@@ -75,8 +75,8 @@ def opaque_match_name(tokens: Sequence[str], counts: dict[str, int]) -> str:
 class MatchedValues:
     """Collects the addresses, ports, marks and other values that the rules and routes mention.
 
-    To collect them, it passes itself to each match's ``build_test`` in place of the simulated namespace. The match then
-    calls ``field_test`` with its values. No packets are simulated, so the methods for that are not implemented.
+    This is a fake simulator. When a match builds its packet test, it calls ``field_test`` with the values that it
+    looks for, and this class records them. The tests are never run.
     """
 
     def __init__(self, rule_sets: Iterable[RuleSet], host: Host, family: Family) -> None:
@@ -101,14 +101,14 @@ class MatchedValues:
     def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
         del negated, if_missing
-        self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None
+        self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None  # a dict as ordered set
         if field == "icmp":
             protocol = ICMP[self.family]
             self.field_test("protocol", RangeSet(((protocol, protocol),)))
         return _placeholder_test
 
     def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        """Record a match that the simulator cannot evaluate."""
+        """Record an opaque match, meaning one that the simulator cannot evaluate, such as ``-m limit``."""
         del negated, test
         if (name := opaque_match_name(tokens, self._stateful_match_counts)) not in self.opaque_matches:
             self.opaque_matches.append(name)

@@ -67,7 +67,7 @@ class Pod:
         self.connections = Connections()
         self._rules: dict[Family, CompiledRules] = {}
         self._routing: dict[Family, Routing] = {4: self.make_routing(host, 4), 6: self.make_routing(host, 6)}
-        self._worlds: list[World] = []
+        self._worlds: list[World] = []  # one per family; gives the rules access to routes, sockets and conntrack
         for rule_set in rules:
             world = self.make_world(host, rule_set.family, self._routing[rule_set.family])
             self._worlds.append(world)
@@ -354,6 +354,7 @@ class Pod:
         """Convert a simulation result to an immutable Trace."""
         packet, sock = result.packet, result.sock
         port = packet.port
+        # A socket without a peer is a listener.
         if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
             port = packet.tproxy_socket.port  # TPROXY doesn't rewrite the packet, so report the listener's port
         disposition = self._disposition(result, port)

@@ -80,9 +80,10 @@ class WatchedRouting(Routing):
         return find_route(destination, source, mark, in_interface, out_interface, uid)
 
     def address_type(self, address: int, link: str = "") -> str:
-        address_type = super().address_type
-        self._split_on_address(address, cache_key=("type", link), lookup=lambda other: address_type(other, link))
-        return address_type(address, link)
+        """Return the address's type, such as LOCAL, and narrow the region to addresses of that type."""
+        look_up_type = super().address_type
+        self._split_on_address(address, cache_key=("type", link), lookup=lambda other: look_up_type(other, link))
+        return look_up_type(address, link)
 
     def martian_reason(self, source: int, destination: int) -> str:
         """Return why the addresses are invalid, or "". Split the region on the source, then on the destination."""
@@ -318,6 +319,7 @@ class WatchedPod(Pod):
         return WatchedWorld(host, family, routing, self.sockets, self.connections, self._tracker)
 
     def translate(self, packet: Packet, rules: CompiledRules) -> PacketResult | None:
+        """Apply NAT, after splitting the region into new connections and all others."""
         self._tracker.split("state", cache_key="new", predicate=is_new)  # only NEW samples go through the nat chains
         return super().translate(packet, rules)
 

@@ -171,9 +171,10 @@ def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None
 
 
 def _all_of(tests: list[PacketTest]) -> PacketTest | None:
-    """Combine tests with ``and``, or return None if there are none.
+    """Return a test that passes if all of ``tests`` pass, or None if the list is empty.
 
-    ``all()`` would be slower, and would turn the last test's result into True if it is the truthy value UNSURE.
+    A test can return UNSURE as well as True or False. ``and`` preserves the last test's result, whereas ``all()`` would
+    turn UNSURE into True. It is also faster.
     """
     match tests:
         case []:

@@ -34,7 +34,8 @@ class Conflict:
 
 def find_conflicts(spec: Spec) -> list[Conflict]:
     """Return all conflicts between the fields of a spec. If any lists are too long, report only those."""
-    if _has_long_list(spec):  # checked first, because some checks take quadratic time
+    # Enforce the length limits first, because some of the other checks take quadratic time.
+    if _needs_length_check(spec):
         from meshnet.spec.fields import SPEC
 
         if too_long := list(_check_list_lengths(SPEC, spec, path_prefix="")):
@@ -42,15 +43,15 @@ def find_conflicts(spec: Spec) -> list[Conflict]:
     return [conflict for check in CHECKS for conflict in check(spec)]
 
 
-def _has_long_list(spec_part: object) -> bool:
+def _needs_length_check(spec_part: object) -> bool:
     """Return whether a spec, or any part of one, contains a list with more than SHORT_LIST_LENGTH entries.
 
     Most specs don't, so they can skip the exact length check and the slow import that it needs.
     """
     if isinstance(spec_part, tuple):
-        return len(spec_part) > SHORT_LIST_LENGTH or any(map(_has_long_list, spec_part))
+        return len(spec_part) > SHORT_LIST_LENGTH or any(map(_needs_length_check, spec_part))
     field_names = getattr(spec_part, "__match_args__", ())
-    return any(_has_long_list(getattr(spec_part, name)) for name in field_names)
+    return any(_needs_length_check(getattr(spec_part, name)) for name in field_names)
 
 
 def _check_list_lengths(section: Section, instance: object, path_prefix: str) -> Iterator[Conflict]:
@@ -70,7 +71,10 @@ def _check_list_lengths(section: Section, instance: object, path_prefix: str) ->
                 not isinstance(field_value, str) and len(field_value) > limit
             ):
                 yield Conflict(
-                    path, f"too many entries ({len(field_value)})", f"the limit is {limit}", (_strip_index(path),)
+                    path,
+                    f"too many entries ({len(field_value)})",
+                    f"the limit is {limit}",
+                    involved=(_strip_index(path),),
                 )
             case SectionList(entry_section=entry_section):
                 for index, entry in enumerate(field_value):
@@ -105,7 +109,7 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
             "sidecar",
             f"a uid, gid or mark is required to prevent a redirect loop when {reason}",
             "identify the proxy, for example with uids: [1337]",
-            ("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
+            involved=("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
 
 
@@ -117,7 +121,7 @@ def _check_inbound_port_range(spec: Spec) -> Iterator[Conflict]:
         "inbound.port",
         f"mode {spec.inbound.mode} does not support a port range ({spec.inbound.port})",
         f"use a single port, such as {spec.inbound.port.first}, or set inbound.mode to redirect",
-        ("inbound.port", "inbound.mode"),
+        involved=("inbound.port", "inbound.mode"),
     )
 
 
@@ -128,7 +132,7 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
             "inbound.connectTo",
             '"loopback" requires a list of ports; otherwise clients could reach every localhost-only service',
             "list the application's ports in inbound.ports, such as [8080]",
-            ("inbound.connectTo", "inbound.mode", "inbound.ports"),
+            involved=("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )
 
 
@@ -143,7 +147,7 @@ def _check_marks(spec: Spec) -> Iterator[Conflict]:
     for path, mark in marks_by_path.items():
         if mark is not None and mark & ~mask & FULL_MASK:
             hint = f"use a mark within {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
-            yield Conflict(path, f"mark {mark:#x} has bits outside marks.mask", hint, (path, "marks.mask"))
+            yield Conflict(path, f"mark {mark:#x} has bits outside marks.mask", hint, involved=(path, "marks.mask"))
     for path, other_path in (
         ("sidecar.mark", "marks.inbound"),
         ("sidecar.mark", "marks.outbound"),
@@ -152,7 +156,7 @@ def _check_marks(spec: Spec) -> Iterator[Conflict]:
         mark, other_mark = marks_by_path[path], marks_by_path[other_path]
         if mark is not None and other_mark is not None and mark & mask == other_mark & mask:
             message = f"mark {mark:#x} is the same as {other_path} once marks.mask is applied"
-            yield Conflict(path, message, "use a different mark", (path, other_path, "marks.mask"))
+            yield Conflict(path, message, "use a different mark", involved=(path, other_path, "marks.mask"))
 
 
 def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
@@ -175,7 +179,9 @@ def _check_listener_ports(spec: Spec) -> Iterator[Conflict]:
         for other_path, other_port, other_enabled_by in listeners[:index]:
             if _ports_overlap(port, other_port):
                 involved = (path, *enabled_by, other_path, *other_enabled_by)
-                yield Conflict(path, f"port {port} is already used by {other_path}", "use a different port", involved)
+                yield Conflict(
+                    path, f"port {port} is already used by {other_path}", "use a different port", involved=involved
+                )
 
 
 def _ports_overlap(left: PortRange | int, right: PortRange | int) -> bool:
@@ -193,19 +199,28 @@ def _check_client_address(spec: Spec) -> Iterator[Conflict]:
         if inbound.trusted_peers:
             message = 'has no effect when inbound.clientAddress is "connection"'
             yield Conflict(
-                "inbound.trustedPeers", message, "set clientAddress to proxy-protocol or x-forwarded-for", fields
+                "inbound.trustedPeers",
+                message,
+                "set clientAddress to proxy-protocol or x-forwarded-for",
+                involved=fields,
             )
         return
     if not inbound.trusted_peers:
         message = f"{inbound.client_address} requires at least one trusted peer"
         yield Conflict(
-            "inbound.clientAddress", message, "list the load balancer's addresses in inbound.trustedPeers", fields
+            "inbound.clientAddress",
+            message,
+            "list the load balancer's addresses in inbound.trustedPeers",
+            involved=fields,
         )
     if not inbound.active:
         message = f"cannot use {inbound.client_address} while inbound interception is off"
         involved = ("inbound.clientAddress", "inbound.mode", "inbound.ports")
         yield Conflict(
-            "inbound.clientAddress", message, "remove this field, or set inbound.mode and inbound.ports", involved
+            "inbound.clientAddress",
+            message,
+            "remove this field, or set inbound.mode and inbound.ports",
+            involved=involved,
         )
     for index, cidr in enumerate(inbound.trusted_peers):
         if cidr.covers_all:
@@ -214,7 +229,7 @@ def _check_client_address(spec: Spec) -> Iterator[Conflict]:
                 f"inbound.trustedPeers[{index}]",
                 message,
                 "list only the load balancer's addresses",
-                ("inbound.trustedPeers",),
+                involved=("inbound.trustedPeers",),
             )
 
 
@@ -232,7 +247,9 @@ def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
             if proxy_port is not None and _ports_overlap(intercepted_range, proxy_port):
                 message = f"{intercepted_range} overlaps {path}, so the proxy would connect to itself"
                 involved = ("outbound.loopbackPorts", path)
-                yield Conflict(f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_port}", involved)
+                yield Conflict(
+                    f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_port}", involved=involved
+                )
 
 
 def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
@@ -248,16 +265,19 @@ def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
             if _pattern_covers(excluded, name):
                 yield Conflict(
                     path,
-                    f"interface also matches interfaces.exclude ({excluded})",
+                    f"interface is also in interfaces.exclude ({excluded})",
                     "remove it from one of the two lists",
-                    (_strip_index(path), "interfaces.exclude"),
+                    involved=(_strip_index(path), "interfaces.exclude"),
                 )
     for index, (path, name) in enumerate(networks):
         for other_path, other_name in (*guests, *networks[:index]):
             if _pattern_covers(other_name, name) or _pattern_covers(name, other_name):
                 message = f"interface overlaps another entry in {_strip_index(other_path)} ({other_name})"
                 yield Conflict(
-                    path, message, "list each interface only once", (_strip_index(path), _strip_index(other_path))
+                    path,
+                    message,
+                    "list each interface only once",
+                    involved=(_strip_index(path), _strip_index(other_path)),
                 )
 
 
@@ -269,7 +289,9 @@ def _check_reject_with_guests(spec: Spec) -> Iterator[Conflict]:
     if spec.outbound.otherwise == "reject" and spec.interfaces.all_guests:
         field = "interfaces.guest" if spec.interfaces.guest else "interfaces.networks"
         message = f'"reject" cannot block traffic forwarded from interface {spec.interfaces.all_guests[0]}'
-        yield Conflict("outbound.otherwise", message, f'use "direct", or remove {field}', ("outbound.otherwise", field))
+        yield Conflict(
+            "outbound.otherwise", message, f'use "direct", or remove {field}', involved=("outbound.otherwise", field)
+        )
 
 
 def _check_networks(spec: Spec) -> Iterator[Conflict]:
@@ -280,10 +302,12 @@ def _check_networks(spec: Spec) -> Iterator[Conflict]:
             path = f"interfaces.networks[{index}].cidrs[{cidr_index}]"
             if cidr.covers_all:
                 message = f"{cidr} covers every address, so no traffic would count as outbound"
-                yield Conflict(path, message, "use the CIDR of the interface's subnet", ("interfaces.networks",))
+                yield Conflict(
+                    path, message, "use the CIDR of the interface's subnet", involved=("interfaces.networks",)
+                )
             if cidr.family in first_by_family:  # the generated rule uses "! -d CIDR", which takes only one CIDR
                 message = f"more than one IPv{cidr.family} CIDR ({first_by_family[cidr.family]} and {cidr})"
-                yield Conflict(path, message, "use a single CIDR that covers both", ("interfaces.networks",))
+                yield Conflict(path, message, "use a single CIDR that covers both", involved=("interfaces.networks",))
             first_by_family.setdefault(cidr.family, cidr)
 
 
@@ -307,15 +331,18 @@ def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
         if cidr in excluded:
             message = f"{cidr} is also in excludeCidrs, which takes precedence"
             yield Conflict(
-                path, message, "remove it from one of the two lists", ("outbound.cidrs", "outbound.excludeCidrs")
+                path,
+                message,
+                "remove it from one of the two lists",
+                involved=("outbound.cidrs", "outbound.excludeCidrs"),
             )
         if loopback.covers(cidr):
             message = f"{cidr} is inside loopbackCidr {loopback}, which is not intercepted"
             hint = "remove the entry, or narrow loopbackCidr"
-            yield Conflict(path, message, hint, ("outbound.cidrs", "outbound.loopbackCidr"))
+            yield Conflict(path, message, hint, involved=("outbound.cidrs", "outbound.loopbackCidr"))
         elif LOOPBACK[6].covers(cidr):
             message = f"{cidr} is the IPv6 loopback address, which is not intercepted"
-            yield Conflict(path, message, "remove the entry", ("outbound.cidrs",))
+            yield Conflict(path, message, "remove the entry", involved=("outbound.cidrs",))
 
 
 def _check_families(spec: Spec) -> Iterator[Conflict]:
@@ -339,7 +366,7 @@ def _check_families(spec: Spec) -> Iterator[Conflict]:
                 entry = cidr.address if path == "dns.resolvers" else cidr
                 message = f'{entry} is IPv{cidr.family}, but the "families" field does not include ipv{cidr.family}'
                 hint = f'remove the entry, or add ipv{cidr.family} to "families"'
-                yield Conflict(f"{path}[{index}]", message, hint, (_strip_index(path), "families"))
+                yield Conflict(f"{path}[{index}]", message, hint, involved=(_strip_index(path), "families"))
 
 
 def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
@@ -361,11 +388,15 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
     )
     for path, is_set, reason in unsupported:
         if is_set:
-            yield Conflict(path, f"not supported by the istio profile, which {reason}", hint, (path, "profile"))
+            yield Conflict(
+                path, f"not supported by the istio profile, which {reason}", hint, involved=(path, "profile")
+            )
     if spec.inbound.original_source and spec.inbound.mode == "redirect":
         message = "the istio profile preserves the client's address only in tproxy mode"
         hint = "set inbound.mode to tproxy, or set this field to false, or use the meshnet profile"
-        yield Conflict("inbound.originalSource", message, hint, ("inbound.originalSource", "inbound.mode", "profile"))
+        yield Conflict(
+            "inbound.originalSource", message, hint, involved=("inbound.originalSource", "inbound.mode", "profile")
+        )
 
 
 CHECKS = (

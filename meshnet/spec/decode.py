@@ -31,8 +31,8 @@ class Decoder:
 
     def __init__(self, file: str = "") -> None:
         self.problems: list[Problem] = []
-        self.key_lines: dict[str, int] = {}
-        self.item_lines: dict[str, list[int]] = {}
+        self.key_lines: dict[str, int] = {}  # field path -> line number
+        self.item_lines: dict[str, list[int]] = {}  # path of a list -> line number of each item
         self.source = Source(file, self.key_lines, self.item_lines)
 
     def decode_spec(self, root: Mapping) -> Spec:

@@ -42,7 +42,7 @@ def intercept_with_redirect(draft: Draft) -> None:
 def redirect_own_pod(draft: Draft) -> None:
     """In REDIRECT mode, send own-pod connections through the inbound chain, as if they came from outside.
 
-    This pass must run before the sidecar's traffic is excluded, or those RETURN rules would shadow these rules.
+    These rules must come before the RETURN rules that exclude all of the sidecar's traffic.
     """
     if draft.spec.inbound.mode != "redirect" or not _intercepts_own_pod(draft):
         return

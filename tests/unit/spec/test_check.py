@@ -109,12 +109,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "interfaces:\n  exclude: [net1]\n  guest: [tap0, net1]\n",
-            "5: interfaces.guest[1]: interface also matches interfaces.exclude (net1): remove it from one of the two "
+            "5: interfaces.guest[1]: interface is also in interfaces.exclude (net1): remove it from one of the two "
             "lists",
         ),
         (
             "interfaces: {exclude: [net+], guest: [net1]}\n",
-            "3: interfaces.guest[0]: interface also matches interfaces.exclude (net+): remove it from one of the two "
+            "3: interfaces.guest[0]: interface is also in interfaces.exclude (net+): remove it from one of the two "
             "lists",
         ),
         (
@@ -148,7 +148,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             f"interfaces: {{exclude: [br+], networks: [{BRIDGE}]}}\n",
-            "3: interfaces.networks[0].interface: interface also matches interfaces.exclude (br+): remove it from one"
+            "3: interfaces.networks[0].interface: interface is also in interfaces.exclude (br+): remove it from one"
             " of the two lists",
         ),
         (

@@ -191,7 +191,7 @@ def test_meshnet_profile() -> None:
         ({"k": "lo"}, "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): name matches the loopback interface (lo): "),
         (
             {"c": "eth0", "k": "eth0"},
-            "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): interface also matches interfaces.exclude",
+            "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): interface is also in interfaces.exclude",
         ),
         (
             {"p": "15006", "b": "*", "i": "*"},
