@@ -94,7 +94,7 @@ class Layout:
 class Topology:
     """A context manager that creates and connects a layout's namespaces, and deletes them on exit.
 
-    With a ``prefix``, they are named namespaces, visible to ``ip netns``. Entering needs root or a user namespace, and
+    With a ``prefix``, they are named namespaces, visible to ``ip netns``. Setup needs root or a user namespace, and
     raises ToolError if ``ip`` fails.
     """
 
