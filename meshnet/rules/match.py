@@ -59,7 +59,7 @@ if TYPE_CHECKING:
             ``if_missing`` is the result for packets that lack the field.
             """
 
-        def opaque_test(
+        def custom_test(
             self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None
         ) -> PacketTest:
             """Return a test for a match that cannot be reduced to packet fields, identified by its tokens.

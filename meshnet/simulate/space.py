@@ -107,7 +107,7 @@ class MatchedValues:
             self.field_test("protocol", RangeSet(((protocol, protocol),)))
         return _placeholder_test
 
-    def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+    def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Record an opaque match, meaning one that the simulator cannot evaluate, such as ``-m limit``."""
         del negated, test
         if (name := opaque_match_name(tokens, self._stateful_match_counts)) not in self.opaque_matches:

@@ -274,7 +274,7 @@ class WatchedWorld(World):
 
         return split
 
-    def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+    def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Return the packet test for a match that cannot be simulated, such as ``-m limit``.
 
         The sample has a boolean field for each such match, so the match is tried once as true and once as false.

@@ -106,7 +106,7 @@ class World:
 
         return test
 
-    def opaque_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+    def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Return a test function for an opaque match, such as ``-m limit``, whose result no packet field determines.
 
         Returns ``test`` if given, and otherwise a function that always returns UNSURE.

@@ -46,7 +46,7 @@ class HashLimit(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a test whose result is "undecided", because the simulator does not know the traffic rate."""
-        return simulator.opaque_test(("hashlimit", self.name))
+        return simulator.custom_test(("hashlimit", self.name), test=None)
 
 
 @parses_iptables_match("hashlimit")

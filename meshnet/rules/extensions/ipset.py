@@ -44,7 +44,7 @@ class InSet(Match):
             or not set(ipset.dimensions) <= {"ip", "net", "port"}
             or len(self.sides) < len(ipset.dimensions)
         ):
-            return simulator.opaque_test(match_id, self.negated)
+            return simulator.custom_test(match_id, self.negated, test=None)
         is_source = self.sides[0] == "src"
         if ipset.dimensions in (("net",), ("ip",)):
             return simulator.field_test(
@@ -54,8 +54,8 @@ class InSet(Match):
             field: Field = "source_port" if is_source else "port"
             # A packet without ports is never in the set, so it matches only if the match is negated.
             return simulator.field_test(field, RangeSet(ipset.port_ranges), self.negated, if_missing=self.negated)
-        return simulator.opaque_test(
-            match_id, self.negated, lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
+        return simulator.custom_test(
+            match_id, self.negated, test=lambda packet: _contains_packet(ipset, self.sides, packet) != self.negated
         )
 
 

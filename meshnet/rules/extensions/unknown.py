@@ -19,7 +19,7 @@ class UnknownMatch(Match):
     may_be_undecided = True
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.opaque_test(self.tokens)
+        return simulator.custom_test(self.tokens)
 
 
 @value
