@@ -164,7 +164,7 @@ TARGETS = [
         "",
     ),
     (
-        Tproxy(15006, 0, 0x539, 0xFFF, or_continue=True),
+        Tproxy(15006, 0, 0x539, 0xFFF, continue_if_no_socket=True),
         "mangle",
         "",
         "tproxy to :15006 meta mark set meta mark & 0xfffff000 | 0x539 accept",

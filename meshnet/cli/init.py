@@ -322,8 +322,8 @@ def _read_facts(namespace_ref: NamespaceRef) -> Facts:
 def _istio_families(facts: Facts, *, dual_stack: bool) -> Families:
     """Return the address families to intercept, chosen the same way as in istio-iptables.
 
-    A pod with both IPv4 and IPv6 addresses gets IPv6 rules only if ``dual_stack`` is set. Otherwise the proxy doesn't
-    listen on IPv6, and redirected connections would be refused.
+    A pod with both IPv4 and IPv6 addresses gets IPv6 rules only if ``dual_stack`` is set. Without that flag, the proxy
+    doesn't listen on IPv6, and redirected connections would be refused.
     """
     if facts.global_ipv6 and (dual_stack or not facts.global_ipv4):
         return (4, 6)

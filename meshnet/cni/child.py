@@ -32,7 +32,8 @@ def run_in_child(description: str, action: Callable[[], list[str]], memory_bytes
     The child inherits the current deadline. The parent's deadline is extended, to give the child time to roll back.
     ``description`` names the action in error messages. Raises CniError if the action fails or exceeds a limit.
     """
-    seconds = extend_deadline() or DEFAULT_TIMEOUT_SECONDS  # the time left before the extension
+    seconds_before_extension = extend_deadline()
+    seconds = seconds_before_extension or DEFAULT_TIMEOUT_SECONDS
 
     def child_main(stdout_fd: int, _stderr_fd: int) -> NoReturn:
         """Run the action in the child, write its outcome to ``stdout_fd`` as JSON, and exit."""

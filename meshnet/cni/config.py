@@ -191,7 +191,7 @@ def _validate_scalars(raw: Mapping[str, Any]) -> None:
     for key, default, allowed in (("logLevel", "info", LOG_LEVELS), ("backend", "auto", BACKENDS)):
         if (setting := raw.get(key, default)) not in allowed:
             raise CniError(
-                BAD_CONFIG, f"invalid {key} {str(setting)[:MAX_QUOTED_LENGTH]}: use one of {', '.join(allowed)}"
+                BAD_CONFIG, f"invalid {key} ({str(setting)[:MAX_QUOTED_LENGTH]}): use one of {', '.join(allowed)}"
             )
     for key in ("logFile", "stateDir"):
         if key in raw and not _is_absolute_path(raw[key]):

@@ -86,7 +86,7 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
         truncation_note = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
-        message = f"the pod's rules have changed: {count} (+ missing, - unexpected), starting with: {lines[0]}"
+        message = f"the pod's rules have changed: {count} (+ means missing, - means unexpected). First: {lines[0]}"
         raise CniError(DRIFTED, message, "\n".join([*lines, *truncation_note]))
     return ""
 

@@ -44,11 +44,8 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
         if not _contains_address(cidrs, flow.family, flow.destination):
             return _predict_exclusion(spec, flow) or _predict_dns(spec, flow) or _predict_outbound_proxy(spec, flow)
         # Traffic that stays inside the guests' network is inbound, except for captured DNS queries.
-        if (
-            flow.transport == "udp"
-            and not _predict_exclusion(spec, flow)
-            and (dns_prediction := _predict_dns(spec, flow))
-        ):
+        is_excluded = _predict_exclusion(spec, flow) is not None
+        if flow.transport == "udp" and not is_excluded and (dns_prediction := _predict_dns(spec, flow)):
             return dns_prediction
     return _predict_inbound_proxy(spec, flow)
 
@@ -146,7 +143,7 @@ def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
     - It goes to a loopback address that is listed in ``cidrs`` and not excluded by ``loopbackCidr``.
     """
     outbound = spec.outbound
-    if outbound.mode == "none" or not _has_listener(spec, flow):
+    if outbound.mode == "none" or not _has_outbound_listener(spec, flow):
         return Prediction("direct", "outbound.loopbackCidr")
     if flow.destination == LOCALHOST[flow.family].network and _contains_port(outbound.loopback_ports, flow.port):
         return Prediction("outbound-proxy", "outbound.loopbackPorts")
@@ -162,7 +159,7 @@ def _predict_loopback(spec: Spec, flow: Flow) -> Prediction:
 def _predict_outbound_proxy(spec: Spec, flow: Flow) -> Prediction:
     """Predict whether the outbound listener intercepts a flow that no exclusion covers."""
     outbound = spec.outbound
-    if outbound.mode == "none" or not _has_listener(spec, flow):
+    if outbound.mode == "none" or not _has_outbound_listener(spec, flow):
         return Prediction("direct", "outbound.mode")
     if _contains_port(outbound.ports, flow.port):
         return Prediction("outbound-proxy", "outbound.ports")
@@ -173,7 +170,7 @@ def _predict_outbound_proxy(spec: Spec, flow: Flow) -> Prediction:
     return Prediction("outbound-proxy" if intercepted else "direct", "outbound.cidrs")
 
 
-def _has_listener(spec: Spec, flow: Flow) -> bool:
+def _has_outbound_listener(spec: Spec, flow: Flow) -> bool:
     """Return whether the sidecar has an outbound listener for the flow's transport protocol."""
     return flow.transport == "tcp" or (flow.transport == "udp" and spec.outbound.udp_port is not None)
 

@@ -55,7 +55,7 @@ class CheckContext:
             spec_location,
         )
 
-    def paths(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
+    def describe_steps(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
         """Convert the steps of a simulated connection to packet paths for display."""
         return tuple(describe_trace(step.trace, self.subject, step.title) for step in steps)
 

@@ -71,7 +71,7 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
     """Return the text for a hop. An obvious verdict and an unchanged mark are omitted."""
     position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
     label = f"{hop.table} {position}".strip() or "kernel"
-    # A verdict is obvious if it repeats the rule's target, such as "to MESHNET_PRE" for "-j MESHNET_PRE".
+    # A verdict is obvious if it ends in the same word as the rule, such as "to MESHNET_PRE" for "-j MESHNET_PRE".
     is_obvious = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
     effects = [hop.verdict] if hop.verdict and not is_obvious else []
     mark_text = f"mark {hop.mark:#x}"
@@ -108,7 +108,8 @@ class PacketPath:
     @property
     def summary(self) -> str:
         """The result in plain English."""
-        is_redirected = self.end == "delivered" and self.app_sees is None
+        reaches_app_directly = self.app_sees is not None
+        is_redirected = self.end == "delivered" and not reaches_app_directly
         port_suffix = f" (port {self.port})" if is_redirected and f"port {self.port}" not in self.reason else ""
         return f"{RESULT_DESCRIPTIONS[self.result]}{port_suffix}; the packet {self.reason}"
 

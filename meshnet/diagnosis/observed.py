@@ -75,7 +75,8 @@ class Interception:
     @property
     def port(self) -> int:
         """The port that the connection is redirected to."""
-        target = self.hop.rule.target if self.hop.rule is not None else None
+        redirect_rule = self.hop.rule
+        target = redirect_rule.target if redirect_rule is not None else None
         return target.port if isinstance(target, Tproxy) and target.port else self.trace.port
 
 

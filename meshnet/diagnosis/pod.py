@@ -130,6 +130,7 @@ def sidecar_behaviour(
 
     The behaviour comes from the spec, or is inferred from the rules if there is no spec. ``settings`` override both.
     """
+    loopback_endpoint = (LOOPBACK_LINK.primary_address(family) or 0, packet.port)
     spec = subject.spec
     if spec is not None:
         behaviour = SidecarBehaviour(
@@ -145,7 +146,7 @@ def sidecar_behaviour(
             default_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            behaviour = replace(behaviour, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+            behaviour = replace(behaviour, connect_to=loopback_endpoint)
     else:
         behaviour = _infer_sidecar(subject.ruleset(family), family)
     match settings.sidecar:
@@ -156,7 +157,7 @@ def sidecar_behaviour(
                 behaviour, uses_client_address=False, bind=_passthrough_address(family), connect_to=None, mark=0
             )
         case "loopback":
-            behaviour = replace(behaviour, connect_to=(LOOPBACK_LINK.primary_address(family) or 0, packet.port))
+            behaviour = replace(behaviour, connect_to=loopback_endpoint)
     # On an inbound packet, --uid and --gid describe the sidecar.
     inbound_packet = packet if packet.direction == "in" else Packet()
     overrides = {

@@ -97,17 +97,19 @@ def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, si
 
     The sidecar's own ports are skipped, because the sidecar itself rejects direct connections to them.
     """
-    proxies = context.proxies
+    redirect_ports = context.proxies
     sidecar_ports = {
         sidecar.inbound_port,
         sidecar.outbound_port,
-        proxies.outbound,
-        proxies.udp,
-        proxies.dns,
+        redirect_ports.outbound,
+        redirect_ports.udp,
+        redirect_ports.dns,
         TUNNEL_PORT,
     }
     candidates = matched_values.ports("port", (80, 443, 53)).values
-    return [port for port in candidates if port and port not in sidecar_ports and not proxies.inbound.covers(port)]
+    return [
+        port for port in candidates if port and port not in sidecar_ports and not redirect_ports.inbound.covers(port)
+    ]
 
 
 def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:

@@ -213,7 +213,7 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
 def _parse_policy_routing(text: str) -> tuple[Mark, int]:
     """Parse ``ip rule add fwmark N lookup N; …`` and return the mark and the routing table."""
     tokens = text.replace(";", " ").split()
-    options = dict(pairwise(tokens))
+    options = dict(pairwise(tokens))  # maps each token to the next one, such as "lookup" to "133"
     mark, _, mask = options.get("fwmark", "1337").partition("/")
     return Mark(int(mark, 0), int(mask or "0xffffffff", 0)), int(options.get("lookup", "133"))
 

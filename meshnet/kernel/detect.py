@@ -120,7 +120,7 @@ def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState
         installed = {key: state for key, state in states.items() if state.variant == variant and state.installed}
         if not installed:
             continue
-        # iptables-save only runs if tables exist, so any output or error shows that the modules are loaded.
+        # A state has text or a problem only if the kernel already has tables, so the modules must be loaded.
         if any(state.text or state.problem for state in installed.values()):
             return
         problem = check_modules()

@@ -50,7 +50,7 @@ class Extensions:
 
         self.family = family
         self._library: Any = iptc
-        self._wrap_save: Any = xtables._wrap_save
+        self._call_save_function: Any = xtables._wrap_save
         self._xtables: Any = xtables.xtables(xtables.NFPROTO_IPV6 if family == 6 else xtables.NFPROTO_IPV4)
         self._xtables._xtables_set_nfproto(self._xtables.proto)
         patch_option_lookup(self._xtables)
@@ -138,6 +138,7 @@ class Extensions:
             )
         buffer = ctypes.create_string_buffer(raw, len(raw))
         header_buffer = ctypes.create_string_buffer(header, len(header))
+        # An extension can be displayed under another name, such as "state" for "conntrack".
         alias = getattr(module, "alias", None)
         pointer_type = ctypes.POINTER(
             self._library.xtables.xt_entry_match if kind == "match" else self._library.xtables.xt_entry_target
@@ -146,7 +147,9 @@ class Extensions:
         text = f" {'-m' if kind == 'match' else '-j'} {display_name}"
         if not module.save:
             return text
-        self._wrap_save(module.save, ctypes.cast(header_buffer, ctypes.c_void_p), ctypes.cast(buffer, ctypes.c_void_p))
+        self._call_save_function(
+            module.save, ctypes.cast(header_buffer, ctypes.c_void_p), ctypes.cast(buffer, ctypes.c_void_p)
+        )
         size = os.fstat(STDOUT).st_size
         printed = os.pread(STDOUT, size - self._stdout_offset, self._stdout_offset)
         self._stdout_offset = size
@@ -373,7 +376,10 @@ def _parse_option(
 
 
 def _pop_arguments(remaining: list[str], count: int) -> tuple[str, ...]:
-    """Pop up to ``count`` tokens. If ``count`` is VARIADIC, pop one token and then continue until the next option."""
+    """Remove and return an option's arguments. ``remaining`` is a stack of tokens, with the next token last.
+
+    Takes up to ``count`` tokens. VARIADIC takes all tokens before the next option, and always at least one.
+    """
     minimum = 1 if count == VARIADIC else count
     arguments = [remaining.pop() for _ in range(min(minimum, len(remaining)))]
     while count == VARIADIC and remaining and _is_argument(remaining[-1]):

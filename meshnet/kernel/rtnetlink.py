@@ -200,7 +200,8 @@ def _rule_as_request(body: bytes, flags: int, *, has_priority: bool) -> bytes:
 def parse_route(family: Family, body: bytes) -> Route:
     """Parse a route message (see fib_dump_info and rt6_fill_node in the kernel).
 
-    Unless it is a simple "local CIDR dev lo" route, the result includes the raw message for deleting or restoring it.
+    The result includes the raw message, so that the route can be deleted or restored exactly. A simple route, of the
+    form "local CIDR dev lo", does not need the message.
     """
     _, prefix, source_prefix, tos, table, protocol, scope, route_type, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)
@@ -256,8 +257,8 @@ def _parse_address(family: Family, body: bytes) -> InterfaceAddress:
     _, prefix, _, scope, index = struct.unpack_from("=4BI", body)
     attrs = parse_attributes(body, IFADDRMSG_SIZE)
     packed = attrs[IFA_LOCAL] if IFA_LOCAL in attrs else attrs[IFA_ADDRESS]
-    is_link_local4 = family == 4 and packed.startswith(LINK_LOCAL4)
-    is_global = scope == GLOBAL and not is_link_local4
+    is_ipv4_link_local = family == 4 and packed.startswith(LINK_LOCAL4)
+    is_global = scope == GLOBAL and not is_ipv4_link_local
     on_loopback = index == LOOPBACK_INDEX
     return InterfaceAddress(
         _interface_name(index), family, int.from_bytes(packed, "big"), prefix, is_global, on_loopback

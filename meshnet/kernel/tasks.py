@@ -75,6 +75,7 @@ def run_all(begin: Callable[[A], Task[T]], items: Iterable[A]) -> list[T]:
 
 def run_task(begin: Callable[[], Task[T]]) -> T:
     """Run one task and return its result. Unlike ``begin().finish()``, this cannot leak a process on Ctrl-C."""
+    # run_all handles Ctrl-C. It starts one task per item, so pass a single dummy item.
     (result,) = run_all(lambda _: begin(), items=[None])
     return result
 

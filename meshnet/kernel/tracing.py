@@ -270,7 +270,7 @@ class Tracer:
             raise ToolError("cannot start tracing: nft rejected the trace rules", detail=result.err)
 
     def _clean_up(self) -> None:
-        """Close the sockets, delete the trace table and restore the logger. Safe to call after a partial set-up."""
+        """Close the sockets, delete the trace table and restore the nf_log sysctl. Safe after a partial set-up."""
         for sock in (self._trace_socket, self._log_socket):
             if sock is not None:
                 sock.close()

@@ -61,7 +61,9 @@ def enter_as_root(userns_fd: int, namespace: Namespace) -> None:
     except OSError as error:
         raise NamespaceError(f"cannot enter the user namespace of {namespace.ref}: {error.strerror}") from error
     if not namespace.is_current:
-        raise NamespaceError(f"entered the wrong network namespace: expected {namespace.ref}")
+        raise NamespaceError(
+            f"cannot enter {namespace.ref}: setns succeeded, but meshnet is still in another network namespace"
+        )
 
 
 def _become_root() -> None:

@@ -177,8 +177,8 @@ class _ArrowBuilder:
     def _responder(self, syn: Segment) -> str:
         """Return who received ``syn``: CLIENT, SIDECAR or APPLICATION."""
         syn_ack = self._syn_acks.get((syn.source, syn.source_port))
-        sizes = self._traits.segment_sizes
-        if syn_ack is not None and syn_ack.segment_size in sizes:
+        sidecar_mss_values = self._traits.segment_sizes
+        if syn_ack is not None and syn_ack.segment_size in sidecar_mss_values:
             return SIDECAR
         if syn.destination_port in (*INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT) and self._traits.has_sidecar:
             return SIDECAR

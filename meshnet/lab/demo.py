@@ -138,11 +138,12 @@ def _measure_setup(
             return SetupResult(name, expected=CLIENT_ADDRESSES, measured=_fetch_client_addresses(topology))
         config = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
         sidecar = stack.enter_context(servers.start_proxy(proxy_kind, config, pod))
-        addresses, proxied = _fetch_client_addresses(topology), sidecar.counts().inbound
+        addresses = _fetch_client_addresses(topology)
+        proxied_requests = sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
     expected = CLIENT_ADDRESSES if spec.inbound.original_source else PASSTHROUGH_ADDRESSES
-    return SetupResult(name, expected, addresses, proxied, len(probes), sum(probe.ok for probe in probes))
+    return SetupResult(name, expected, addresses, proxied_requests, len(probes), sum(probe.ok for probe in probes))
 
 
 def _fetch_client_addresses(topology: Topology) -> dict[str, str]:

@@ -79,11 +79,11 @@ def _overview_row(result: ScenarioResult, all_variants: list[VariantResult]) -> 
     return _table_row([title, *cells])
 
 
-def _step_changed_by_fix(problem: VariantResult | None, fix: VariantResult | None) -> str | None:
-    """Return the name of the first step whose expected outcome the fix changes, or None."""
-    if problem is None or fix is None:
+def _step_changed_by_fix(broken: VariantResult | None, fixed: VariantResult | None) -> str | None:
+    """Return the name of the first step that differs between a scenario's broken and fixed variants, or None."""
+    if broken is None or fixed is None:
         return None
-    return next((step.name for step in problem.checked_steps if step not in fix.checked_steps), None)
+    return next((step.name for step in broken.checked_steps if step not in fixed.checked_steps), None)
 
 
 def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:

@@ -2,7 +2,7 @@
 
 A *run* is one variant of a scenario, on one backend and address family.
 
-Only single requests to the pod are predicted. Steps that involve open connections, DNS or a service are not.
+Only steps that send a single request are predicted. Steps that use an open connection, DNS or a service are skipped.
 """
 
 from __future__ import annotations

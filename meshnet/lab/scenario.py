@@ -92,7 +92,7 @@ class Step:
     ``expect``: the address that the application should see (also a key of ADDRESSES), or an outcome such as "reset".
     ``through``: the sidecar listeners that the connection should pass through.
     ``connection``: a name for a connection that stays open across steps.
-    ``tls``: plain TCP ("none"), or TLS without ("anonymous") or with a client certificate.
+    ``tls``: the client's TLS mode. "none" is plain TCP, and "anonymous" is TLS without a client certificate.
     """
 
     name: str

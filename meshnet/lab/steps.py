@@ -95,7 +95,9 @@ def _send_request(testbed: Testbed, step: Step) -> str:
 def _check_client_port(testbed: Testbed, step: Step) -> str:
     """Send one request and report whether the application saw the client's source port."""
     with HttpConnection(_step_endpoints(testbed, step), testbed.take_snapshot) as connection:
-        outcome = connection.connect() or connection.request("/port", close=True)
+        if failure := connection.connect():
+            return failure
+        outcome = connection.request("/port", close=True)  # a port number, or a failure
         if not outcome.isdecimal():
             return outcome
         _, client_port = connection.local_address()
@@ -136,8 +138,8 @@ def _send_out_of_window(testbed: Testbed, step: Step) -> str:
         )
     last = from_pod[-1]
     ack = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
-    seq_ack = (from_client[-1].sequence + SEQUENCE_JUMP, ack)
-    packet = packets.tcp_packet(host, target, (port, step.port), seq_ack, b"stray")
+    out_of_window_seq = from_client[-1].sequence + SEQUENCE_JUMP
+    packet = packets.tcp_packet(host, target, (port, step.port), (out_of_window_seq, ack), b"stray")
     family = socket.AF_INET6 if testbed.family == 6 else socket.AF_INET
     with testbed.namespace("client").entered(), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
         sock.sendto(packet, (target, 0))

@@ -132,7 +132,7 @@ class LocalAddress:
 
 @value
 class RoutingChange:
-    """A change to one routing entry. ``replace`` overwrites a matching foreign route."""
+    """A change to one routing entry. The verb "replace" overwrites a route that another program added."""
 
     verb: Literal["add", "replace", "del"]
     entry: PolicyRule | Route | LocalAddress

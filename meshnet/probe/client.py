@@ -44,6 +44,7 @@ class ProbeClient:
             # Pack the mark as unsigned, because setsockopt treats an int as signed.
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", flow.mark))
             if not LOOPBACK[flow.family].contains(flow.family, flow.source):
+                # A marked probe imitates the sidecar, which may send from the client's address.
                 make_transparent(self.socket, flow.family)
         is_ping = flow.transport == "icmp"
         self.socket.bind((format_address(flow.family, flow.source), 0 if is_ping else source_port))

@@ -124,6 +124,7 @@ def _reply_to_datagram(server: socket.socket, config: ListenerConfig) -> None:
     pktinfo = next(
         (data for cmsg_level, cmsg_type, data in ancillary if (cmsg_level, cmsg_type) == (level, pktinfo_type)), b""
     )
+    # Passing pktinfo to sendmsg sets the reply's source address. For IPv6, the received value works unchanged.
     if config.family == 4:  # struct in_pktinfo: interface index, source address, destination address (ip(7))
         local_address = pktinfo[8:12]
         pktinfo = struct.pack("=I4s4s", 0, local_address, b"")

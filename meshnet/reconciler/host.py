@@ -62,7 +62,7 @@ class Host:
         # When meshnet enables route_localnet, it adds a marker route to record that it changed the sysctl.
         has_marker_route = any(map(is_localnet_marker, installed.routing))
         if has_marker_route or plan.route_localnet:
-            localnet_enabled = self.read_localnet()
+            localnet_enabled = self.is_route_localnet_enabled()
             installed = replace(installed, route_localnet=has_marker_route and localnet_enabled)
             observed = replace(observed, route_localnet=localnet_enabled)
         return replace(observed, managed=installed, foreign_nft_tables=foreign_tables)
@@ -102,7 +102,7 @@ class Host:
         """Return the ipsets that meshnet created."""
         return ipsets.read_sets(CHAIN_PREFIX)
 
-    def read_localnet(self) -> bool:
+    def is_route_localnet_enabled(self) -> bool:
         """Return whether route_localnet is on for all interfaces."""
         from meshnet.kernel import localnet
 

@@ -240,7 +240,7 @@ def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:
     }
     if guest_interfaces:
         return {text for text, rule in rules if _bypassed_interface(rule, "in") in guest_interfaces}
-    # No jump to ISTIO_REDIRECT names the interfaces. Rely on position instead: Istio inserts these rules at the top.
+    # The guest interfaces are unknown, so take the RETURN rules at the top of the chain, where Istio inserts them.
     leading_returns = set()
     for text, rule in rules:
         if _bypassed_interface(rule, "in"):

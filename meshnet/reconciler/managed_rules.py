@@ -120,13 +120,13 @@ def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRul
     """Yield the foreign rules in built-in chains that could stop a packet before it reaches meshnet's entries."""
     for hook in HOOKS:
         entry_positions = {entry.position for entry in managed.entries if entry.hook == hook}
-        if entry_positions and max(entry_positions) > len(
-            entry_positions
-        ):  # at least one foreign rule precedes an entry
+        last_position = max(entry_positions, default=0)  # positions start at 1
+        earlier_foreign_count = last_position - len(entry_positions)
+        if earlier_foreign_count > 0:
             from meshnet.rules.terminating import terminating_rules
 
             for position, rule in terminating_rules(table, hook):
-                if position < max(entry_positions) and position not in entry_positions:
+                if position < last_position and position not in entry_positions:
                     text = printable(rule.text, MAX_DISPLAY_LENGTH)
                     yield EarlierRule(managed.backend, managed.family, table.name, hook, position, text)
 
@@ -154,7 +154,7 @@ def _has_istio_iptables_rules(table: SavedTable) -> bool:
 def _uses_istio_profile(table: SavedTable) -> bool:
     """Return whether a table's ``ISTIO_`` chains were created by meshnet's istio profile, not by istio-iptables."""
     return any(
-        COMMENT_PREFIX in rule.text
+        COMMENT_PREFIX in rule.text  # a quick check that avoids parsing most rules
         and saved.extract_comment(rule.text).startswith(COMMENT_PREFIX)
         and (rule.chain.startswith(ISTIO_PREFIX) or saved.extract_target(rule.text).startswith(ISTIO_PREFIX))
         for rule in table.rules

@@ -1,4 +1,4 @@
-"""Compute the steps that take a namespace from its observed state to the desired state, called the plan.
+"""Compare a namespace with a Plan (the desired rules and routes), and compute the steps that make them match.
 
 The steps are ordered so that no packet escapes interception in between:
 

@@ -141,8 +141,8 @@ def _render_table(program: Program, family: Family, table: TableName, renderer: 
             chains.append(
                 ChainText(chain.name, tuple(text for rule in rules for text in renderer.render(rule, family)))
             )
-    entries = tuple(_render_entries(program, family, table, renderer))
-    return TableText(family, table, tuple(chains), entries) if chains or entries else None
+    builtin_chain_rules = tuple(_render_builtin_chain_rules(program, family, table, renderer))
+    return TableText(family, table, tuple(chains), builtin_chain_rules) if chains or builtin_chain_rules else None
 
 
 def _jump_targets(program: Program, family: Family, table: TableName) -> set[str]:
@@ -152,7 +152,9 @@ def _jump_targets(program: Program, family: Family, table: TableName) -> set[str
     return {rule.target.chain for rule in rules if isinstance(rule.target, Jump) and rule.applies_to(family)}
 
 
-def _render_entries(program: Program, family: Family, table: TableName, renderer: _RuleRenderer) -> Iterator[EntryText]:
+def _render_builtin_chain_rules(
+    program: Program, family: Family, table: TableName, renderer: _RuleRenderer
+) -> Iterator[EntryText]:
     """Yield the rules for built-in chains, each with its 1-based insert position or ``APPENDED``."""
     positions: dict[Hook, int] = {}
     for entry in program.entries:

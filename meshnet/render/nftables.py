@@ -123,9 +123,11 @@ class _TableRenderer:
 
     def render_base_chain(self, table: TableName, hook: Hook) -> NftChain | None:
         """Render the base chain for a table and hook, or return None if it would have no rules."""
-        entries = [entry.rule for entry in self._program.entries if (entry.table, entry.hook) == (table, hook)]
+        hook_rules = [entry.rule for entry in self._program.entries if (entry.table, entry.hook) == (table, hook)]
         texts = [
-            text for rule in self._applicable_rules(self._restrict_family(entries)) for text in self._render_rule(rule)
+            text
+            for rule in self._applicable_rules(self._restrict_family(hook_rules))
+            for text in self._render_rule(rule)
         ]
         return NftChain(f"{table}_{hook.lower()}", base_chain_header(table, hook), tuple(texts)) if texts else None
 
@@ -243,6 +245,7 @@ def _is_negated_owner_rule(rule: SpecRule) -> bool:
     matches: tuple[Match, ...] = rule.matches
     target: Target = rule.target
     leaves_chain = isinstance(target, Return) or (isinstance(target, Jump) and target.goto)
+    # Like "! --uid-owner", the match must include packets that have no socket owner.
     return leaves_chain and len(matches) == 1 and isinstance(matches[0], Owner) and matches[0].ownerless
 
 

@@ -44,9 +44,9 @@ class MaskedValues:
         mask = self.mask
         if len(self.numbers) == 1:
             (expected,) = self.numbers
-            return lambda number: number & mask == expected
+            return lambda number: (number & mask) == expected
         numbers = frozenset(self.numbers)
-        return lambda number: number & mask in numbers
+        return lambda number: (number & mask) in numbers
 
 
 @value
@@ -72,7 +72,9 @@ def build_range_test(ranges: Iterable[tuple[int, int]]) -> Callable[[int], bool]
     merged = merge_ranges(ranges)
     if len(merged) == 1:
         ((low, high),) = merged
-        return low.__eq__ if low == high else lambda number: low <= number <= high
+        if low == high:
+            return low.__eq__  # a faster form of ``lambda number: number == low``
+        return lambda number: low <= number <= high
     from bisect import bisect_right
 
     starts = [first for first, _ in merged]

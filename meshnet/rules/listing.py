@@ -43,16 +43,16 @@ def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
     output: list[Line] = []
     policies: dict[str, str] = {}  # chain name -> policy, or "-" for a user-defined chain
     rule_lines: list[Line] = []
-    for number, kind, chain, rest in records:
+    for number, kind, chain, rule_or_policy in records:
         # Each table starts with the policies of its built-in chains. A policy therefore starts a new table if it
         # repeats a chain, follows a user-defined chain, or (with -S) follows a rule.
         if kind == "policy" and (chain in policies or "-" in policies.values() or (rule_lines and not is_columnar)):
             output += _format_table(policies, rule_lines, number)
             policies, rule_lines = {}, []
         if kind == "rule":
-            rule_lines.append((number, f"-A {chain} {rest}"))
+            rule_lines.append((number, f"-A {chain} {rule_or_policy}"))
         else:
-            policies[chain] = rest
+            policies[chain] = rule_or_policy
     return output + _format_table(policies, rule_lines, len(lines))
 
 

@@ -121,7 +121,8 @@ def parse_element(set_type: SetType, token: str) -> tuple[int, int]:
         return encoded_name, encoded_name
     first, dash, last = token.strip('"').partition("-")
     low = _parse_port_or_id(set_type, first)
-    return low, _parse_port_or_id(set_type, last) if dash else low
+    high = _parse_port_or_id(set_type, last) if dash else low
+    return low, high
 
 
 def parse_interface_name(token: str) -> str:

@@ -65,7 +65,7 @@ class Table:
     def chain(self, name: str) -> Chain | None:
         return next((chain for chain in self.chains if chain.name == name), None)
 
-    def base(self, chain: Chain) -> BaseChain | None:
+    def base_chain_info(self, chain: Chain) -> BaseChain | None:
         """Return a base chain's type, hook and priority, or None if the chain is not attached to a hook."""
         return chain.base or built_in_chain(self.name, chain.name)
 

@@ -137,13 +137,13 @@ def _sandbox_settings() -> Sandbox:
     from meshnet.kernel.netns import open_namespace
     from meshnet.kernel.sockets import listening_sockets
     from meshnet.sandbox.enter import Sandbox
-    from meshnet.sandbox.isolation import can_map_all_ids
+    from meshnet.sandbox.isolation import can_map_other_users
     from meshnet.sandbox.rules import RESERVED_PORTS
 
     with open_namespace() as namespace:
         ports = {sock.port for sock in listening_sockets(namespace) if sock.transport == "tcp"} - RESERVED_PORTS
     return Sandbox(
-        os.geteuid(), os.getegid(), privileged=can_map_all_ids(), host_ports=tuple(sorted(ports)[:MAX_HOST_PORTS])
+        os.geteuid(), os.getegid(), privileged=can_map_other_users(), host_ports=tuple(sorted(ports)[:MAX_HOST_PORTS])
     )
 
 

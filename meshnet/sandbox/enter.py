@@ -212,6 +212,6 @@ def _drop_privileges(sandbox: Sandbox) -> None:
         os.setresuid(sandbox.uid, sandbox.uid, sandbox.uid)
     if sandbox.uid != 0:
         isolation.set_no_new_privs()
-    is_root = os.geteuid() == 0 and sandbox.privileged
+    is_root_on_host = os.geteuid() == 0 and sandbox.privileged
     root_capabilities = set(ALL_CAPABILITIES) - set(isolation.DROPPED_CAPABILITIES)
-    limit_capabilities(root_capabilities if is_root else ())
+    limit_capabilities(root_capabilities if is_root_on_host else ())

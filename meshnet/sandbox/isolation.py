@@ -46,7 +46,7 @@ They would let root in the sandbox change its rules and mounts."""
 PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 24, 38
 
 
-def can_map_all_ids() -> bool:
+def can_map_other_users() -> bool:
     """Return whether this process can map other users' ids into a user namespace."""
     return not missing_capabilities(("CAP_SYS_ADMIN", "CAP_SETUID", "CAP_SETGID"))
 
@@ -150,7 +150,7 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
 
 
 def drop_bounding_capabilities() -> None:
-    """Shrink the capability bounding set, so that no program in the sandbox can change its rules or mounts."""
+    """Shrink the capability bounding set, so that sandboxed programs cannot change netfilter rules or mounts."""
     for capability in DROPPED_CAPABILITIES:
         _check_result(_libc.prctl(PR_CAPBSET_DROP, ctypes.c_ulong(capability), 0, 0, 0), "prctl")
 

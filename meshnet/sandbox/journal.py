@@ -61,7 +61,7 @@ class Journal:
                 process = f"from {record.process} (pid {record.pid}) " if record.process else ""
                 print_notice(f"refused connection {process}to {target}: {record.refusal_reason}")
             is_full = len(self._refused) >= MAX_HOSTS
-            self._refused[OTHER_HOSTS if is_full else target] = None
+            self._refused[OTHER_HOSTS if is_full else target] = None  # the dict is used as an ordered set
         elif record.error is not None and self._ignored_proxy_variable:
             print_notice(
                 f"connection to {target} failed: {record.error}. "

@@ -69,7 +69,7 @@ class PolicyFile:
         self._version = version
 
     def _current_version(self) -> tuple[int, int, int] | None:
-        """Return the file's (mtime, size, inode), ``PIPE_VERSION`` for a non-regular file, or None if stat fails."""
+        """Return the file's (mtime, size, inode), ``PIPE_VERSION`` for a pipe or device, or None if stat fails."""
         try:
             status = os.stat(self.path)
         except OSError:

@@ -12,7 +12,7 @@ from meshnet.model.value import replace, value
 from meshnet.sandbox import trust
 from meshnet.sandbox.access import build_access_rules, parse_rules
 from meshnet.sandbox.enter import Sandbox
-from meshnet.sandbox.isolation import can_map_all_ids
+from meshnet.sandbox.isolation import can_map_other_users
 from meshnet.sandbox.journal import Journal, print_notice
 from meshnet.sandbox.policy import PolicyFile
 from meshnet.sandbox.proxy_address import parse_proxy_url
@@ -133,7 +133,7 @@ def _sandbox_settings(options: RunOptions) -> Sandbox:
     sandbox = Sandbox(
         os.geteuid(),
         os.getegid(),
-        privileged=can_map_all_ids(),
+        privileged=can_map_other_users(),
         udp=options.udp,
         host_ports=options.host_ports,
         transparent_proxy=_split_command(options.transparent_proxy or ""),

@@ -41,7 +41,10 @@ NON_DNS_PORTS = (PortRange(1, DNS_PORT - 1), PortRange(DNS_PORT + 1, 65535))
 
 
 def command_spec(spec: Spec) -> Spec:
-    """Return the spec for the command's namespace. Only DNS is intercepted: other TCP is routed to the proxy."""
+    """Return the spec for the command's namespace, which redirects only DNS.
+
+    Other TCP traffic needs no redirect here, because ordinary routing takes it to the transparent proxy's namespace.
+    """
     return replace(spec, outbound=replace(spec.outbound, exclude_ports=NON_DNS_PORTS, udp_port=None))
 
 

@@ -60,8 +60,12 @@ class Proxy:
         # Each direction has a separate pool, so that one cannot starve the other. All outbound connections come from
         # the application's address, so a single client may fill the outbound pool.
         self._pools: dict[Direction, ConnectionPool] = {
-            "inbound": ConnectionPool(self.ledger, settings.max_connections, settings.max_per_client, self._abort),
-            "outbound": ConnectionPool(self.ledger, settings.max_connections, settings.max_connections, self._abort),
+            "inbound": ConnectionPool(
+                self.ledger, settings.max_connections, client_limit=settings.max_per_client, abort=self._abort
+            ),
+            "outbound": ConnectionPool(
+                self.ledger, settings.max_connections, client_limit=settings.max_connections, abort=self._abort
+            ),
         }
         self._relay: Relay
         self._accepting = False

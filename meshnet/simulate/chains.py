@@ -122,7 +122,7 @@ class CompiledRules:
                     _compile_rule(compiled, number, rule, chains, world) for number, rule in enumerate(chain.rules, 1)
                 ]
                 compiled.build_index(chain.rules, world.can_use_index)
-                base = table.base(chain)
+                base = table.base_chain_info(chain)
                 if base is not None and _has_effect(chain):
                     compiled.reroutes = base.kind == "route"
                     base_chains.append((base, compiled))
@@ -235,7 +235,7 @@ def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
     chain_by_slot: dict[tuple[bool, str, int], str] = {}
     for table in rule_set.tables:
         for chain in table.chains:
-            base = table.base(chain)
+            base = table.base_chain_info(chain)
             if base is None or not _has_effect(chain):
                 continue
             name = f"{chain.name} of {table.name}"

@@ -129,7 +129,7 @@ class Exploration:
         self._hosts = [_with_interfaces(side.host, left, right, egress_interface) for side in (left, right)]
         self._original_pods = [Pod([side.rules], host) for side, host in zip((left, right), self._hosts, strict=True)]
         rule_values = _collect_rule_values(simplified, self._hosts, self.family)
-        self._opaque_matches = rule_values.opaque_matches  # not decided by packet fields, so tried as true and false
+        self._opaque_matches = rule_values.opaque_matches  # such as "-m limit", tried as true and as false
         self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
         self._watched_pods = [

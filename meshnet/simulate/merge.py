@@ -38,8 +38,8 @@ def merge_similar_rules(rule_set: RuleSet, min_length: int = MIN_RUN_LENGTH) -> 
 def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
     """Return (other matches, mergeable match), or (all matches, None) if the rule cannot be merged.
 
-    The mergeable match is the rule's last address or port match that isn't negated. The target must end the chain.
-    Otherwise a packet could hit several rules of a run, but would hit the merged rule only once.
+    The mergeable match is the rule's last address or port match that isn't negated. Only ACCEPT, DROP, REJECT and
+    RETURN rules are merged. Any other target might run several times for one packet, and merging would change that.
     """
     if isinstance(rule.target, (Accept, Drop, Reject, Return)):
         for index in reversed(range(len(rule.matches))):

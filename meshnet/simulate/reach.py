@@ -144,7 +144,8 @@ class _Search:
     def _results_with_blockers(self, unreachable: list[RulePosition]) -> Iterator[UnreachableRule]:
         """Find the blockers of each unreachable rule and yield the results.
 
-        Look in each rule's own chain first, because one simulation covers all the unreachable rules in a chain.
+        The first pass looks for blockers in the same chain, and needs only one simulation per chain. The second pass
+        searches more widely for each rule that still has no blocker.
         """
         blockers: dict[RulePosition, set[RulePosition]] = {}
         for chain_key in dict.fromkeys(position.chain_key for position in unreachable):
@@ -289,19 +290,19 @@ class _Search:
         Simulation cannot find these, because it sees the whole run as one rule.
         """
         run_starts = {rule.line for rule in self._rules.values()}
-        run: list[tuple[RulePosition, tuple[int, int], object]] = []  # (position, range, key) of the run's rules so far
+        run: list[tuple[RulePosition, tuple[int, int], object]] = []  # (position, range, other matches)
         for line, position in enumerate(self._original_positions, 1):
             table = self._original.table(position.table)
             chain = table.chain(position.chain) if table is not None else None
             assert chain is not None
             if line in run_starts:
                 run = []
-            (first, last), key = _range_and_key(chain.rules[position.number - 1])
-            for earlier, (earlier_first, earlier_last), earlier_key in run:
-                if earlier_key == key and earlier_first <= first and last <= earlier_last:
+            (first, last), other_matches = _split_range_from_rule(chain.rules[position.number - 1])
+            for earlier, (earlier_first, earlier_last), earlier_matches in run:
+                if earlier_matches == other_matches and earlier_first <= first and last <= earlier_last:
                     yield UnreachableRule(position, shadowed_by=(earlier,))
                     break
-            run.append((position, (first, last), key))
+            run.append((position, (first, last), other_matches))
 
 
 def _last_match_in_chain(hops: Hops, hook: str, chain_key: tuple[str, str]) -> RulePosition | None:
@@ -318,7 +319,7 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
     for table in rule_set.tables:
         for chain in table.chains:
             base_chains.setdefault((table.name, chain.name), set())
-        for base in (chain for chain in table.chains if table.base(chain) is not None):
+        for base in (chain for chain in table.chains if table.base_chain_info(chain) is not None):
             pending = [base.name]
             while pending:
                 name = pending.pop()
@@ -329,10 +330,11 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
     return base_chains
 
 
-def _range_and_key(rule: Rule) -> tuple[tuple[int, int], object]:
-    """Return a rule's (first, last) address or port range, and a key made from its other matches.
+def _split_range_from_rule(rule: Rule) -> tuple[tuple[int, int], object]:
+    """Return a rule's (first, last) address or port range, and a value that represents the rest of its matches.
 
-    If the rule doesn't have exactly one range, return a dummy range and use the whole rule as the key.
+    The second value is equal for rules that differ only in the range. Returns ((0, 0), rule) unless the rule has
+    exactly one range.
     """
     other_matches, range_match = split_mergeable_match(rule)
     if range_match is None or len(range_match.ranges) != 1:

@@ -186,7 +186,8 @@ class Pod:
     def _run_hook(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
         """Run the chains of the packet's current hook, along with conntrack and NAT.
 
-        The order is: "untracked" chains (raw), conntrack, "tracked" chains (mangle), NAT, "translated" chains.
+        The chains run in three stages: "untracked" before conntrack (the raw table), "tracked" between conntrack and
+        NAT (the mangle table), and "translated" after NAT.
         """
         runs_conntrack = packet.hook in ("OUTPUT", "PREROUTING")
         if runs_conntrack:

@@ -206,7 +206,8 @@ class Decoder:
             raise self._report(node.line, path, f"value is too long ({describe_node(node)})", hint)
         if not node.text.isprintable():
             raise self._report(node.line, path, f"value has unprintable characters ({describe_node(node)})", hint)
-        if not node.unquoted and not scalar_type.allow_quotes:
+        is_quoted = not node.unquoted
+        if is_quoted and not scalar_type.allow_quotes:
             raise self._report(
                 node.line,
                 path,

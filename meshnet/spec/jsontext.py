@@ -28,7 +28,7 @@ def decode(text: str) -> Any:
         if not text[end:].strip(WHITESPACE):
             return data
     except (StopIteration, SystemError):
-        pass  # the C scanner signals a syntax error with either of these while ``json`` is not imported
+        pass  # this is how the C scanner reports a syntax error
     except RecursionError:
         raise ValueError("nested too deeply") from None
     raise ValueError(_describe_syntax_error(text))

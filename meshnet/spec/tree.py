@@ -99,7 +99,8 @@ class _TreeBuilder:
         self._stack.append(node)
         self._pending_keys.append(None)
         if len(self._stack) > MAX_DEPTH:
-            raise self.fatal_error(node.line, *TOO_DEEP)
+            message, hint = TOO_DEEP
+            raise self.fatal_error(node.line, message, hint)
 
     def _add_alias(self, event: Any) -> None:
         """Add the node that an alias refers to.

@@ -72,7 +72,7 @@ class CallResult:
 
 def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
     """Return a flow from the client to one of the pod's ports."""
-    return family, Step("call", port=port)
+    return family, Step(name="call", port=port)
 
 
 def from_pod(
@@ -84,7 +84,7 @@ def from_pod(
     """
     if to not in ("remote", "client", "pod", "loopback"):
         raise UsageError(f"unknown destination {to!r}", hint="use 'remote', 'client', 'pod' or 'loopback'")
-    return family, Step("call", origin="pod", target=to, port=port, uid=uid)
+    return family, Step(name="call", origin="pod", target=to, port=port, uid=uid)
 
 
 class Pod:

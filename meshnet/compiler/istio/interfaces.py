@@ -44,9 +44,9 @@ def intercept_guests(draft: Draft) -> None:
     id_suffix, spec_field = interface_rule_labels(names, "interfaces.guest")
     from_guest = Interface("in", names[::-1])
     outbound = draft.spec.outbound
-    destinations: list[tuple[Family | None, list[Match]]] = []
+    destinations: list[tuple[Family | None, list[Match]]]
     if outbound.mode == "none":
-        pass
+        destinations = []
     elif outbound.cidrs == "*":
         destinations = [(None, [])]  # any family, any address
     else:

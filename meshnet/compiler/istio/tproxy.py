@@ -1,6 +1,7 @@
 """Inbound interception in TPROXY mode for the istio profile.
 
-The inbound mark means "deliver locally". The outbound mark identifies the sidecar's connections to its own pod.
+Packets with ``marks.inbound`` are delivered locally. A second mark, ``marks.outbound``, is set when the sidecar
+connects to its own pod.
 """
 
 from __future__ import annotations

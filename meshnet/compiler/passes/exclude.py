@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 
 def add_outbound_exclusions(draft: Draft) -> None:
     """Add the exclusions for traffic from the pod's processes."""
-    user_exclusions = list(enumerate(draft.spec.outbound.exclude_users))
+    numbered_users = list(enumerate(draft.spec.outbound.exclude_users))
     _exclude_ports(draft, ("nat", OUTPUT_CHAIN))
     _exclude_cidrs(draft, ("nat", OUTPUT_CHAIN))
     _exclude_groups(draft, ("nat", OUTPUT_CHAIN))
-    _exclude_users(draft, ("nat", OUTPUT_CHAIN), user_exclusions)
+    _exclude_users(draft, ("nat", OUTPUT_CHAIN), numbered_users)
     if draft.spec.inbound.mode == "tproxy":
         _exclude_ports(draft, ("mangle", OWN_POD_CHAIN))
         _exclude_cidrs(draft, ("mangle", OWN_POD_CHAIN))
         _exclude_groups(draft, ("mangle", OWN_POD_CHAIN))
-        _exclude_users(draft, ("mangle", OWN_POD_CHAIN), user_exclusions, transports=("tcp",))
+        _exclude_users(draft, ("mangle", OWN_POD_CHAIN), numbered_users, transports=("tcp",))
 
 
 def add_dns_exclusions(draft: Draft) -> None:

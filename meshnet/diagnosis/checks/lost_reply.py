@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedConnection]) -> Iterator[Finding]:
     """Yield one finding per group of simulated connections whose replies are lost for the same reason."""
     failures = (_find_lost_reply(context, connection) for connection in connections)
-    for group in group_failures(failures, sysctl_count=len(context.hosts)):
+    sysctl_count = len(context.hosts)  # one host is simulated for each route_localnet value
+    for group in group_failures(failures, sysctl_count):
         sidecar = group.sidecar
         yield Finding(
             kind="lost-reply",
@@ -32,7 +33,7 @@ def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedCon
             details=(group.summary, *group.details()),
             fix=_suggest_fix(context, group),
             culprit=group.culprit,
-            steps=context.paths(group.steps),
+            steps=context.describe_steps(group.steps),
             failing_step=len(group.steps),
         )
 

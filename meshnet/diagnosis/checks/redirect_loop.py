@@ -28,8 +28,9 @@ def check_redirect_loops(
     """Yield a finding for each rule that causes a redirect loop, once per sidecar uid and gid."""
     connection_loops = [_find_connection_loop(context, connection) for connection in connections]
     packet_loops = [_find_packet_loop(context, packet) for packet in sidecar_packets]
+    sysctl_count = len(context.hosts)  # one host is simulated for each route_localnet value
     for loops in (connection_loops, packet_loops):
-        for group in group_failures(loops, sysctl_count=len(context.hosts)):
+        for group in group_failures(loops, sysctl_count):
             yield _loop_finding(context, group)
 
 
@@ -46,7 +47,7 @@ def _find_connection_loop(context: CheckContext, connection: SimulatedConnection
 
 
 def _find_packet_loop(context: CheckContext, packet: SidecarPacket) -> FailureGroup | None:
-    """Return the details of the failure if the sidecar's packet is redirected back to it, otherwise None."""
+    """Return a group with a single failure if the packet is redirected back to the sidecar, otherwise None."""
     trace = packet.trace
     if trace.disposition not in PROXY_DISPOSITIONS:
         return None
@@ -110,7 +111,7 @@ def _loop_finding(context: CheckContext, group: FailureGroup) -> Finding:
         details=(group.summary, *group.details()),
         fix=suggest_exemption(context, sidecar, group.culprit),
         culprit=group.culprit,
-        steps=context.paths(group.steps),
+        steps=context.describe_steps(group.steps),
         failing_step=max(intercepted_steps, default=0),
     )
 

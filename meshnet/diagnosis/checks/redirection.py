@@ -80,7 +80,7 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
             chain = table.chain(hop.chain) if table is not None and hop.rule is not None else None
             if table is None or chain is None or hop.rule is None:
                 continue
-            if table.base(chain) is None:  # a user-defined chain
+            if table.base_chain_info(chain) is None:  # a user-defined chain
                 continue
             later_jumps = [rule.target.chain for rule in chain.rules[hop.number :] if isinstance(rule.target, Jump)]
             is_interface_exclusion = hop.rule.matches and all(
@@ -115,7 +115,7 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
     }
     for table in tables:
         for chain in table.chains:
-            is_base_chain = bool(table.base(chain))
+            is_base_chain = bool(table.base_chain_info(chain))
             is_unused = chain.name not in jump_targets and not is_base_chain
             # An unused helper chain with a single REDIRECT rule is normal.
             is_helper = len(chain.rules) <= 1 and not any(isinstance(rule.target, Jump) for rule in chain.rules)
@@ -136,7 +136,7 @@ def _excluded_interfaces(pod: ObservedPod, family: Family) -> dict[str, str]:
     """Return {interface: table} for each rule of the form ``-i INTERFACE -j RETURN`` in a built-in chain."""
     tables_by_interface: dict[str, str] = {}
     for table in pod.subject.ruleset(family).tables:
-        rules = [rule for chain in table.chains if table.base(chain) for rule in chain.rules]
+        rules = [rule for chain in table.chains if table.base_chain_info(chain) for rule in chain.rules]
         for rule in rules:
             if isinstance(rule.target, Return) and len(rule.matches) == 1:
                 (match,) = rule.matches

@@ -61,8 +61,8 @@ class Address(Match):
         size = last - first + 1
         is_cidr = size > 0 and size.bit_count() == 1 and first % size == 0
         if not is_cidr:
-            option = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
-            return f"{option} {format_address(family, first)}-{format_address(family, last)}"
+            iprange = f"-m iprange {iptables_negation(self.negated)}--{'src' if option == '-s' else 'dst'}-range"
+            return f"{iprange} {format_address(family, first)}-{format_address(family, last)}"
         host_bits = size.bit_length() - 1
         prefix = ADDRESS_BITS[family] - host_bits
         if prefix == 0 and not self.negated:

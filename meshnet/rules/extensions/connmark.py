@@ -96,7 +96,7 @@ class SaveMark(Target):
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Tell the simulator which bits of each mark this target uses."""
+        """Return the masks that this target uses. ``numbers`` is empty because no particular mark is tested for."""
         return [
             ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
             ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),
@@ -116,11 +116,11 @@ class SaveMark(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return _connection_action(
-            lambda packet, connection: _set_connection_mark(
-                connection, packet.mark & self.packet_mask, self.connection_mask
-            )
-        )
+
+        def save_mark(packet: Packet, connection: Connection) -> str:
+            return _set_connection_mark(connection, packet.mark & self.packet_mask, self.connection_mask)
+
+        return _connection_action(save_mark)
 
 
 @value

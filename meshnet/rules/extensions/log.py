@@ -59,7 +59,7 @@ class PassiveTarget(Target):
 
 @parses_iptables_target("NFLOG")
 def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
-    """Parse ``-j NFLOG``. Returns a Log if it has the options that meshnet uses, otherwise a PassiveTarget."""
+    """Parse ``-j NFLOG``. The options are kept only if they are exactly the three that meshnet writes."""
     del family
     if options.keys() != {"--nflog-prefix", "--nflog-group", "--nflog-size"}:
         return PassiveTarget("NFLOG")

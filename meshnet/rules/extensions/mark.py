@@ -164,13 +164,13 @@ def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
         keep_mask, source = FULL_MASK, first
     else:
         xor_bits = parse_number(first)
-    has_weaker_operator = False
+    has_low_precedence_operator = False
     while (operator := BIT_OPERATORS.get(tokens.peek())) is not None:
         tokens.position += 1
         bits = parse_number(tokens.next())
-        if operator == "&" and has_weaker_operator:
+        if operator == "&" and has_low_precedence_operator:
             raise UnknownSyntax  # & binds tighter than | and ^, so evaluating left to right would be wrong
-        has_weaker_operator |= operator != "&"
+        has_low_precedence_operator |= operator != "&"
         if operator == "&":
             keep_mask &= bits
             xor_bits &= bits

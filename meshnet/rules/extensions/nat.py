@@ -182,8 +182,10 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
         port = port.removeprefix(":")
+    elif is_ipv6:
+        host, port = text, ""
     else:
-        host, _, port = (text, "", "") if is_ipv6 else text.partition(":")
+        host, _, port = text.partition(":")
     low, high = parse_element("ipv6_addr" if is_ipv6 else "ipv4_addr", host)
     if low != high:
         raise UnknownSyntax  # address ranges are not supported

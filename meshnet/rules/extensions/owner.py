@@ -40,6 +40,7 @@ class Owner(Match):
     def to_iptables(self, context: IptablesContext) -> list[str]:
         """Return one string per rule. Each id range needs its own rule, but negated ranges share one."""
         del context
+        # iptables has no option for ownerless packets. They match any negated test that lacks --suppl-groups.
         iptables_matches_ownerless = self.negated and not self.groups
         if self.ownerless != iptables_matches_ownerless:
             raise UnsupportedError(f"the iptables backends do not support this owner match: {self}")
@@ -77,7 +78,10 @@ class SocketExists(Match):
         return [f"-m owner {iptables_negation(self.negated)}--socket-exists"]
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        """Return a test for whether the packet has a uid, which only packets from a local socket do."""
+        """Return a test for whether the packet has a uid, which means that a local socket sent it.
+
+        A packet without a uid matches only if the match is negated.
+        """
         return simulator.field_test("uid", ANY_ID, self.negated, if_missing=self.negated)
 
     def unsimulated_feature(self) -> str:

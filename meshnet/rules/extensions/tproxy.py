@@ -34,14 +34,14 @@ class Tproxy(Target):
     """Marks the packet and assigns it to the transparent socket at ``address`` and ``port``.
 
     Port 0 means the packet's destination port, and address 0 means the input interface's address. If there is no such
-    socket, iptables drops the packet, whereas nft continues with the next rule (``or_continue``).
+    socket, iptables drops the packet, whereas nft continues with the next rule (``continue_if_no_socket``).
     """
 
     port: int
     address: int = 0
     mark: int = 0
     mask: int = 0
-    or_continue: bool = False
+    continue_if_no_socket: bool = False
 
     ends_chain = True
     affects_later_tables = True
@@ -74,7 +74,7 @@ class Tproxy(Target):
             sock = simulator.socket_for_tproxy(packet, self.address, port)
             if sock is None or not sock.transparent:
                 reason = "nothing is listening" if sock is None else "the socket is not transparent"
-                if self.or_continue:  # nftables treats the rule as not matching
+                if self.continue_if_no_socket:  # nftables treats the rule as not matching
                     packet.note(f"TPROXY to port {port} skipped: {reason}")
                     return None
                 return DROPPED, f"DROP: TPROXY to port {port}, but {reason}"
@@ -109,4 +109,4 @@ def from_nft(tokens: NftTokens) -> Target:
     first_port, last_port = ports or (0, 0)  # 0 keeps the packet's destination port
     if first_port != last_port:
         raise UnknownSyntax
-    return Tproxy(first_port, address or 0, or_continue=True)
+    return Tproxy(first_port, address or 0, continue_if_no_socket=True)

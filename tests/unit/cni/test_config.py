@@ -52,7 +52,7 @@ def test_backend_setting() -> None:
     assert parse_config("ADD", VALID_CONFIG).backend == "auto"
     assert parse_config("ADD", VALID_CONFIG | {"backend": "nftables"}).backend == "nftables"
     assert parse_error("ADD", VALID_CONFIG | {"backend": "nft"}).message == (
-        "invalid backend nft: use one of auto, nftables, iptables-nft, iptables-legacy"
+        "invalid backend (nft): use one of auto, nftables, iptables-nft, iptables-legacy"
     )
 
 

@@ -107,7 +107,7 @@ def test_matches_that_restrict_the_family(text, family, matches) -> None:
         ('log prefix "in.a" level warn', PassiveTarget("log")),
         ('log prefix "a" drop', Drop()),
         ("meta nftrace set 1", PassiveTarget("nftrace")),
-        ("tproxy to :15006 accept", Tproxy(15006, or_continue=True)),
+        ("tproxy to :15006 accept", Tproxy(15006, continue_if_no_socket=True)),
         ("tproxy to :15006", UnknownTarget(("tproxy", "to", ":15006"))),
         ("meta mark set 0x1 accept", UnknownTarget(("meta", "mark", "set", "0x1", "accept"))),
         ("vmap { 1 : drop }", UnknownTarget(("vmap", "{", "1", ":", "drop", "}"))),

@@ -33,7 +33,7 @@ def test_proxy_variables_are_removed(run_calls: list[Any], monkeypatch: pytest.M
 
 
 def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: True)
+    monkeypatch.setattr(run_module, "can_map_other_users", lambda: True)
     run_module.run(("true",), RunOptions(user="nobody"))
     sandbox = run_calls[0][0]
     assert (sandbox.uid, sandbox.gid, sandbox.groups) == (65534, 65534, (65534,))
@@ -55,7 +55,7 @@ def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatc
 def test_invalid_options_fail_before_anything_starts(
     run_calls: list[Any], monkeypatch: pytest.MonkeyPatch, options: RunOptions, message: str
 ) -> None:
-    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: True)
+    monkeypatch.setattr(run_module, "can_map_other_users", lambda: True)
     with pytest.raises(UsageError) as caught:
         run_module.run(("true",), options)
     assert message in " ".join(caught.value.lines())
@@ -63,7 +63,7 @@ def test_invalid_options_fail_before_anything_starts(
 
 
 def test_user_option_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_module, "can_map_all_ids", lambda: False)
+    monkeypatch.setattr(run_module, "can_map_other_users", lambda: False)
     with pytest.raises(UsageError) as caught:
         run_module.run(("true",), RunOptions(user="nobody"))
     assert caught.value.hint == "run: sudo meshnet run --user nobody -- COMMAND"
