@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
     from meshnet.model.facts import Facts
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from meshnet.reconciler.session import BackendOption as Backend
 
     File = str | PathLike[str]
-    Rules = Spec | Subject | File
+    Rules = Spec | LoadedRules | File
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
@@ -274,7 +274,7 @@ def doctor(
 
 
 def _observe_pod(
-    namespace: Namespace, subject: Subject, active_rules: ActiveRules, envoy_config: File | None
+    namespace: Namespace, subject: LoadedRules, active_rules: ActiveRules, envoy_config: File | None
 ) -> ObservedPod:
     """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
     from meshnet.diagnosis.envoy import parse_envoy_listeners
@@ -437,15 +437,15 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
 
 def load_subject(
     rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", file_family: Family | None = None
-) -> Subject:
+) -> LoadedRules:
     """Return the rules to analyse, given a spec, a spec file, or a file of iptables-save or ``nft list`` output.
 
     ``families`` and ``backend`` are used to compile a spec. ``file_family`` tells whether saved rules are IPv4 or IPv6.
     """
-    from meshnet.diagnosis.subject import Subject, is_saved_rules, rules_from_spec, rules_from_text
+    from meshnet.diagnosis.subject import LoadedRules, is_saved_rules, rules_from_spec, rules_from_text
     from meshnet.spec.load import load_text
 
-    if isinstance(rules, Subject):
+    if isinstance(rules, LoadedRules):
         return rules
     if not isinstance(rules, Spec):
         # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
@@ -456,7 +456,7 @@ def load_subject(
     return rules_from_spec(rules, families, backend, _local_facts(rules))
 
 
-def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> Subject:
+def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules:
     """Load an iptables-save file and an ip6tables-save file as one subject for analysis. Either may be None."""
     from meshnet.diagnosis.subject import merge_subjects, rules_from_text
 
@@ -546,12 +546,12 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
     return open_namespace(ref)
 
 
-def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[Subject, ActiveRules]:
+def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[LoadedRules, ActiveRules]:
     """Read a namespace, and return (model for the simulator, active rules).
 
     With ``for_tracing``, raises UnsupportedError if several backends have rules and their evaluation order is unknown.
     """
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.probe.host import read_host
     from meshnet.reconciler.active_rules import read_active_rules
 
@@ -565,7 +565,7 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
             hint="use `meshnet explain` to simulate the packet instead",
         )
     notes = (*active_rules.notes, *active_rules.order_warnings)
-    return Subject(str(namespace.ref), active_rules.rules, notes=notes, host=read_host(namespace)), active_rules
+    return LoadedRules(str(namespace.ref), active_rules.rules, notes=notes, host=read_host(namespace)), active_rules
 
 
 def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:

@@ -114,10 +114,10 @@ def meshnet() -> None:
 
 def run(arguments: list[str] | None = None) -> None:
     """Run the CLI and exit with its exit code."""
-    sys.exit(call(arguments))
+    sys.exit(run_command_line(arguments))
 
 
-def call(arguments: list[str] | None = None) -> int:
+def run_command_line(arguments: list[str] | None = None) -> int:
     """Run a command line and return its exit code. Errors are printed as messages, without a traceback."""
     from meshnet.cli import output
     from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import simulated_host
-from meshnet.diagnosis.subject import Subject
+from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.layout import paragraph
@@ -105,7 +105,7 @@ class Comparison:
         return "\n".join(lines)
 
 
-def compare(first: Subject, second: Subject, settings: PodSettings) -> Comparison:
+def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings) -> Comparison:
     """Simulate the same packets against both rule sets, and return the first difference in each address family.
 
     Two specs are compared in every family that at least one of them uses. Other inputs are compared only in the
@@ -124,7 +124,9 @@ def compare(first: Subject, second: Subject, settings: PodSettings) -> Compariso
     return Comparison(first.name, second.name, results, (*first.notes, *second.notes))
 
 
-def _compare_family(subjects: tuple[Subject, Subject], family: Family, settings: PodSettings) -> FamilyComparison:
+def _compare_family(
+    subjects: tuple[LoadedRules, LoadedRules], family: Family, settings: PodSettings
+) -> FamilyComparison:
     """Compare the IPv4 or IPv6 rules of the two subjects."""
     result = compare_sides(*(_build_side(subject, subjects, family, settings) for subject in subjects))
     difference = None
@@ -137,7 +139,7 @@ def _compare_family(subjects: tuple[Subject, Subject], family: Family, settings:
     return FamilyComparison(family, result.regions, difference)
 
 
-def _build_side(subject: Subject, subjects: Sequence[Subject], family: Family, settings: PodSettings) -> Side:
+def _build_side(subject: LoadedRules, subjects: Sequence[LoadedRules], family: Family, settings: PodSettings) -> Side:
     """Return one side of a comparison: its rules, and the network configuration to simulate them in.
 
     A file of saved rules contains no routes. If the other side is a spec, the spec's routes are used. If both sides are
@@ -145,7 +147,7 @@ def _build_side(subject: Subject, subjects: Sequence[Subject], family: Family, s
     """
     routing_source = subject
     if subject.program is None:  # only a spec has a compiled program
-        combined = Subject(name="", rules=tuple(ruleset for side in subjects for ruleset in side.rules))
+        combined = LoadedRules(name="", rules=tuple(ruleset for side in subjects for ruleset in side.rules))
         routing_source = next((side for side in subjects if side.program is not None), combined)
     host = simulated_host(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
     return Side(subject.ruleset(family), host)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.finding import RuleLocation
-from meshnet.diagnosis.subject import Subject
+from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.value import value
 from meshnet.rules.trace import ProxyPorts
 
@@ -34,7 +34,7 @@ class CheckContext:
     sidecars: tuple[SidecarBehaviour, ...]
     proxies: ProxyPorts = ProxyPorts()
     has_made_up_addresses: bool = False
-    subject: Subject = Subject(name="", rules=())
+    subject: LoadedRules = LoadedRules(name="", rules=())
 
     def locate_rule(self, table_name: str, chain_name: str, number: int) -> RuleLocation:
         """Return the text and location of rule ``number`` (starting at 1) in a chain."""

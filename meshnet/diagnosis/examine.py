@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.finding import Finding
     from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import RuleSet
 
@@ -37,7 +37,7 @@ POD_CHECKS = (check_listeners, check_redirection, check_identities, check_marks,
 SEVERITIES = ("error", "warning", "note")
 
 
-def diagnose(subject: Subject, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
+def diagnose(subject: LoadedRules, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
     """Check the rules of a spec or a file. Raises RulesError if the kernel would reject them.
 
     With ``thorough``, also search for unreachable rules, which is slow for large rule sets.
@@ -85,7 +85,7 @@ def diagnose_pod(
     return _build_diagnosis(pod.subject, findings, notes, describe_setup(pod))
 
 
-def _build_diagnosis(subject: Subject, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
+def _build_diagnosis(subject: LoadedRules, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
     """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity.
 
     ``setup`` is a short description of the pod's mesh, interception mode and proxy.
@@ -119,7 +119,7 @@ def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family
     )
 
 
-def build_context(subject: Subject, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
+def build_context(subject: LoadedRules, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
     """Return the check context for one family, and a note that describes the assumed sidecar.
 
     The context has one sidecar for each uid and gid in the spec, unless ``settings`` names a specific uid or gid.

@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
     from meshnet.model.host import Host
@@ -167,7 +167,7 @@ class Explanation:
         return "\n".join(lines)
 
 
-def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
+def explain(subject: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
     """Simulate one packet and return its path. ``subject`` holds the rules of a spec, file or namespace."""
     host = simulated_host(subject, packet, settings, route_localnet=bool(settings.route_localnet))
     flow = packet.flow(host)
@@ -177,7 +177,7 @@ def explain(subject: Subject, packet: Packet, settings: PodSettings) -> Explanat
     return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
 
 
-def explain_connection(subject: Subject, packet: Packet, settings: PodSettings) -> Explanation:
+def explain_connection(subject: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
     """Simulate a connection through the sidecar, until the reply reaches the client or a step fails.
 
     If the route_localnet sysctl is unknown, both values are simulated. The worse result is returned, and a note
@@ -212,14 +212,14 @@ def _result_rank(result: Disposition) -> int:
     return FAILURES_WORST_FIRST.index(result) if result in FAILURES_WORST_FIRST else len(FAILURES_WORST_FIRST)
 
 
-def _notes(subject: Subject, family: Family) -> tuple[str, ...]:
+def _notes(subject: LoadedRules, family: Family) -> tuple[str, ...]:
     """Return the notes about the rules, plus a note if there are no rules for ``family``."""
     if any(ruleset.family == family for ruleset in subject.rules):
         return subject.notes
     return (*subject.notes, f"{subject.name} has no rules for IPv{family}")
 
 
-def pod_with_sidecar(subject: Subject, host: Host, behaviour: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
+def pod_with_sidecar(subject: LoadedRules, host: Host, behaviour: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
     """Return a simulated pod in which the sidecar listens on its inbound and outbound ports."""
     listeners = tuple(
         Listener("sidecar", "tcp", port, transparent=behaviour.transparent, uid=behaviour.uid, gid=behaviour.gid)
@@ -228,7 +228,7 @@ def pod_with_sidecar(subject: Subject, host: Host, behaviour: SidecarBehaviour, 
     return Pod(subject.rules, replace(host, listeners=listeners), proxies)
 
 
-def describe_trace(trace: Trace, subject: Subject, title: str = "") -> PacketPath:
+def describe_trace(trace: Trace, subject: LoadedRules, title: str = "") -> PacketPath:
     """Convert a simulator trace to a printable path, adding the spec location of each rule."""
     hops = []
     for traced in trace.hops:

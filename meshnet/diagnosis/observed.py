@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.diagnosis.envoy import EnvoyListener
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.model.host import Address as InterfaceAddress
     from meshnet.model.host import Host
@@ -89,7 +89,7 @@ class ObservedPod:
 
     def __init__(
         self,
-        subject: Subject,
+        subject: LoadedRules,
         sockets: tuple[ListeningSocket, ...] = (),
         envoy_listeners: tuple[EnvoyListener, ...] = (),
         conntrack_usage: tuple[int, int] = (0, 0),

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Literal
 
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import ProxyPorts
@@ -62,7 +62,9 @@ class PodSettings:
     sidecar_mark: int | None = None
 
 
-def simulated_host(subject: Subject, packet: Packet, settings: PodSettings, *, route_localnet: bool = False) -> Host:
+def simulated_host(
+    subject: LoadedRules, packet: Packet, settings: PodSettings, *, route_localnet: bool = False
+) -> Host:
     """Return the network configuration to simulate.
 
     For a live namespace, this is the real configuration. Otherwise it is built from the addresses in ``settings`` and
@@ -111,7 +113,7 @@ def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[s
     return addresses
 
 
-def proxy_ports(subject: Subject, settings: PodSettings) -> ProxyPorts:
+def proxy_ports(subject: LoadedRules, settings: PodSettings) -> ProxyPorts:
     """Return the sidecar's listening ports, with the overrides from ``settings`` applied."""
     proxies = subject.proxies
     inbound = settings.inbound_port
@@ -124,7 +126,7 @@ def proxy_ports(subject: Subject, settings: PodSettings) -> ProxyPorts:
 
 
 def sidecar_behaviour(
-    subject: Subject, packet: Packet, settings: PodSettings, family: Family
+    subject: LoadedRules, packet: Packet, settings: PodSettings, family: Family
 ) -> tuple[SidecarBehaviour, str]:
     """Return the behaviour of the simulated sidecar, and a note that describes it to the user.
 
@@ -208,7 +210,7 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
     return addresses
 
 
-def _policy_routing(subject: Subject) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
+def _policy_routing(subject: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """Return the policy rules, local routes and extra loopback addresses that the rules need.
 
     A spec defines all three. For saved rules, assume a policy rule for each mark that TPROXY sets.

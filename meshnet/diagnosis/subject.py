@@ -20,7 +20,7 @@ NO_FACTS = Facts()
 
 
 @value
-class Subject:
+class LoadedRules:
     """The rules to analyse, with one rule set for each address family.
 
     ``spec`` and ``program`` are set if the rules were compiled from a spec. ``host`` is set if they were read from a
@@ -75,7 +75,7 @@ class Subject:
 
 def rules_from_spec(
     spec: Spec, families: tuple[Family, ...] = (4, 6), backend: str = "auto", facts: Facts = NO_FACTS
-) -> Subject:
+) -> LoadedRules:
     """Compile a spec and return its rules for analysis.
 
     The rules are rendered and then parsed again, so the simulator sees exactly the text that iptables or nft would
@@ -95,7 +95,7 @@ def rules_from_spec(
 
         (text,) = (step.text for step in steps_for_empty_namespace(render(program, backend)) if step.tool == "nft")
         rulesets = tuple(rules for rules in parse_nftables(text) if rules.family in program.families)
-        return Subject(name, rulesets, spec, program, notes)
+        return LoadedRules(name, rulesets, spec, program, notes)
     plan = render(program)
     steps = steps_for_empty_namespace(plan)
     rulesets = ()
@@ -103,10 +103,12 @@ def rules_from_spec(
         if family in families:
             restore_input = "".join(step.text for step in steps if step.tool == "restore" and step.family == family)
             rulesets += (parse_iptables(restore_input, family),)
-    return Subject(name, rulesets, spec, program, notes, sets=tuple(to_simulated_ipset(ipset) for ipset in plan.sets))
+    return LoadedRules(
+        name, rulesets, spec, program, notes, sets=tuple(to_simulated_ipset(ipset) for ipset in plan.sets)
+    )
 
 
-def rules_from_text(text: str, name: str, family: Family | None = None) -> Subject:
+def rules_from_text(text: str, name: str, family: Family | None = None) -> LoadedRules:
     """Parse the output of ``iptables-save`` or ``nft list``. Raises RulesError if it is invalid.
 
     ``family`` applies to iptables rules only. It defaults to IPv6 if the header mentions ``ip6tables-save``.
@@ -132,7 +134,7 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Subje
         ]
     for ruleset in rulesets:
         validate_rules(ruleset, name)
-    return Subject(name, rulesets, notes=tuple(notes))
+    return LoadedRules(name, rulesets, notes=tuple(notes))
 
 
 def is_saved_rules(text: str) -> bool:
@@ -144,7 +146,7 @@ def is_saved_rules(text: str) -> bool:
     return first_line.startswith(("*", "-", ":")) or is_listing(text) or is_nft(text)
 
 
-def merge_subjects(subjects: Sequence[Subject]) -> Subject:
+def merge_subjects(subjects: Sequence[LoadedRules]) -> LoadedRules:
     """Merge the saved rules from several files."""
     from meshnet.rules.ruleset import merge_by_family
 
@@ -154,4 +156,4 @@ def merge_subjects(subjects: Sequence[Subject]) -> Subject:
     rules = [rule for ruleset in rulesets for table in ruleset.tables for chain in table.chains for rule in chain.rules]
     if not rules:
         notes.append(f"no rules found in {names}; try both iptables-legacy-save and iptables-nft-save")
-    return Subject(names, rulesets, notes=tuple(notes))
+    return LoadedRules(names, rulesets, notes=tuple(notes))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cli.main import call
+from meshnet.cli.main import run_command_line
 from meshnet.lab import loader
 
 pytestmark = pytest.mark.xdist_group("lab")  # they share one run of the lab
@@ -26,7 +26,7 @@ def json_output(capsys: pytest.CaptureFixture[str]) -> dict:
 
 
 def test_json_has_expected_predicted_and_measured(capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(["lab", "run", "without-rules", "source-kept-embedded", "-o", "json"]) == 0
+    assert run_command_line(["lab", "run", "without-rules", "source-kept-embedded", "-o", "json"]) == 0
     by_name = {item["name"]: item for item in json_output(capsys)["scenarios"]}
     assert {name: len(item["expected"]) for name, item in by_name.items()} == {
         "without-rules": 2,
@@ -43,7 +43,7 @@ def test_failed_run_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFi
     )
     wrong = loader.parse_scenario(text + "families: [ipv4]\nbackends: [iptables-nft]\n", "wrong")
     monkeypatch.setattr("meshnet.lab.catalog.all_scenarios", lambda: (wrong,))
-    assert call(["lab", "run", "wrong"]) == 1
+    assert run_command_line(["lab", "run", "wrong"]) == 1
     out = capsys.readouterr().out
     assert "0 of 1 scenarios as expected" in out
     assert "10.244.9.20, inbound" in out and "127.0.0.6, inbound" in out
@@ -55,23 +55,23 @@ def test_server_failure_shows_its_stderr(monkeypatch, capsys, tmp_path: Path) ->
     broken.write_text("#!/bin/sh\necho out of order >&2\nexit 7\n")
     broken.chmod(0o755)
     monkeypatch.setenv("MESHNET_ENVOY", str(broken))
-    assert call(["lab", "run", "source-kept-by-root"]) == 3
+    assert run_command_line(["lab", "run", "source-kept-by-root"]) == 3
     assert "out of order" in capsys.readouterr().out
 
 
 def test_usage(capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(["lab", "run"]) == 2
-    assert call(["lab", "run", "--all", "own-pod"]) == 2
-    assert call(["lab", "run", "own-pot"]) == 2
+    assert run_command_line(["lab", "run"]) == 2
+    assert run_command_line(["lab", "run", "--all", "own-pod"]) == 2
+    assert run_command_line(["lab", "run", "own-pot"]) == 2
     assert "own-pod?" in capsys.readouterr().err
-    assert call(["lab", "list", "-o", "json"]) == 0
+    assert run_command_line(["lab", "list", "-o", "json"]) == 0
     assert {"own-pod", "zookeeper"} <= {item["name"] for item in json_output(capsys)["scenarios"]}
 
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("report") / "out"
-    assert call(["lab", "run", *REPORTED, "--report", str(directory)]) == 0
+    assert run_command_line(["lab", "run", *REPORTED, "--report", str(directory)]) == 0
     return directory
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cli.main import call
+from meshnet.cli.main import run_command_line
 from meshnet.lab import demo
 from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, run
 
@@ -43,7 +43,7 @@ def test_falls_back_to_embedded_proxy_if_envoy_fails(
 ) -> None:
     monkeypatch.setenv("MESHNET_ENVOY", "/bin/false")
     monkeypatch.setattr(demo, "can_probe", lambda: False)
-    assert call(["demo", "-o", "json"]) == 0
+    assert run_command_line(["demo", "-o", "json"]) == 0
     output = capsys.readouterr()
     assert (
         output.err.splitlines()[0]
@@ -55,7 +55,7 @@ def test_falls_back_to_embedded_proxy_if_envoy_fails(
 
 
 def test_json_output(capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(["demo", "-o", "json"]) == 0
+    assert run_command_line(["demo", "-o", "json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["ok"] is True
     assert report["sidecar"] == "envoy"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cli.main import call
+from meshnet.cli.main import run_command_line
 from meshnet.kernel.netns import namespace_ref
 from meshnet.kernel.tracing import Tracer
 from meshnet.probe.trace import watch_packets
@@ -64,7 +64,7 @@ def rule_snapshot(pod: Pod) -> dict[str, str]:
 
 
 def run_trace(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, Any]:
-    code = call(["trace", *args, "-o", "json"])
+    code = run_command_line(["trace", *args, "-o", "json"])
     return code, json.loads(capsys.readouterr().out)
 
 
@@ -146,7 +146,7 @@ def test_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_path: Path
     spec = tmp_path / "pod.yaml"
     ports = ", ".join(str(port) for port in range(1001, 1601, 2))
     spec.write_text(f"apiVersion: meshnet/v1\nkind: Interception\ninbound: {{excludePorts: [{ports}]}}\n")
-    assert call(["apply", str(spec), "--netns", pod.name, "--backend", "iptables-nft"]) == 0
+    assert run_command_line(["apply", str(spec), "--netns", pod.name, "--backend", "iptables-nft"]) == 0
     capsys.readouterr()
     packet_args = ("--in", "--peer", pod.client.ref.text, "--src", CLIENT[4], "--dst", POD[4])
     for port, expected in ((1003, "direct"), (1004, "inbound-proxy")):
@@ -176,7 +176,10 @@ def test_connection_to_loopback_has_a_loopback_source(
 
 def test_text_output(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
-    assert call(["trace", "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"]) == 1
+    assert (
+        run_command_line(["trace", "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4], "--dport", "443"])
+        == 1
+    )
     out = capsys.readouterr().out
     assert "the real path matches the prediction" in out and "NOTHING LISTENS on port 15001" in out
     assert "nat OUTPUT:1" in out and "--to-ports 15001" in out
@@ -246,7 +249,7 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
     ],
 )
 def test_invalid_arguments(pod: Pod, args: tuple[str, ...], message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert call(["trace", "--netns", pod.name, *args]) == 2
+    assert run_command_line(["trace", "--netns", pod.name, *args]) == 2
     assert message in capsys.readouterr().err
 
 
@@ -283,7 +286,7 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
         session.apply(pod_spec("redirect"))
     if variant == "legacy":
         load(pod, variant)
-        assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
+        assert run_command_line(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
         stderr = capsys.readouterr().err
         assert "ambiguous chain order" in stderr
         return
@@ -294,12 +297,12 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
     assert locations(report["predicted"])[0] == "raw OUTPUT 1", report
     assert {*locations(report["real"])} == {*locations(report["predicted"])}
     load(pod, variant)
-    assert call(["trace", *args]) == 4
+    assert run_command_line(["trace", *args]) == 4
     assert "ambiguous chain order" in capsys.readouterr().err
 
 
 def test_both_variants_at_once_are_refused(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, "nft")
     load(pod, "legacy")
-    assert call(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
+    assert run_command_line(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
     assert "both iptables-nft and iptables-legacy have active" in capsys.readouterr().err

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cli.main import call
+from meshnet.cli.main import run_command_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,7 +19,7 @@ HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 def make_cli_runner(capsys: pytest.CaptureFixture[str]) -> RunCli:
     def run(*args: str) -> tuple[int, str, str]:
-        code = call(list(args))
+        code = run_command_line(list(args))
         out, err = capsys.readouterr()
         assert "Traceback" not in err
         return code, out, err

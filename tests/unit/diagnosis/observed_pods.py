@@ -12,7 +12,7 @@ from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
 
 if TYPE_CHECKING:
-    from meshnet.diagnosis.subject import Subject
+    from meshnet.diagnosis.subject import LoadedRules
 
 HEAD = """*nat
 :PREROUTING ACCEPT [0:0]
@@ -87,7 +87,7 @@ def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> ObservedPod:
     return build_pod(rules_from_text(rules, "rules", 4), *(sockets or LISTENERS))
 
 
-def build_pod(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
+def build_pod(subject: LoadedRules, *sockets: ListeningSocket) -> ObservedPod:
     """Return a pod that has addresses only in the families that ``subject`` has rules for."""
     host = simulated_host(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
@@ -98,7 +98,7 @@ def build_pod(subject: Subject, *sockets: ListeningSocket) -> ObservedPod:
     return ObservedPod(replace(subject, host=replace(host, links=tuple(links))), sockets)
 
 
-def healthy_pod(subject: Subject, identities: tuple[int, ...]) -> ObservedPod:
+def healthy_pod(subject: LoadedRules, identities: tuple[int, ...]) -> ObservedPod:
     """Return a pod whose proxy listens on every redirect port and runs as the first exempt uid in ``identities``."""
     pod = build_pod(subject)
     redirects = [(family, redirect) for family in pod.families for redirect in pod.interceptions(family)]

@@ -17,7 +17,7 @@ from meshnet.diagnosis.explanation import (
 )
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.subject import Subject, rules_from_spec, rules_from_text
+from meshnet.diagnosis.subject import LoadedRules, rules_from_spec, rules_from_text
 from meshnet.model import flow
 from meshnet.model.errors import UsageError
 from meshnet.model.value import replace
@@ -35,7 +35,7 @@ REDIRECT_RULES = table(
     "-A IN -p tcp --dport 81 -j DROP",
     "-A IN -p tcp -j REDIRECT --to-ports 15006",
 )
-NO_RULES = Subject("saved", ())
+NO_RULES = LoadedRules("saved", ())
 
 
 def trace(family: int = 4, **fields: Any) -> Trace:
@@ -43,7 +43,7 @@ def trace(family: int = 4, **fields: Any) -> Trace:
     return replace(default, **fields)
 
 
-def subject(rules: str, family: int = 4) -> Subject:
+def subject(rules: str, family: int = 4) -> LoadedRules:
     return rules_from_text(rules, "saved", family)  # type: ignore[arg-type]
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, sidecar_behaviour, simulated_host, tproxy_marks
-from meshnet.diagnosis.subject import Subject, rules_from_spec, rules_from_text
+from meshnet.diagnosis.subject import LoadedRules, rules_from_spec, rules_from_text
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Address
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from meshnet.model.host import Host
     from meshnet.rules.conversation import SidecarBehaviour
 
-NO_RULES = Subject("saved", ())
+NO_RULES = LoadedRules("saved", ())
 TPROXY = "-A PREROUTING -p tcp -j TPROXY --on-port 15006 --on-ip 0.0.0.0 --tproxy-mark {}"
 OWNER = "-A OUTPUT -m owner --{}-owner {} -j RETURN"
 
@@ -37,7 +37,7 @@ def split_fields(fields: dict[str, Any]) -> tuple[Packet, PodSettings]:
     return Packet(**packet), PodSettings(**fields)
 
 
-def host(subject: Subject = NO_RULES, *, route_localnet: bool = False, **fields: Any) -> Host:
+def host(subject: LoadedRules = NO_RULES, *, route_localnet: bool = False, **fields: Any) -> Host:
     return simulated_host(subject, *split_fields({"forward": False} | fields), route_localnet=route_localnet)
 
 
@@ -47,15 +47,15 @@ def addresses(network: Host, link: str = "eth0") -> dict[int, list[tuple[int, in
     return {family: [(a.number, a.prefix) for a in interface.addresses if a.family == family] for family in (4, 6)}
 
 
-def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> Subject:
+def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> LoadedRules:
     return rules_from_spec(load_text(HEAD + body, "pod.yaml"), families)
 
 
-def saved(*lines: str, name: str = "mangle", family: int = 4) -> Subject:
+def saved(*lines: str, name: str = "mangle", family: int = 4) -> LoadedRules:
     return rules_from_text(table(name, *lines), "saved", family)  # type: ignore[arg-type]
 
 
-def behaviour(subject: Subject, family: int = 4, **fields: Any) -> SidecarBehaviour:
+def behaviour(subject: LoadedRules, family: int = 4, **fields: Any) -> SidecarBehaviour:
     return sidecar_behaviour(subject, *split_fields(fields), family)[0]  # type: ignore[arg-type]
 
 

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from meshnet.diagnosis.subject import Subject, is_saved_rules, merge_subjects, rules_from_spec, rules_from_text
+from meshnet.diagnosis.subject import LoadedRules, is_saved_rules, merge_subjects, rules_from_spec, rules_from_text
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 from tests.unit.simulate.pods import table
 
-NO_RULES = Subject("saved", ())
+NO_RULES = LoadedRules("saved", ())
 
 
-def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> Subject:
+def spec(body: str = "", families: tuple[Any, ...] = (4, 6)) -> LoadedRules:
     return rules_from_spec(load_text(HEAD + body, "pod.yaml"), families)
 
 

@@ -12,7 +12,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.cli.main import call
+from meshnet.cli.main import run_command_line
 from meshnet.lab.installed import envoy_binary
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
@@ -175,17 +175,17 @@ def test_envoy_accepts_the_bootstrap_of_any_spec(spec: Spec, ports: list[int], t
 def test_command_prints_equivalent_yaml_and_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "spec.yaml"
     file.write_text("apiVersion: meshnet/v1\nkind: Interception\nname: shop\n")
-    assert call(["envoy", str(file), "--http", "80"]) == 0
+    assert run_command_line(["envoy", str(file), "--http", "80"]) == 0
     config = yaml.safe_load(capsys.readouterr().out)
-    assert call(["envoy", str(file), "--http", "80", "-o", "json"]) == 0
+    assert run_command_line(["envoy", str(file), "--http", "80", "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out) == config
     validate_with_envoy(config, tmp_path)
-    assert call(["envoy", str(file), "--envoyfilter"]) == 0
+    assert run_command_line(["envoy", str(file), "--envoyfilter"]) == 0
     resource = yaml.safe_load(capsys.readouterr().out.split("---")[0])
     assert resource["kind"] == "EnvoyFilter"
-    assert call(["envoy", str(file), "--admin", "nowhere"]) == 2
-    assert call(["envoy", str(file), "--admin", "localhost:1"]) == 2, "Envoy does not accept a host name"
-    assert call(["envoy", str(file), "--admin", "[::1]:1"]) == 0
+    assert run_command_line(["envoy", str(file), "--admin", "nowhere"]) == 2
+    assert run_command_line(["envoy", str(file), "--admin", "localhost:1"]) == 2, "Envoy does not accept a host name"
+    assert run_command_line(["envoy", str(file), "--admin", "[::1]:1"]) == 0
 
 
 @pytest.mark.parametrize("admin", ["/run/envoy.sock", "0.0.0.0:1", "[::1]:15000", "::1:15000"])
