@@ -132,11 +132,17 @@ def _compare_family(
     difference = None
     if result.difference is not None:
         traces = (result.difference.left, result.difference.right)
-        a, b = (describe_trace(trace, subject) for trace, subject in zip(traces, subjects, strict=True))
-        difference = PacketDifference(
-            result.difference.flow, result.difference.summary, tuple(result.difference.conditions), a, b
+        left_path, right_path = (
+            describe_trace(trace, subject) for trace, subject in zip(traces, subjects, strict=True)
         )
-    return FamilyComparison(family, result.regions, difference)
+        difference = PacketDifference(
+            result.difference.flow,
+            result.difference.summary,
+            tuple(result.difference.conditions),
+            left_path,
+            right_path,
+        )
+    return FamilyComparison(family, packet_classes=result.region_count, difference=difference)
 
 
 def _build_side(subject: LoadedRules, subjects: Sequence[LoadedRules], family: Family, settings: PodSettings) -> Side:

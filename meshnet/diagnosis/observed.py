@@ -195,7 +195,10 @@ class ObservedPod:
         return list(dict.fromkeys(min(first + 1, last) for first, last in ranges))
 
     def trace_outbound_from(self, family: Family, process: Process, mark: int = 0) -> Trace | None:
-        """Simulate a connection to an external server with the uid and groups of ``process``."""
+        """Simulate a connection from ``process`` to an external server.
+
+        Return None if the pod has no address in this family.
+        """
         return self.trace_outbound(family, process.uid, process.gid, process.groups, mark)
 
     def interceptions(self, family: Family) -> tuple[Interception, ...]:

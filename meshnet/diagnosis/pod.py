@@ -211,9 +211,9 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
 
 
 def _policy_routing(subject: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
-    """Return the policy rules, local routes and extra loopback addresses that the rules need.
+    """Return the policy rules, local routes and extra loopback addresses for the simulated pod.
 
-    A spec defines all three. For saved rules, assume a policy rule for each mark that TPROXY sets.
+    A spec defines all three. A saved rule set has no routing, so assume that each TPROXY mark is routed locally.
     """
     if subject.program is not None:
         program = subject.program

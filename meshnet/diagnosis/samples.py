@@ -160,7 +160,7 @@ def neighbour_address(address: Address) -> int:
 
 
 def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
-    """Return a uid and gid for the simulated application. ``ids`` lists an ordinary user or group first."""
+    """Return an ordinary uid and gid, such as 1000, for the simulated application."""
     return matched_values.ids("uid")[0], matched_values.ids("gid")[0]
 
 

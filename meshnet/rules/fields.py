@@ -1,4 +1,4 @@
-"""The packet fields that rules match on, and the sets of values they compare them with."""
+"""The packet fields that rules match on, and the sets of values that a field can be compared with."""
 
 from __future__ import annotations
 

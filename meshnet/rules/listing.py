@@ -85,7 +85,10 @@ def _parse_commands(lines: list[Line]) -> Iterator[Record]:
 
 
 def _parse_columns(lines: list[Line], input_name: str) -> Iterator[Record]:
-    """Yield ``(line number, kind, chain, policy or rule text)`` for each chain and rule of ``iptables -L``."""
+    """Yield ``(line number, kind, chain, text)`` for each chain and rule of ``iptables -L``.
+
+    ``kind`` is "policy" for a built-in chain, "chain" for a user-defined chain, or "rule".
+    """
     chain, verbose = "", False
     for number, line in lines:
         if header := CHAIN_HEADER.match(line):

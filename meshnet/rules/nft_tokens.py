@@ -106,6 +106,7 @@ class NftTokens:
 
 
 def flag_bit(bits_by_name: Mapping[str, int], token: str) -> int:
+    """Return the bit for a flag name such as ``syn``. Raises UnknownSyntax if the name is unknown."""
     if token not in bits_by_name:
         raise UnknownSyntax
     return bits_by_name[token]

@@ -182,8 +182,8 @@ def _parse_rule(line: str) -> SavedRule | None:
     counters, _, rest = line.partition(" -A ")
     if not _is_counter_pair(counters):
         return None
-    # A chain name can contain a line break followed by a fake rule. Such a line is recognisable because it ends with
-    # the chain's counters.
+    # An attacker could hide a line break and a fake rule in a chain's name. iptables-save prints counters after each
+    # chain name, so reject any line that ends with counters.
     if line.endswith("]") and _is_counter_pair(line.rsplit(" ", 1)[-1]):
         return None
     chain, _, rule_text = rest.partition(" ")

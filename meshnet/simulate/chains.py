@@ -43,7 +43,16 @@ class Chain:
     packet is routed again when this chain changes its mark.
     """
 
-    __slots__ = ("by_destination", "can_use_index", "name", "policy", "reroutes", "rules", "table", "unindexed")
+    __slots__ = (
+        "can_use_index",
+        "name",
+        "policy",
+        "positions_by_destination",
+        "reroutes",
+        "rules",
+        "table",
+        "unindexed_positions",
+    )
 
     def __init__(self, table: str, name: str, policy: str) -> None:
         self.table = table
@@ -52,8 +61,8 @@ class Chain:
         self.reroutes = False
         self.rules: list[tuple[PacketTest | None, RuleAction]] = []
         # An optional index that speeds up long chains. See build_index.
-        self.by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
-        self.unindexed: list[int] = []  # positions of all other rules
+        self.positions_by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
+        self.unindexed_positions: list[int] = []  # positions of all other rules
         self.can_use_index: Callable[[Packet], bool] = lambda _: True
 
     def build_index(self, rules: Sequence[Rule], can_use_index: Callable[[Packet], bool]) -> None:
@@ -68,23 +77,23 @@ class Chain:
         for position, rule in enumerate(rules):
             match = next(filter(_is_single_destination, rule.matches), None)
             if match is None:
-                self.unindexed.append(position)
+                self.unindexed_positions.append(position)
             else:
                 address, _ = match.ranges[0]
                 by_destination.setdefault(address, []).append(position)
-        if len(self.unindexed) < len(rules) / 4:  # the index only pays off if it covers most rules
-            self.by_destination, self.can_use_index = by_destination, can_use_index
+        if len(self.unindexed_positions) < len(rules) / 4:  # the index only pays off if it covers most rules
+            self.positions_by_destination, self.can_use_index = by_destination, can_use_index
 
     def _candidate_rules(self, packet: Packet) -> list[tuple[PacketTest | None, RuleAction]]:
         """Return the rules that could match the packet's destination, in chain order."""
         if not self.can_use_index(packet):
             return self.rules
-        positions = [*self.unindexed, *self.by_destination.get(packet.destination, ())]
+        positions = [*self.unindexed_positions, *self.positions_by_destination.get(packet.destination, ())]
         return [self.rules[position] for position in sorted(positions)]
 
     def run(self, packet: Packet) -> str | None:
         """Run the packet through the rules. Return the verdict, or None on RETURN or at the end of the chain."""
-        rules = self._candidate_rules(packet) if self.by_destination else self.rules
+        rules = self._candidate_rules(packet) if self.positions_by_destination else self.rules
         for test, action in rules:
             matched = True if test is None else test(packet)
             if not matched:
@@ -112,6 +121,7 @@ class CompiledRules:
     """The compiled base chains of one address family, in priority order. Chains with no effect are omitted."""
 
     def __init__(self, rule_set: RuleSet, world: World) -> None:
+        """Compile every chain, then group the base chains by hook."""
         validate_rules(rule_set)
         base_chains: list[tuple[BaseChain, Chain]] = []
         for table in rule_set.tables:

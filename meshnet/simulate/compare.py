@@ -86,7 +86,7 @@ class ComparisonResult:
     """The difference found, if any, and the number of regions that were checked."""
 
     difference: Difference | None
-    regions: int
+    region_count: int
 
     @property
     def equal(self) -> bool:
@@ -104,7 +104,7 @@ def compare(left: Side, right: Side) -> ComparisonResult:
             region_count += exploration.region_count
             if difference is not None:
                 return ComparisonResult(difference, region_count)
-    return ComparisonResult(difference=None, regions=region_count)
+    return ComparisonResult(difference=None, region_count=region_count)
 
 
 def egress_interfaces(left: Side, right: Side) -> list[str]:
@@ -141,7 +141,7 @@ class Exploration:
         return merge_similar_rules(rules)
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:
-        """Return the conntrack states to test."""
+        """Return the conntrack states to test: the standard ones, plus DNAT and SNAT if the rules mention them."""
         return _conntrack_states(states_in_rules)
 
     def _build_dimensions(self, rule_values: MatchedValues) -> dict[str, Dimension]:

@@ -101,7 +101,7 @@ class _Conversation:
             leg = self._handshake(syn_result, client)
             self._legs.append(leg)
             if leg.server_name not in (INBOUND_LISTENER, OUTBOUND_LISTENER):
-                self._finish(leg)
+                self._finish(leg)  # the destination is reached, so this raises ConversationEnded
             syn_result, client = self._connect_upstream(leg)
 
     def _handshake(self, result: PacketResult, client: _Client) -> _Leg:

@@ -256,9 +256,10 @@ class _Search:
     def _first_blocker(
         self, earlier_hops: Hops, hook: str, position: RulePosition, disabled: set[RulePosition]
     ) -> RulePosition | None:
-        """Return the first disabled rule in ``earlier_hops`` that would have kept the packet from ``position``.
+        """Return the first rule in ``earlier_hops`` that blocks the unreachable rule at ``position``, or None.
 
-        If that rule is in a subchain of the unreachable rule's chain, return the jump to the subchain instead.
+        Only the ``disabled`` rules are considered. If the packet jumped from the unreachable rule's chain to the
+        blocker's chain, return the jump rule instead.
         """
         for index, (earlier_hook, table, chain, number, *_) in enumerate(earlier_hops):
             candidate = RulePosition(table, chain, number)

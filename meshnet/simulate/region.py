@@ -77,7 +77,7 @@ class RegionTracker:
         if mark == self.sample["mark"]:
             self.split("mark", cache_key, predicate)
         else:
-            # An earlier rule changed the mark. The new mark can depend on the old, so try each old mark separately.
+            # An earlier rule changed the mark. The result may depend on the initial mark, so test each initial mark.
             self.pin("mark")
         if self.restores_mark:
             self._pin_connection_mark()

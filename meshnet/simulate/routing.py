@@ -31,7 +31,7 @@ class RouteResult:
     """The result of a route lookup.
 
     ``kind`` is the route type, such as local, unicast or blackhole. ``source`` is the preferred source address.
-    ``selected_by`` describes the policy rule that chose the route, such as "fwmark 0x539". It is often empty.
+    ``selected_by`` names the policy rule, such as "fwmark 0x539", if that rule matched a mark or blocked the packet.
     """
 
     kind: str

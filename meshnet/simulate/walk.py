@@ -241,7 +241,7 @@ class Pod:
         return None
 
     def _postrouting(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
-        """Run the POSTROUTING hook, which sees the final outgoing interface, and confirm the connection."""
+        """Run the POSTROUTING hook with the final outgoing interface, then add the connection to conntrack."""
         assert packet.route is not None
         packet.hook = "POSTROUTING"
         packet.out_interface = "lo" if packet.route.kind == "local" else packet.route.link

@@ -55,7 +55,7 @@ class WatchedRouting(Routing):
         for field in ("source", "destination"):
             if self._tracker.sample.get(field) == address:
                 result = lookup(address)
-                # Each side of a comparison has its own routes, so ``self`` is part of the key.
+                # The cache key includes ``self``, because the two pods being compared can have different routes.
                 self._tracker.split(field, (self, cache_key, result), _same_result_predicate(lookup, result))
 
     def find(
@@ -86,7 +86,7 @@ class WatchedRouting(Routing):
         return look_up_type(address, link)
 
     def martian_reason(self, source: int, destination: int) -> str:
-        """Return why the addresses are invalid, or "". Split the region on the source, then on the destination."""
+        """Return why the kernel would reject these addresses, or "". Also split the region on both addresses."""
         check = super().martian_reason
         # Whether a source is valid depends on the type of destination, and vice versa. The cache keys record only
         # those types, not the addresses, to keep the cache small.
@@ -247,7 +247,7 @@ class WatchedWorld(World):
     def _only_for_protocols(
         self, protocol_numbers: Iterable[int], split_field: Callable[[Packet], object]
     ) -> Callable[[Packet], object]:
-        """Return a function that splits the region by protocol, then calls ``split_field`` for the listed protocols."""
+        """Wrap ``split_field`` so that it runs only for these protocols. The wrapper first splits on the protocol."""
         tracker, protocols = self._tracker, frozenset(protocol_numbers)
 
         def wrapper(packet: Packet) -> None:

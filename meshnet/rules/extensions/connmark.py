@@ -163,8 +163,10 @@ class RestoreMark(Target):
 def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
     """Return the mark value that the rule matches on, limited to the bits in ``mask``.
 
-    Copying bits from one mark to another needs nft 1.1.2 and Linux 6.13. To support older versions, the caller writes
-    this known value instead. Raises UnsupportedError unless the rule matches exactly one value.
+    A rule that matches mark 0x539 can write the constant 0x539 instead of copying the mark. This matters because
+    copying part of a mark needs nft 1.1.2 and Linux 6.13.
+
+    Raises UnsupportedError unless the rule matches exactly one value.
     """
     for match in context.matches:
         if (
@@ -198,7 +200,7 @@ def restores_mark(rule: Rule) -> bool:
 
 
 def _set_connection_mark(connection: Connection, xor_bits: int, mask: int) -> str:
-    """Update the connection mark and return a description for the trace."""
+    """Clear the ``mask`` bits of the connection mark, then flip ``xor_bits``. Return a description for the trace."""
     connection.mark = (connection.mark & ~mask) ^ xor_bits
     return f"connmark {connection.mark:#x}"
 

@@ -148,7 +148,7 @@ def direction_from_nft(tokens: NftTokens) -> Iterable[Match]:
 def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
     """Parse a ``ct state`` match. The comments show an example of each form."""
     state_bits = {name: 1 << index for index, name in enumerate(NFT_STATES)}
-    is_exact = False
+    requires_all_states = False
     if tokens.consume("&"):  # ct state & (new | related) == 0
         bits = tokens.parse_bits(state_bits)
         negated = tokens.consume("==")
@@ -167,10 +167,10 @@ def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
             bits = sum(state_bits[state] for state in set(states))
         else:  # ct state new,related
             start = tokens.position
-            bits, is_exact = tokens.parse_bits(state_bits), has_operator
+            bits, requires_all_states = tokens.parse_bits(state_bits), has_operator
             if not has_operator and "|" in tokens.items[start : tokens.position]:
                 raise UnknownSyntax  # ambiguous: "a | b" can mean either state, or both at once
-    if is_exact and bits.bit_count() > 1:
+    if requires_all_states and bits.bit_count() > 1:
         from meshnet.rules.extensions.protocol import Protocol
 
         # "== new,related" requires both states at once, which no packet has.

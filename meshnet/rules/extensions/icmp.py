@@ -77,7 +77,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
             raise UnknownSyntax
         type_text, has_code, code_text = option.value.partition("/")
         if type_text == "any" or (type_text == str(ANY_TYPE) and family == 4):
-            yield IcmpType(types=(), negated=option.negated)
+            yield IcmpType(types=(), negated=option.negated)  # an empty tuple means any type
             continue
         codes = ANY_CODE
         if has_code:

@@ -60,7 +60,10 @@ class InSet(Match):
 
 
 def _contains_packet(ipset: IpSet, sides: tuple[str, ...], packet: Packet) -> bool:
-    """Return whether any member of a multi-dimensional ipset matches the packet in every dimension."""
+    """Return whether the packet matches a member of a compound ipset, such as ``hash:net,port``.
+
+    ``sides`` has "src" or "dst" for each part of a member, as in ``--match-set NAME src,dst``.
+    """
     for member in ipset.members:
         for dimension, side in zip(ipset.dimensions, sides, strict=False):
             if dimension == "port":

@@ -48,6 +48,7 @@ class Tproxy(Target):
     differs_by_family = True
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
+        """Yield this target's port, mark and address, so that the simulator tests packets with those values."""
         yield "port", RangeSet(((self.port, self.port),))
         yield "mark", MaskedValues((self.mark,), self.mask)
         if self.address:
