@@ -58,25 +58,25 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
 
 
 def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Variant:
-    """Build a variant that repeats one measurement with the same rules, sidecar and sysctls."""
-    behaviour, localnet = case.behaviour, measurement.route_localnet
-    connects_to_loopback = behaviour.connect_to is not None
+    """Return a scenario variant that reproduces a recorded measurement, with the same rules, sidecar and sysctls."""
+    sidecar_behaviour, route_localnet = case.behaviour, measurement.route_localnet
+    connects_to_loopback = sidecar_behaviour.connect_to is not None
     sidecar = Sidecar(
         declared=(DeclaredPort(80, "tcp"),) if connects_to_loopback else (),
         connect_to="loopback" if connects_to_loopback else "original",
         uid=measurement.proxy_uid,
-        gid=behaviour.gid,
-        original_source=behaviour.uses_client_address,
+        gid=sidecar_behaviour.gid,
+        original_source=sidecar_behaviour.uses_client_address,
     )
-    mode: Literal["redirect", "tproxy"] = "tproxy" if behaviour.transparent else "redirect"
+    mode: Literal["redirect", "tproxy"] = "tproxy" if sidecar_behaviour.transparent else "redirect"
     return Variant(
-        f"uid {measurement.proxy_uid}, route_localnet {localnet}",
+        f"uid {measurement.proxy_uid}, route_localnet {route_localnet}",
         rules=ForeignRules(
             rules_text,
             policy_routing=bool(case.host.policy_rules),
-            route_localnet=bool(localnet),
+            route_localnet=bool(route_localnet),
             mode=mode,
-            mark=behaviour.mark,
+            mark=sidecar_behaviour.mark,
         ),
         sidecar=sidecar,
         families=(4,),

@@ -112,7 +112,7 @@ def start(
     """Start a server in ``namespace`` and wait until it is ready.
 
     By default, the server must print the line "ready". Pass a ``ready`` callback to poll for another condition instead.
-    The lab's servers exit when the thread that started them does.
+    Keep the calling thread alive, because the lab's servers stop when that thread exits.
 
     Raises ToolError, after stopping the process, if it exits early or is not ready in time.
     """

@@ -1,4 +1,4 @@
-"""A DNS server that answers every query with its own name, which shows the client which server it reached.
+"""A DNS server that identifies itself in every reply, so that a client can tell which server it reached.
 
 Run as ``python -m meshnet.lab.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``. It serves UDP
 and TCP, and prints ``ready`` once it is listening.

@@ -130,8 +130,8 @@ class ForeignRules:
 class Variant:
     """One setup of the pod: with a spec, with ready-made iptables rules, or without rules.
 
-    If ``applied`` is false, a step applies the rules later. ``balancer`` adds a load balancer in the second pod and
-    selects how it passes on the client's address.
+    If ``applied`` is false, the pod starts without the rules, and a step can apply them later. Set ``balancer`` to put
+    a load balancer in front of the pod. The value selects how the balancer reports the client's address.
     """
 
     name: str = ""

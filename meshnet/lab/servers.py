@@ -323,7 +323,10 @@ def _embedded_counts(child: Child) -> Counts:
 
 
 def _envoy_counts(child: Child) -> Counts:
-    """Read Envoy's connection counters from its admin interface."""
+    """Read Envoy's connection counters from its admin interface.
+
+    Envoy does not count redirect loops. A loop shows up as an overflow of Envoy's connection limit.
+    """
     stats = json.loads(_admin_get(child, "/stats?format=json&type=Counters&usedonly"))["stats"]
     counters = {stat["name"]: int(stat["value"]) for stat in stats if "value" in stat}
     failure_counters = (".upstream_cx_connect_fail", ".upstream_cx_connect_timeout")

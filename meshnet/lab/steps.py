@@ -165,8 +165,8 @@ def _query_dns(testbed: Testbed, step: Step) -> str:
 
 def _share_source_port(testbed: Testbed, step: Step) -> str:
     """Open several connections from the same source port. Report how many still have that source port after NAT."""
-    listening = testbed.settings().inbound_ports
-    local_ports = {*range(listening.first, listening.last + 1), *step.ports}
+    proxy_ports = testbed.settings().inbound_ports
+    local_ports = {*range(proxy_ports.first, proxy_ports.last + 1), *step.ports}
     client = address(step.origin, testbed.family)
     with contextlib.ExitStack() as stack:
         for port in step.ports:
@@ -178,8 +178,10 @@ def _share_source_port(testbed: Testbed, step: Step) -> str:
             except OSError as error:
                 return f"port {port}: {error}"
         wait_until(lambda: len(_peer_ports(testbed, local_ports, client)) >= len(step.ports), seconds=2.0)
-        unchanged = sum(1 for peer in _peer_ports(testbed, local_ports, client) if peer == step.source_port)
-    return f"{unchanged} of {len(step.ports)} keep the source port"
+        unchanged_count = sum(
+            1 for peer_port in _peer_ports(testbed, local_ports, client) if peer_port == step.source_port
+        )
+    return f"{unchanged_count} of {len(step.ports)} keep the source port"
 
 
 def _peer_ports(testbed: Testbed, local_ports: set[int], client: str) -> list[int]:
@@ -206,6 +208,7 @@ def _remove(testbed: Testbed, _: Step) -> str:
 
 
 def _keep_conntrack(testbed: Testbed, _: Step) -> str:
+    """Add a no-op rule so that conntrack stays active after meshnet's rules are removed."""
     testbed.keep_conntrack_active()
     return ""
 

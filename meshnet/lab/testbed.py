@@ -215,14 +215,14 @@ class Testbed:
         hosts = hosts_by_setting[application.listens]
         for port in application.ports:
             if application.kind == "nginx":
-                trusted = ("127.0.0.6", "::6", "127.0.0.1", "::1")
+                sidecar_addresses = ("127.0.0.6", "::6", "127.0.0.1", "::1")
                 child = servers.start_nginx(
                     self.topology.pod,
                     port=port,
                     uid=application.uid,
                     gid=application.uid,
                     trusted_header=application.trusted_header,
-                    trusted=trusted,
+                    trusted=sidecar_addresses,
                     hosts=hosts,
                 )
             else:

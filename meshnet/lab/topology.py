@@ -92,10 +92,10 @@ class Layout:
 
 
 class Topology:
-    """A context manager that creates and connects a layout's namespaces, and deletes them on exit.
+    """A context manager that creates and connects the lab's namespaces, and deletes them on exit.
 
-    With a ``prefix``, they are named namespaces, visible to ``ip netns``. Setup needs root or a user namespace, and
-    raises ToolError if ``ip`` fails.
+    With a ``prefix``, the namespaces get names and appear in ``ip netns``. Creating them needs root or a user
+    namespace. Raises ToolError if an ``ip`` command fails.
     """
 
     def __init__(self, layout: Layout, prefix: str = "") -> None:

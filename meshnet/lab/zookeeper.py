@@ -144,7 +144,7 @@ def _member_mode(testbed: Testbed, pod: str) -> str:
         with open_socket(endpoints) as sock:
             sock.settimeout(2.0)
             sock.connect((endpoints.host, endpoints.port))
-            sock.sendall(b"srvr")
+            sock.sendall(b"srvr")  # ZooKeeper's status command
             sock.shutdown(socket.SHUT_WR)
             response = b"".join(iter(lambda: sock.recv(4096), b"")).decode(errors="replace")
     except OSError:

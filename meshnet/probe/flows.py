@@ -318,7 +318,7 @@ class FlowGenerator:
         ]
         if self.spec.dns.capture == "resolvers" and reachable:
             return reachable[0]
-        return link.outside[self.family]
+        return link.outside[self.family]  # a made-up remote address
 
     def _intercepted_port(self) -> int:
         """Return an inbound port that the spec intercepts, or an unlisted port if it intercepts none."""

@@ -337,9 +337,10 @@ class ProbeRun:
         index = self._index_by_port.get((segment.transport, segment.family, segment.port))
         if index is None or self._probes[index].flow.direction != "in":
             return
-        outcome = LISTENER_BY_MSS.get(segment.mss, "direct") if segment.flags == "SA" else "rejected"
+        is_syn_ack = segment.flags == "SA"
+        outcome = LISTENER_BY_MSS.get(segment.mss, "direct") if is_syn_ack else "rejected"
         self._outcomes.setdefault(index, outcome)
-        if segment.flags == "SA":
+        if is_syn_ack:
             raw_socket.send(craft.reset_packet(segment, (veth.peer_mac, veth.pod_mac)))
 
     def _on_udp_reply(self, segment: Segment) -> None:

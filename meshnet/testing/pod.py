@@ -210,7 +210,7 @@ class Pod:
             connect_error = connection.connect()
             response = connect_error or connection.request(close=True)
         traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
-        packets, _ = build_arrows(self._capture.drain(), traits)
+        packets, _ = build_arrows(self._capture.drain(), traits)  # labels each packet with its sender and receiver
         counts_after = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
         counts = counts_after.since(counts_before)
         return CallResult(_classify(response, counts), response, counts, tuple(packets))
@@ -260,7 +260,7 @@ class Pod:
             *self._format_prediction(flow),
             "",
             "captured packets:",
-            *_format_observed(result),
+            *_format_packets_and_counters(result),
         ]
         raise AssertionError("\n".join(lines))
 
@@ -310,7 +310,7 @@ def _classify(response: str, counts: Counts) -> Responder:
     """Work out how a request was handled from its response and the sidecar's counters."""
     if counts.loops:
         return "loop"
-    listener = listeners_used(counts)
+    listener = listeners_used(counts)  # "inbound", "outbound", "both", or "direct" for neither
     if listener != "direct":
         return "inbound-proxy" if listener == "inbound" else "outbound-proxy"
     return "failed" if response in CONNECTION_FAILURES else "direct"
@@ -326,7 +326,7 @@ def _format_hops(trace: Trace) -> list[str]:
     return lines
 
 
-def _format_observed(result: CallResult) -> Sequence[str]:
+def _format_packets_and_counters(result: CallResult) -> Sequence[str]:
     """Format the captured packets and the sidecar's counters as lines."""
     counts = result.counts
     lines = []
