@@ -350,7 +350,10 @@ def _placeholder_id(name: str) -> int:
 
 
 def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredState:
-    """Build the installer's desired state from the command-line options."""
+    """Build the installer's desired state from the command-line options.
+
+    ``entry`` is the path of the plugin's JSON configuration. ``packed`` is the directory with the built plugin.
+    """
     from meshnet.api import read_text
     from meshnet.cni.installer import DesiredState
     from meshnet.cni.node import parse_entry

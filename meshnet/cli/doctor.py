@@ -63,5 +63,5 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
-    has_failed = not diagnosis.healthy if strict else diagnosis.with_severity("error")
+    has_failed = (not diagnosis.healthy) if strict else bool(diagnosis.with_severity("error"))
     return EXIT_NEGATIVE if has_failed else EXIT_OK

@@ -227,7 +227,8 @@ def pop_packet(options: dict[str, Any]) -> Packet:
     """Remove the packet options from ``options`` and return them as a Packet."""
     from meshnet.diagnosis.packet import Packet
 
-    return Packet(**_pop_options(options, Packet.__match_args__))
+    field_names = Packet.__match_args__
+    return Packet(**_pop_options(options, field_names))
 
 
 def pop_pod_settings(options: dict[str, Any]) -> PodSettings:
@@ -235,7 +236,8 @@ def pop_pod_settings(options: dict[str, Any]) -> PodSettings:
     from meshnet.diagnosis.pod import PodSettings
 
     options["policy_route"] = not options.pop("no_policy_route")
-    return PodSettings(**_pop_options(options, PodSettings.__match_args__))
+    field_names = PodSettings.__match_args__
+    return PodSettings(**_pop_options(options, field_names))
 
 
 def _pop_options(options: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:

@@ -34,8 +34,8 @@ class Attachment:
     """The record of one container interface in one network.
 
     ``netns`` is the path of the container's network namespace. ``device`` and ``inode`` identify that namespace.
-    ``spec`` is the spec that ADD applied. ``pod`` (``namespace/name``) and ``uid`` are empty if the runtime did not
-    pass them.
+    ``spec`` is the spec that ADD applied.
+    ``pod`` is the pod's ``namespace/name``, and ``uid`` is its Kubernetes UID. Both are empty if unknown.
     """
 
     network: str

@@ -52,7 +52,7 @@ def _is_range_mapped(id_map: list[tuple[int, int, int]], first: int, last: int) 
     if host_first is None or host_last is None:
         return False
     for pod_start, host_start, count in id_map:
-        # Both ranges are offsets within this row. Empty ranges compare equal.
+        # Compare the ids in this row that should match with the ids that would match. Both count from the row's start.
         intended = range(max(first - pod_start, 0), min(last - pod_start + 1, count))
         matched = range(max(host_first - host_start, 0), min(host_last - host_start + 1, count))
         if intended != matched:

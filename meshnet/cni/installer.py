@@ -439,7 +439,7 @@ def _with_extension(path: str, extension: str) -> str:
 
 
 def _is_generated_from(list_text: str, original_path: str) -> bool:
-    """Return whether a .conflist consists only of the plugin in ``original_path`` and meshnet's entry."""
+    """Return whether a .conflist is just the .conf file at ``original_path`` with meshnet's entry added."""
     try:
         return unwrap_list(list_text).strip() == read_text(original_path).strip()
     except (NotReady, FileNotFoundError):

@@ -115,7 +115,7 @@ def uninstall_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
 def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = False) -> dict[str, Any]:
     """Return a Pod fragment with an init container that runs ``meshnet-init`` with minimal capabilities.
 
-    ``needs_node_ips`` passes the node's addresses from ``status.hostIPs``, which needs Kubernetes 1.29.
+    With ``needs_node_ips``, the container gets the node's addresses from ``status.hostIPs`` (Kubernetes 1.29 or later).
     """
     security = {
         "runAsUser": 0,

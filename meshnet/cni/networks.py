@@ -102,13 +102,13 @@ def choose_target_network(paths: NodePaths) -> Network:
     )
 
 
-def count_dependent_containers(root: str) -> int:
+def count_dependent_containers(host_root: str) -> int:
     """Count the running containers that cannot be stopped without the plugin binary.
 
     When podman or CRI-O stops a container, it calls the plugins that the container started with, even if they have been
     uninstalled since. containerd calls only the currently configured plugins, so its containers are not counted.
     """
-    return sum(_container_depends_on_plugin(root, cached) for cached in read_cached_results(root))
+    return sum(_container_depends_on_plugin(host_root, cni_result) for cni_result in read_cached_results(host_root))
 
 
 def _container_depends_on_plugin(root: str, cached: CachedResult) -> bool:

@@ -95,7 +95,9 @@ def require_version(verb: str, version: str) -> None:
     if version not in SUPPORTED_VERSIONS:
         raise CniError(
             INCOMPATIBLE,
-            f"cniVersion {_sanitise(version) or '0.1.0 (the default when it is missing)'} is not supported",
+            f"cniVersion {_sanitise(version)} is not supported"
+            if version
+            else "cniVersion is missing, and the default (0.1.0) is not supported",
             f"supported: {', '.join(SUPPORTED_VERSIONS)}",
         )
     if SUPPORTED_VERSIONS.index(version) < SUPPORTED_VERSIONS.index(MIN_VERSION_BY_VERB[verb]):

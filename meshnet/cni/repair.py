@@ -130,17 +130,18 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
 def _enforce_policy(
     api: Api, pod: dict[str, Any], report: PodReport | None, policy: Policy, evictor: Evictor
 ) -> PodReport | None:
-    """Label or evict the pod if the policy requires it, and return the updated report.
+    """Apply the "label" or "delete" policy to a pod, and return the updated report.
 
-    ``report`` is None for a pod that is not meant to be intercepted.
+    A pod is evicted only if it has drifted, meaning that its rules differ from its spec. ``report`` is None for a pod
+    that should not be intercepted.
     """
     try:
         if policy == "label":
             return _update_label(api, pod, report)
         if policy != "delete" or report is None or report.state != "drifted":
             return report
-        if reason := evictor.evict(api, pod):
-            return replace(report, details=f"{report.details}; not deleted because {reason}")
+        if refusal_reason := evictor.evict(api, pod):
+            return replace(report, details=f"{report.details}; not deleted because {refusal_reason}")
         return replace(report, state="deleted")
     except CniError as error:
         if report is None:

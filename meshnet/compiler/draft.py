@@ -148,7 +148,7 @@ class Draft:
     def _prune_chains(self) -> Chains:
         """Return only the chains that are in use and have an effect. Jumps to the other chains are removed too.
 
-        Removing a jump can leave its own chain with only RETURN rules, so repeat until nothing changes.
+        A chain may become useless once a jump is removed from it, so pruning repeats until nothing changes.
         """
         chains = dict(self._chains)
         while True:

@@ -85,9 +85,9 @@ def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
 
 
 def _predict_rejection(spec: Spec, flow: Flow) -> Prediction | None:
-    """Return a "rejected" prediction if the spec rejects traffic that isn't intercepted, or else None.
+    """Predict "rejected" for a flow that is not intercepted, or return None if the flow is allowed.
 
-    Traffic on ``lo`` is never rejected.
+    The spec field ``outbound.otherwise`` decides whether such flows are allowed. Traffic on ``lo`` always is.
     """
     if spec.outbound.otherwise == "direct" or flow.interface == "lo":
         return None

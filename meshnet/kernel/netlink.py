@@ -184,7 +184,7 @@ def nfgenmsg(family: int, resource: int = 0) -> bytes:
 def kernel_error(code: int, action: str) -> MeshnetError:
     """Convert an errno to a meshnet error. ``action`` describes what failed, such as "listing ipsets"."""
     if code == errno.EPERM:
-        return PermissionMissing(f"{action} needs CAP_NET_ADMIN", hint="run it as root")
+        return PermissionMissing(f"{action} needs CAP_NET_ADMIN", hint="run meshnet as root")
     return ToolError(f"{action} failed: {posix.strerror(code)}")
 
 

@@ -32,10 +32,12 @@ LINK_LOCAL = (parse_cidr("169.254.0.0/16"), parse_cidr("fe80::/10"))
 
 
 def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
-    """Return ``facts`` plus the addresses from which the node connects to the pod in the current namespace.
+    """Return a copy of ``facts`` that includes the source addresses of the node's connections to this pod.
 
-    Addresses set in the environment take precedence. Otherwise they are looked up through ``node_netlink``, a socket in
-    the node's namespace (None if meshnet runs inside the pod). Raises SpecError if the environment variable is invalid.
+    The addresses come from the environment variable named by ``NODE_VARIABLE``. Raises SpecError if its value is
+    invalid. If the variable is unset, they come from the node's routes.
+
+    ``node_netlink`` is a socket in the node's namespace, or None if meshnet runs inside the pod.
     """
     if configured := _addresses_from_environment():
         # On a bridged network, the node connects from the bridge's address, which is the pod's default gateway.

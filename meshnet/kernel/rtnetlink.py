@@ -147,9 +147,9 @@ def source_address_for(netlink: Netlink, family: Family, address: int) -> int | 
     """Return the source address for reaching ``address``, like ``ip route get``, or None if there is no route."""
     header = struct.pack("=BB10x", PROTOCOL_FAMILY[family], ADDRESS_BITS[family])  # struct rtmsg
     destination = attribute(RTA_DST, address.to_bytes(ADDRESS_BITS[family] // 8, "big"))
-    code, route = netlink.request(GET_ROUTE, flags=0, body=header + destination)
+    error_number, route = netlink.request(GET_ROUTE, flags=0, body=header + destination)
     source = parse_attributes(route, RTMSG_SIZE).get(RTA_PREFSRC)
-    return None if code or source is None else int.from_bytes(source, "big")
+    return None if error_number or source is None else int.from_bytes(source, "big")
 
 
 def parse_rule(family: Family, body: bytes) -> PolicyRule:

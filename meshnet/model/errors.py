@@ -51,7 +51,7 @@ class MeshnetError(Exception):
     ``problems``: one or more messages, truncated to ``MAX_PROBLEMS``.
     ``hint``: what to do next, one step per line.
     ``detail``: the output of the external tool that failed.
-    ``outcome``: a suffix for the message, set later by the code that catches the error. It reports a rollback's result.
+    ``outcome``: text appended to the message after a rollback, such as "; all changes were rolled back".
     """
 
     exit_code = EXIT_FAILED

@@ -77,9 +77,10 @@ def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
 
 
 def _roll_back(host: Host, previous_state: Observed, cause: BaseException) -> None:
-    """Restore the namespace to ``previous_state`` after ``cause``, which is an error or Ctrl-C.
+    """Restore the namespace to ``previous_state``.
 
-    Appends the result of the rollback to the error's message. Raises ToolError if the rollback itself fails.
+    ``cause`` is the exception that interrupted the change. The rollback's result is appended to its message. Raises
+    ToolError if the rollback itself fails.
     """
     from meshnet.reconciler.restorable import rollback_plan
 

@@ -59,7 +59,8 @@ def connection_matcher(plan: Plan) -> ConnectionMatcher:
     """Return the ports and marks that identify connections intercepted by a plan's rules."""
     ports: set[int] = set()
     marks: set[tuple[int, int]] = set()
-    for rule in (rule for rule in plan.rules() if COMMENT_PREFIX in rule):
+    meshnet_rules = [rule for rule in plan.rules() if COMMENT_PREFIX in rule]
+    for rule in meshnet_rules:
         ports |= set(_redirect_ports(rule))
         if (mark := _restored_mark(rule)) is not None:
             marks.add(mark)

@@ -134,7 +134,7 @@ def _find_policy_rules(
 
 
 def _find_loopback_address(routing: RoutingState) -> list[LocalAddress]:
-    """Return a list with the address ::6 that Istio puts on ``lo``, or [] if it is absent or was added by meshnet."""
+    """Find the address ::6, which Istio adds to ``lo``. Return [] if the address is missing or belongs to meshnet."""
     address = parse_cidr(PASSTHROUGH6)
     added_by_meshnet = any(route.destination == address for route in routing.routes if route.protocol == ROUTE_PROTOCOL)
     return [LocalAddress(address)] if str(address) in routing.loopback and not added_by_meshnet else []
@@ -142,7 +142,7 @@ def _find_loopback_address(routing: RoutingState) -> list[LocalAddress]:
 
 def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
     """Return whether a policy rule selects on nothing but a mark and points to a custom routing table."""
-    has_other_selectors = bool(rule.message)  # the raw netlink message is only kept for such rules
+    has_other_selectors = bool(rule.message)  # ``message`` is empty for a plain fwmark rule
     return not has_other_selectors and rule.table not in RESERVED_TABLES
 
 

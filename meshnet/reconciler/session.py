@@ -252,9 +252,9 @@ class Session:
         """
         facts = self._facts_with_node(spec)
         ipv6_requested = spec.families != "auto" and 6 in spec.families
-        wants_ipv6 = ipv6_requested or (spec.families == "auto" and 6 in facts.families)
+        ipv6_detected = spec.families == "auto" and 6 in facts.families
         backend_has_ipv6 = 6 in self.families
-        if backend_has_ipv6 or not wants_ipv6:
+        if backend_has_ipv6 or not (ipv6_requested or ipv6_detected):
             return facts
         if ipv6_requested or self.facts.global_ipv6:
             raise UnsupportedError(

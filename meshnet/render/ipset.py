@@ -31,7 +31,7 @@ class SetRegistry:
     """The ipsets that the rendered rules refer to, in order of first use. Equal lists share one set."""
 
     def __init__(self) -> None:
-        self._name_cache: dict[tuple[int, Family], tuple[Ranges, str]] = {}
+        self._name_cache: dict[tuple[int, Family], tuple[Ranges, str]] = {}  # (id(ranges), family) -> (ranges, name)
         self._sets: dict[str, SetText] = {}
 
     def all(self) -> tuple[SetText, ...]:

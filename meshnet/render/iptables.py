@@ -148,7 +148,7 @@ def _render_table(program: Program, family: Family, table: TableName, renderer: 
 def _jump_targets(program: Program, family: Family, table: TableName) -> set[str]:
     """Return the names of the chains that this table's rules jump to in this IP family."""
     rules = [rule for chain in program.chains if chain.table == table for rule in chain.rules]
-    rules += [entry.rule for entry in program.entries if entry.table == table]
+    rules += [entry.rule for entry in program.entries if entry.table == table]  # the rules in built-in chains
     return {rule.target.chain for rule in rules if isinstance(rule.target, Jump) and rule.applies_to(family)}
 
 

@@ -95,7 +95,7 @@ class AccessRules:
     def check_addresses(self, addresses: Sequence[str], port: int, host: str = "") -> Decision:
         """Decide which of ``addresses`` may be used. ``host`` is the name that resolved to them, if any.
 
-        Loopback addresses are always refused, because they would expose the host's local services.
+        Loopback addresses are always refused, because they would expose local services outside the sandbox.
         """
         name = normalise_host_name(host) or ""
         if deny_rule := self.deny.match_name(name, port):
@@ -108,7 +108,7 @@ class AccessRules:
                 continue
             family, numeric_address = parsed
             if numeric_address == 0 or LOOPBACK[family].contains(family, numeric_address):
-                continue  # 0.0.0.0 and :: also reach the host
+                continue  # 0.0.0.0 and :: also reach localhost
             address_deny_rule = self.deny.match_address(family, numeric_address, port)
             allow_rule = name_allow_rule or self.allow.match_address(family, numeric_address, port)
             if address_deny_rule is None and (allow_rule or not self.default_deny):
@@ -121,7 +121,7 @@ class AccessRules:
             return Decision("refused", deny_rule.label)
         if self.default_deny and not name_allow_rule:
             return Decision("refused", NO_ALLOW_RULE)
-        return Decision("refused", HOST_LOOPBACK)  # the host is allowed, but it has only loopback addresses
+        return Decision("refused", HOST_LOOPBACK)  # only loopback addresses were given
 
 
 class RuleIndex:

@@ -143,18 +143,21 @@ class DatagramForwarder:
         task.add_done_callback(self._tasks.discard)
         return flow
 
-    def _original_destination(self, local: Endpoint, sender: Endpoint) -> Endpoint | None:
-        """Return the original destination from conntrack, or None if it is unknown or is the listener itself."""
+    def _original_destination(self, listener: Endpoint, sender: Endpoint) -> Endpoint | None:
+        """Look up in conntrack where a datagram was going before it was redirected to ``listener``.
+
+        Return None if the lookup fails or the datagram was not redirected.
+        """
         try:
             original = original_destination(
-                self._netlink, local.family, _numeric_endpoint(local), _numeric_endpoint(sender)
+                self._netlink, listener.family, _numeric_endpoint(listener), _numeric_endpoint(sender)
             )
         except (OSError, MeshnetError):
             return None
-        if original is None or original == _numeric_endpoint(local):
+        if original is None or original == _numeric_endpoint(listener):
             return None
         address, port = original
-        return Endpoint(format_address(local.family, address), port)
+        return Endpoint(format_address(listener.family, address), port)
 
     async def _open_upstream(self, flow: Flow, listener: socket.socket, client: Any) -> None:
         """Check the access rules, open the flow's upstream socket and send the queued datagrams."""

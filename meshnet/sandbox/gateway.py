@@ -164,6 +164,6 @@ class Gateway:
             return
         decision = rules.check_host(name, port)
         if decision.verdict == "needs lookup":
-            decision = rules.check_addresses((connection.address or "",), port, name)
+            decision = rules.check_addresses((connection.address or "",), port, name)  # CIDR rules need an IP address
         if decision.verdict == "refused":
             raise NotAllowed(f"{decision.reason} (TLS server name {name})")

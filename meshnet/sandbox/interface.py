@@ -64,14 +64,14 @@ def _create_veth_pair(peer: bytes) -> None:
     info = text_attribute(INFO_KIND, "veth") + attribute(INFO_DATA | NESTED, attribute(VETH_PEER, header + peer))
     body = header + text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_LINKINFO | NESTED, info)
     with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
-        _request(netlink, NEW_LINK, body, action="create")
+        _request(netlink, NEW_LINK, body, action="create the interface")
 
 
 def _bring_up(name: str) -> None:
     with Netlink(ROUTE, f"the interface {name}") as netlink:
         # struct ifinfomsg: family, device type, index, flags, mask of the flags to change
         ifinfomsg = struct.pack("=BxHiII", 0, 0, if_nametoindex(name), IFF_UP, IFF_UP)
-        _request(netlink, NEW_LINK, ifinfomsg, action="bring up", flags=0)
+        _request(netlink, NEW_LINK, ifinfomsg, action="bring up the interface", flags=0)
 
 
 def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tuple[Family, ...]:
@@ -96,7 +96,7 @@ def _add_address_and_route(
     ifaddrmsg = struct.pack("=4BI", protocol_family, PREFIX_LENGTHS[family], address_flags, SCOPE_GLOBAL, index)
     body = ifaddrmsg + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
     if family == 4:
-        _request(netlink, NEW_ADDRESS, body, action="add an address to")
+        _request(netlink, NEW_ADDRESS, body, action="add an address")
     else:
         error_number, _ = netlink.request(NEW_ADDRESS, CREATE | EXCLUSIVE, body)
         if error_number in NO_IPV6_ERRNOS:
@@ -106,7 +106,7 @@ def _add_address_and_route(
     # The padding (x) leaves the prefix lengths, TOS and flags at zero.
     rtmsg = struct.pack("=B3x4B4x", protocol_family, TABLE_MAIN, PROTOCOL_BOOT, scope, UNICAST)
     body = rtmsg + attribute(RTA_OIF, struct.pack("=I", index)) + gateway
-    _request(netlink, NEW_ROUTE, body, action="add a default route via")
+    _request(netlink, NEW_ROUTE, body, action="add a default route")
     return True
 
 
@@ -116,7 +116,7 @@ def _pack_address(address: str) -> bytes:
 
 
 def _request(netlink: Netlink, message_type: int, body: bytes, action: str, flags: int = CREATE | EXCLUSIVE) -> None:
-    """Send a netlink request. If it fails, raise ToolError with "cannot <action> the sandbox's interface"."""
+    """Send a netlink request. Raises ToolError with the message "cannot <action>" if the request fails."""
     error_number, _ = netlink.request(message_type, flags, body)
     if error_number:
-        raise ToolError(f"cannot {action} the sandbox's interface {INTERFACE_NAME}: {posix.strerror(error_number)}")
+        raise ToolError(f"sandbox interface {INTERFACE_NAME}: cannot {action}: {posix.strerror(error_number)}")

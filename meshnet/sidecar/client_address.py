@@ -86,7 +86,7 @@ class ClientAddressReader:
         sockets = connection.client_socket, connection.upstream
         # With SO_OOBINLINE, this check sees TCP urgent bytes too, so a client cannot use them to disguise a header.
         connection.client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
-        data = await _peek_more(*sockets)  # the header timeout starts with the first byte
+        data = await _peek_more(*sockets)  # wait for the first byte without a timeout
         with self._count_rejections():
             async with asyncio.timeout(HEADER_TIMEOUT_SECONDS):
                 while data and could_be_header(data):
@@ -101,7 +101,7 @@ class ClientAddressReader:
                     data = peeked
 
     async def _read_proxy_header(self, client: socket.socket) -> Endpoint | None:
-        """Consume the PROXY header and return its client address, or None if it has none."""
+        """Consume the PROXY header and return the client address. Return None if no address was sent."""
         header = await _peek_and_parse(client, parse_header)
         if header is None:  # closed without sending data, e.g. a TCP health check
             return None
@@ -138,7 +138,7 @@ class ClientAddressReader:
             self._ledger.headers_refused += 1
             if isinstance(error, NotAllowed):
                 raise
-            raise NotAllowed("timed out waiting for the header") from None
+            raise NotAllowed("timed out waiting for the client address header") from None
 
 
 async def _peek_and_parse(

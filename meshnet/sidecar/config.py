@@ -78,7 +78,7 @@ class Settings:
             if parse_address(address)[0] != family:
                 example = PASSTHROUGH4 if family == 4 else PASSTHROUGH6
                 raise InvalidValue(
-                    f"the proxy's IPv{family} source address {address} is not an IPv{family} address",
+                    f"invalid source address for the proxy: {address} is not an IPv{family} address",
                     f"set passthrough.ipv{family} to an address such as {example}",
                 )
         if self.listens_inbound and self.listens_outbound and self.inbound_ports.covers(self.outbound_port):

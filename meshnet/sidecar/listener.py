@@ -75,7 +75,7 @@ def create_listener(
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == 6:
-            # A dual-stack socket would report IPv4 clients as ::ffff:a.b.c.d, which an IPv4 socket cannot bind.
+            # A dual-stack socket would report IPv4 clients as ::ffff:a.b.c.d. The proxy needs plain IPv4 addresses.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if transparent:
             set_transparent(sock)

@@ -45,7 +45,7 @@ class ConnectionRecord:
 
     def to_json(self) -> str:
         """Return the record as one line of JSON, without a trailing newline."""
-        fields = {name: getattr(self, name) for name in self.__match_args__}
+        fields = {name: getattr(self, name) for name in self.__match_args__}  # all of the record's fields
         fields["time"] = (
             datetime.fromtimestamp(self.time, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         )

@@ -104,6 +104,8 @@ class SectionList:
 
 @value
 class Field:
+    """One field of a spec. ``key`` is its YAML key, and ``shape`` describes the values that it accepts."""
+
     key: str
     shape: SingleValue | ScalarList | Section | SectionList
     description: str = ""

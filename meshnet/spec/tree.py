@@ -1,7 +1,7 @@
 """Parse YAML or JSON text into a node tree.
 
-The tree is built from PyYAML's parser events instead of with its composer. Events expose tags, anchors and extra
-documents, need no recursion for deeply nested input, and take a third of the time.
+The tree is built directly from PyYAML's parser events. This is three times as fast as ``yaml.compose`` and needs no
+recursion. It also lets meshnet detect tags, anchors and extra documents.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ their original destination. ``--subnets-to-ignore`` matches client addresses.
 from __future__ import annotations
 
 from meshnet.model.names import INBOUND_PORT, OUTBOUND_PORT
-from meshnet.model.ports import parse_port, parse_port_range
+from meshnet.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.model.spec import ALL, Inbound, Outbound, Sidecar, Spec
 from meshnet.model.value import value
 from meshnet.spec import scalars
@@ -74,7 +74,7 @@ FLAG_BY_FIELD = {
 def translate(arguments: Sequence[str]) -> Translation:
     """Translate linkerd2-proxy-init arguments (``argv[1:]``) to a spec. Raises SpecError listing every problem."""
     reader = _FlagReader(arguments)
-    inbound_ports = reader.parse_list("ports-to-redirect", lambda text: parse_port_range(parse_port(text)))
+    inbound_ports = reader.parse_list("ports-to-redirect", _parse_single_port)
     spec = Spec(
         name="linkerd",
         families=_select_families(reader),
@@ -149,3 +149,9 @@ class _FlagReader(SettingsReader):
 
     def get_bool(self, name: str) -> bool:
         return bool(self.try_parse(FLAGS_BY_NAME[name].label, self.last_value(name), parse_go_bool))
+
+
+def _parse_single_port(text: str) -> PortRange:
+    """Parse a port number into a range that contains only that port."""
+    port = parse_port(text)
+    return PortRange(port, port)
