@@ -135,7 +135,7 @@ class FlowGenerator:
     def _excluded_interface_flows(self, link: PodLink) -> Iterator[tuple[str, Flow]]:
         """Yield one inbound and one outbound flow over an excluded interface."""
         yield f"inbound: excluded interface {link.interface}", self._inbound_flow(self._intercepted_port(), link)
-        remote_address = link.outside[self.family]
+        remote_address = link.remote_address[self.family]
         outbound = self._app_flow(remote_address, self.unlisted_port)
         outbound = replace(outbound, interface=link.interface, source=link.pod[self.family])
         yield f"outbound: excluded interface {link.interface}", outbound
@@ -148,7 +148,7 @@ class FlowGenerator:
             if matches_interface([network.interface], name):
                 yield from self._flows_within_network(network, from_guest)
                 break
-        to_outside = replace(from_guest, destination=link.outside[self.family])
+        to_outside = replace(from_guest, destination=link.remote_address[self.family])
         yield f"guest {name}: to outside", to_outside
         for port in (*boundary_ports(self.spec.outbound.exclude_ports), *boundary_ports(self.spec.outbound.ports)):
             yield f"guest {name}: port {port}", replace(to_outside, port=port)
@@ -170,7 +170,7 @@ class FlowGenerator:
 
     def outbound(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows from the application to addresses outside the pod."""
-        outbound, outside = self.spec.outbound, self.layout.main.outside[self.family]
+        outbound, outside = self.spec.outbound, self.layout.main.remote_address[self.family]
         to_outside = self._app_flow(outside, self.unlisted_port)
         yield "outbound: application to outside", to_outside
         for port in boundary_ports(outbound.ports):
@@ -197,7 +197,7 @@ class FlowGenerator:
 
     def sidecar(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows sent by the sidecar, under each uid, gid and mark that identifies it."""
-        outside, port = self.layout.main.outside[self.family], self._intercepted_port()
+        outside, port = self.layout.main.remote_address[self.family], self._intercepted_port()
         passthrough = self.spec.passthrough.for_family(self.family).network  # 127.0.0.6 or ::6 by default
         for name, identity in self._sidecar_identities():
             to_outside = replace(self._app_flow(outside, self.unlisted_port), **identity)
@@ -250,7 +250,7 @@ class FlowGenerator:
                 for index, entry in enumerate(sample(self.spec.outbound.exclude_users)):
                     excluded_query = replace(query, uid=entry.uids[0].first)
                     yield f"DNS over {transport}: excluded users {index}", excluded_query
-            unlisted_query = self._dns_query(self.layout.main.outside[self.family], transport)
+            unlisted_query = self._dns_query(self.layout.main.remote_address[self.family], transport)
             yield f"DNS over {transport}: another resolver", unlisted_query
 
     def udp_and_icmp(self) -> Iterator[tuple[str, Flow, int]]:
@@ -259,7 +259,7 @@ class FlowGenerator:
         for name, flow, link_index in (*self.other_interfaces(), *main_link_flows):
             if not name.startswith("inbound: "):
                 yield f"{name}, over UDP", replace(flow, transport="udp"), link_index
-        to_outside = self._app_flow(self.layout.main.outside[self.family], self.unlisted_port)
+        to_outside = self._app_flow(self.layout.main.remote_address[self.family], self.unlisted_port)
         for name, identity in self._sidecar_identities():
             yield f"sidecar {name}: to outside, over UDP", replace(to_outside, transport="udp", **identity), MAIN_LINK
         # The ping is sent as root because it needs a raw socket. An ICMP flow stores its type in ``port``.
@@ -304,7 +304,7 @@ class FlowGenerator:
     def _resolvers(self) -> list[int]:
         """Return the addresses of DNS resolvers for which queries are intercepted."""
         if self.spec.dns.capture == "all":
-            return [self.layout.main.outside[self.family]]
+            return [self.layout.main.remote_address[self.family]]
         return [
             cidr.network
             for cidr in sample(self.spec.dns.resolvers)
@@ -318,7 +318,7 @@ class FlowGenerator:
         ]
         if self.spec.dns.capture == "resolvers" and reachable:
             return reachable[0]
-        return link.outside[self.family]  # a made-up remote address
+        return link.remote_address[self.family]  # a made-up remote address
 
     def _intercepted_port(self) -> int:
         """Return an inbound port that the spec intercepts, or an unlisted port if it intercepts none."""

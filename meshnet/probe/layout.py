@@ -14,17 +14,17 @@ if TYPE_CHECKING:
 class PodLink:
     """A link between the pod and the peer: the pod's ``interface``, and the address of each end by IP family.
 
-    ``outside`` is a fictitious remote address (RFC 5737, RFC 3849) that the pod routes over this link.
+    ``remote_address`` is a fictitious remote address (RFC 5737, RFC 3849) that the pod routes over this link.
     """
 
     interface: str
     pod: dict[Family, int]
     peer: dict[Family, int]
-    outside: dict[Family, int]
+    remote_address: dict[Family, int]
 
     def format_address(self, family: Family, role: str) -> str:
         """Return the "pod", "peer" or "outside" address as a string."""
-        addresses = {"pod": self.pod, "peer": self.peer, "outside": self.outside}
+        addresses = {"pod": self.pod, "peer": self.peer, "outside": self.remote_address}
         return format_address(family, addresses[role][family])
 
 

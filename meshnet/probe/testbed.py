@@ -168,7 +168,7 @@ class ProbeTestbed:
             pod_end.link,
             pod={family: address.number for family, (address, _) in address_pairs.items()},
             peer={family: address.number for family, (_, address) in address_pairs.items()},
-            outside={family: _first_outside_address(family) for family in address_pairs},
+            remote_address={family: _first_outside_address(family) for family in address_pairs},
         )
         return VethPair(
             link,

@@ -125,11 +125,10 @@ def _routing_order(entry: RoutingEntry) -> int:
 
 
 def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
-    """Return whether another program has already set up the loopback address or sysctl that ``entry`` is for.
+    """Return whether ``entry`` is for a loopback address or sysctl that another program has already set up.
 
-    meshnet adds a marker route when it assigns a loopback address or enables route_localnet. ``remove`` undoes every
-    marked setting, so another program's settings must stay unmarked. ``managed`` holds meshnet's current routing
-    entries.
+    meshnet must not record such a setting as its own (with a marker route), because ``meshnet remove`` would then undo
+    it. ``managed`` holds the routing entries that meshnet added earlier.
     """
     if isinstance(entry, PolicyRule) or entry in managed:
         return False

@@ -367,9 +367,9 @@ def _cluster_timeouts(options: EnvoyOptions) -> Config:
 
 
 def _with_source_address(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
-    """Make the cluster connect from 127.0.0.6 or ::6 (by default), unless the client's address is preserved.
+    """Make the cluster connect from the spec's ``passthrough`` address, unless it uses the client's address.
 
-    These are the spec's ``passthrough`` addresses. Connections from them are not intercepted.
+    The default is 127.0.0.6 or ::6. Connections from this address are not intercepted.
     """
     if not options.settings.original_source:
         host = options.settings.passthrough_address(family)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from meshnet.compiler.common import TO_DNS_PORT
 from meshnet.compiler.draft import MATCH_ALL
-from meshnet.compiler.istio.chains import INBOUND, OUTPUT, OUTPUT_DNS, sidecar_owners, single_port
+from meshnet.compiler.istio.chains import INBOUND_CHAIN, OUTPUT_CHAIN, OUTPUT_DNS_CHAIN, sidecar_owners, single_port
 from meshnet.model.names import ISTIO_ZONE_SIDECAR, ZONE_CAPTURED
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.nat import redirect_to
@@ -32,11 +32,11 @@ def capture(draft: Draft) -> None:
     resolvers = _resolver_matches(draft, build_address_match=destination)
     target = redirect_to(single_port(draft.spec.dns.port))
     for family in dict.fromkeys(family for family, _ in resolvers):
-        draft.add(("nat", OUTPUT), "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS), "dns.capture", family)
+        draft.add(("nat", OUTPUT_CHAIN), "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS_CHAIN), "dns.capture", family)
     for transport in TRANSPORTS:
         for family, to_resolver in resolvers:
             matches: list[Match] = [TRANSPORTS[transport], TO_DNS_PORT, *to_resolver]
-            draft.add(("nat", OUTPUT_DNS), f"out.dns.{transport}", matches, target, "dns.capture", family)
+            draft.add(("nat", OUTPUT_DNS_CHAIN), f"out.dns.{transport}", matches, target, "dns.capture", family)
 
 
 def assign_zones(draft: Draft) -> None:
@@ -44,20 +44,22 @@ def assign_zones(draft: Draft) -> None:
     spec = draft.spec
     queries: list[Match] = [UDP, TO_DNS_PORT]
     proxy_replies: list[Match] = [UDP, source_ports((single_port(spec.dns.port),))]
-    draft.add_to_hook("raw", "OUTPUT", "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS), "dns.capture")
-    chain: tuple[TableName, str] = ("raw", OUTPUT_DNS)
+    draft.add_to_hook("raw", "OUTPUT", "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS_CHAIN), "dns.capture")
+    chain: tuple[TableName, str] = ("raw", OUTPUT_DNS_CHAIN)
     # As in istio-iptables, the sidecar's rules are added even for a family that has no resolvers.
     for suffix, spec_field, owner in sidecar_owners(spec):
         draft.add(chain, f"out.dns.asks.{suffix}", [*queries, owner], zone(ISTIO_ZONE_SIDECAR), spec_field)
         draft.add(chain, f"out.dns.answers.{suffix}", [*proxy_replies, owner], zone(ZONE_CAPTURED), spec_field)
     resolvers = _resolver_matches(draft, build_address_match=destination)
     for family in dict.fromkeys(family for family, _ in resolvers):
-        draft.add_to_hook("raw", "PREROUTING", "in.dns.enter", MATCH_ALL, Jump(INBOUND), "dns.capture", family)
+        draft.add_to_hook("raw", "PREROUTING", "in.dns.enter", MATCH_ALL, Jump(INBOUND_CHAIN), "dns.capture", family)
     for family, to_resolver in resolvers:
         draft.add(chain, "out.dns.query", [*queries, *to_resolver], zone(ZONE_CAPTURED), "dns.capture", family)
     for family, from_resolver in _resolver_matches(draft, build_address_match=source):
         resolver_reply: list[Match] = [UDP, source_ports((single_port(53),)), *from_resolver]
-        draft.add(("raw", INBOUND), "in.dns.answer", resolver_reply, zone(ISTIO_ZONE_SIDECAR), "dns.capture", family)
+        draft.add(
+            ("raw", INBOUND_CHAIN), "in.dns.answer", resolver_reply, zone(ISTIO_ZONE_SIDECAR), "dns.capture", family
+        )
 
 
 def _resolver_matches(

@@ -6,7 +6,7 @@ from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import (
     DROP_CHAIN,
     IN_REDIRECT_CHAIN,
-    INBOUND,
+    INBOUND_CHAIN,
     REDIRECT_CHAIN,
     inbound_table,
     single_port,
@@ -37,7 +37,7 @@ def add_redirect_chains(draft: Draft) -> None:
     spec = draft.spec
     if spec.inbound.tunnel_port is not None:
         tunnel: list[Match] = [TCP, destination_ports((single_port(spec.inbound.tunnel_port),))]
-        draft.add(("nat", INBOUND), "in.tunnel", tunnel, Return(), "inbound.tunnelPort")
+        draft.add(("nat", INBOUND_CHAIN), "in.tunnel", tunnel, Return(), "inbound.tunnelPort")
     draft.add(
         ("nat", REDIRECT_CHAIN), "out.redirect", [TCP], redirect_to(single_port(spec.outbound.port)), "outbound.port"
     )
@@ -50,21 +50,21 @@ def intercept(draft: Draft) -> None:
     if not spec.inbound.active:
         return
     table = inbound_table(spec)
-    draft.add_to_hook(table, "PREROUTING", "in.enter", [TCP], Jump(INBOUND), "inbound.mode")
+    draft.add_to_hook(table, "PREROUTING", "in.enter", [TCP], Jump(INBOUND_CHAIN), "inbound.mode")
     if spec.inbound.ports != "*":
         for index, ports in enumerate(spec.inbound.ports):
             _send_to_listener(draft, [TCP, destination_ports((ports,))], f"inbound.ports[{index}]")
         return
     for index, ports in enumerate(spec.inbound.exclude_ports):
         matches: list[Match] = [TCP, destination_ports((ports,))]
-        draft.add((table, INBOUND), f"in.exclude.{ports}", matches, Return(), f"inbound.excludePorts[{index}]")
+        draft.add((table, INBOUND_CHAIN), f"in.exclude.{ports}", matches, Return(), f"inbound.excludePorts[{index}]")
     _send_to_listener(draft, [TCP], "inbound.ports")
 
 
 def _send_to_listener(draft: Draft, matches: list[Match], spec_field: str) -> None:
     """Send matching packets to the inbound listener, using REDIRECT or TPROXY."""
     if inbound_table(draft.spec) == "nat":
-        draft.add(("nat", INBOUND), "in.capture", matches, Jump(IN_REDIRECT_CHAIN), spec_field)
+        draft.add(("nat", INBOUND_CHAIN), "in.capture", matches, Jump(IN_REDIRECT_CHAIN), spec_field)
         return
     from meshnet.compiler.istio import tproxy
 

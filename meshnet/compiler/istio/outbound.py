@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.compiler.draft import MATCH_ALL
 from meshnet.compiler.istio.chains import (
     IN_REDIRECT_CHAIN,
-    OUTPUT,
+    OUTPUT_CHAIN,
     REDIRECT_CHAIN,
     intercepts_loopback,
     redirects_dns,
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from meshnet.model.ports import PortRange
     from meshnet.rules.match import Match
 
-CHAIN: tuple[TableName, str] = ("nat", OUTPUT)
+CHAIN: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
 
 
 def add_output_jump(draft: Draft) -> None:
     """Jump from the nat table's OUTPUT chain to ISTIO_OUTPUT."""
-    draft.add_to_hook("nat", "OUTPUT", "out.enter", MATCH_ALL, Jump(OUTPUT), "outbound.mode")
+    draft.add_to_hook("nat", "OUTPUT", "out.enter", MATCH_ALL, Jump(OUTPUT_CHAIN), "outbound.mode")
 
 
 def exclude_ports(draft: Draft) -> None:

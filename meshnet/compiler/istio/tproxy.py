@@ -7,7 +7,7 @@ connects to its own pod.
 from __future__ import annotations
 
 from meshnet.compiler.draft import MATCH_ALL
-from meshnet.compiler.istio.chains import DIVERT, INBOUND, TPROXY, sidecar_owners, to_loopback
+from meshnet.compiler.istio.chains import DIVERT, INBOUND_CHAIN, TPROXY, sidecar_owners, to_loopback
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
 from meshnet.rules.extensions.addresses import source
@@ -29,14 +29,19 @@ def exclude_local_traffic(draft: Draft) -> None:
     """Exclude the sidecar's connections to the application, and the application's connections to itself."""
     spec = draft.spec
     marked: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
-    draft.add(("mangle", INBOUND), "in.guard.marked", marked, Return(), spec_field="marks.inbound")
+    draft.add(("mangle", INBOUND_CHAIN), "in.guard.marked", marked, Return(), spec_field="marks.inbound")
     for family in draft.families:
         from_passthrough: list[Match] = [TCP, source((spec.passthrough.for_family(family),)), Interface("in", ("lo",))]
         draft.add(
-            ("mangle", INBOUND), "in.guard.passthrough", from_passthrough, Return(), f"passthrough.ipv{family}", family
+            ("mangle", INBOUND_CHAIN),
+            "in.guard.passthrough",
+            from_passthrough,
+            Return(),
+            f"passthrough.ipv{family}",
+            family,
         )
     within_pod: list[Match] = [TCP, Interface("in", ("lo",)), has_mark(spec.marks.outbound_mark, negated=True)]
-    draft.add(("mangle", INBOUND), "in.guard.itself", within_pod, Return(), spec_field="marks.outbound")
+    draft.add(("mangle", INBOUND_CHAIN), "in.guard.itself", within_pod, Return(), spec_field="marks.outbound")
 
 
 def add_chains(draft: Draft) -> None:
@@ -59,8 +64,8 @@ def intercept(draft: Draft, matches: list[Match], spec_field: str) -> None:
     Packets of established connections go to their existing socket. New connections go to the inbound listener.
     """
     established = in_state("RELATED", "ESTABLISHED")
-    draft.add(("mangle", INBOUND), "in.established", [*matches, established], Jump(DIVERT), spec_field)
-    draft.add(("mangle", INBOUND), "in.capture", matches, Jump(TPROXY), spec_field)
+    draft.add(("mangle", INBOUND_CHAIN), "in.established", [*matches, established], Jump(DIVERT), spec_field)
+    draft.add(("mangle", INBOUND_CHAIN), "in.capture", matches, Jump(TPROXY), spec_field)
 
 
 def add_mark_rules(draft: Draft) -> None:
