@@ -47,7 +47,6 @@ def parse_entry(text: str, source: str) -> dict[str, Any]:
 def parse_spec_fields(text: str, source: str) -> dict[str, Any]:
     """Parse the fields of a spec from YAML or JSON. Raises SpecError, naming ``source``, if they are invalid."""
     fields: dict[str, Any] = parse_yaml(text, source, "spec", convert_scalars=True)
-    # Build a Spec only to validate the fields.
     load_data(fields, f"{source}: interception")  # called only to validate the fields
     return fields
 
