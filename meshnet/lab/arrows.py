@@ -95,7 +95,7 @@ class _ArrowBuilder:
     def __init__(self, segments: list[Segment], traits: SidecarTraits) -> None:
         self._segments = segments
         self._traits = traits
-        self._syn_acks: dict[tuple[str, int], Segment] = {}
+        self._syn_acks: dict[tuple[str, int], list[Segment]] = {}
         self._syns: dict[tuple[str, int], Segment] = {}
         self._syns_by_interface: dict[tuple[str, str, int], Segment] = {}
         for segment in segments:
@@ -106,7 +106,7 @@ class _ArrowBuilder:
                 )
                 self._syns.setdefault((segment.source, segment.source_port), segment)
             if segment.kind == "SYN-ACK":
-                self._syn_acks.setdefault((segment.destination, segment.destination_port), segment)
+                self._syn_acks.setdefault((segment.destination, segment.destination_port), []).append(segment)
         self._answered = {
             (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
@@ -176,7 +176,8 @@ class _ArrowBuilder:
 
     def _responder(self, syn: Segment) -> str:
         """Return who received ``syn``: CLIENT, SIDECAR or APPLICATION."""
-        syn_ack = self._syn_acks.get((syn.source, syn.source_port))
+        replies = self._syn_acks.get((syn.source, syn.source_port), [])
+        syn_ack = next((reply for reply in replies if reply.frame.timestamp_ns >= syn.frame.timestamp_ns), None)
         sidecar_mss_values = self._traits.segment_sizes
         if syn_ack is not None and syn_ack.segment_size in sidecar_mss_values:
             return SIDECAR

@@ -141,3 +141,14 @@ def test_connections_with_the_same_source_port_are_told_apart_by_interface() -> 
     ]
     lanes = [(arrow.source, arrow.target) for arrow in build_arrows(frames, TRAITS)[0]]
     assert lanes == [("application", "sidecar"), ("sidecar", "client")]
+
+
+def test_a_sidecar_that_keeps_the_client_port_is_not_drawn_as_a_loop() -> None:
+    frames = [
+        packet(1, "eth0", (CLIENT, 4000), (POD, 80), SYN),
+        packet(2, "eth0", (POD, 80), (CLIENT, 4000), SYN | ACK, out=True, mss=1386),
+        packet(3, "lo", (CLIENT, 4000), ("127.0.0.1", 80), SYN),
+        packet(4, "lo", ("127.0.0.1", 80), (CLIENT, 4000), SYN | ACK, mss=1460),
+    ]
+    arrow = build_arrows(frames, TRAITS)[0][2]
+    assert (arrow.source, arrow.target, arrow.problem) == ("sidecar", "application", "")
