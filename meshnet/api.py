@@ -175,8 +175,8 @@ def verify(
             try:
                 result = send_probes(session.namespace, resolved_spec, families, peer=peer_namespace, progress=progress)
             except BusyError:  # a port is in use, so the proxy is running
-                subject, active_rules = _read_namespace(session.namespace, for_tracing=True)
-                rules = [rule_set for rule_set in subject.rules if rule_set.family in families]
+                loaded_rules, active_rules = _read_namespace(session.namespace, for_tracing=True)
+                rules = [rule_set for rule_set in loaded_rules.rules if rule_set.family in families]
                 sockets = listening_sockets(session.namespace)
                 result = verify_by_tracing(
                     session.namespace,
@@ -219,11 +219,11 @@ def explain(
     simulate = explanation.explain_connection if conversation else explanation.explain
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return simulate(load_subject(rules, (packet.family,), backend), packet, pod)
+        return simulate(load_rules(rules, (packet.family,), backend), packet, pod)
     with _open_for_inspection("explain", netns, pid, pod) as namespace:
-        subject, _ = _read_namespace(namespace)
+        loaded_rules, _ = _read_namespace(namespace)
         sockets = listening_sockets(namespace)
-    result = simulate(subject, packet, pod)
+    result = simulate(loaded_rules, packet, pod)
     first_step = result.steps[0]
     if first_step.end != "delivered":
         return result
@@ -260,10 +260,10 @@ def doctor(
     pod = pod or PodSettings()
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return diagnose(load_subject(rules, backend=backend), pod, thorough=thorough)
+        return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
     with _open_for_inspection("doctor", netns, pid, pod) as namespace:
-        subject, active_rules = _read_namespace(namespace)
-        observed = _observe_pod(namespace, subject, active_rules, envoy_config)
+        loaded_rules, active_rules = _read_namespace(namespace)
+        observed = _observe_pod(namespace, loaded_rules, active_rules, envoy_config)
     return diagnose_pod(
         observed,
         pod,
@@ -274,7 +274,7 @@ def doctor(
 
 
 def _observe_pod(
-    namespace: Namespace, subject: LoadedRules, active_rules: ActiveRules, envoy_config: File | None
+    namespace: Namespace, loaded_rules: LoadedRules, active_rules: ActiveRules, envoy_config: File | None
 ) -> ObservedPod:
     """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
     from meshnet.diagnosis.envoy import parse_envoy_listeners
@@ -293,7 +293,7 @@ def _observe_pod(
             envoy_listeners = parse_envoy_listeners(text, "Envoy's admin port") if text else ()
         except UsageError:
             envoy_listeners = ()  # the program on this port is not Envoy
-    return ObservedPod(subject, sockets, envoy_listeners, conntrack_usage(namespace), active_rules.foreign_tables)
+    return ObservedPod(loaded_rules, sockets, envoy_listeners, conntrack_usage(namespace), active_rules.foreign_tables)
 
 
 def compare(
@@ -316,9 +316,9 @@ def compare(
     from meshnet.diagnosis.pod import PodSettings
 
     _reject_double_stdin(first, second)
-    first_subject = load_subject(first, backend=backend, file_family=family)
-    second_subject = load_subject(second, backend=backend, file_family=family)
-    return comparison.compare(first_subject, second_subject, pod or PodSettings())
+    first_rules = load_rules(first, backend=backend, file_family=family)
+    second_rules = load_rules(second, backend=backend, file_family=family)
+    return comparison.compare(first_rules, second_rules, pod or PodSettings())
 
 
 def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, peer: str | None = None) -> TraceResult:
@@ -344,21 +344,21 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
     random_port = EPHEMERAL_PORTS[int.from_bytes(os.urandom(4), "big") % len(EPHEMERAL_PORTS)]
     packet = replace(packet, sport=packet.sport or random_port)
     with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
-        subject, active_rules = _read_namespace(namespace, for_tracing=True)
-        assert subject.host is not None
-        flow = packet.flow(subject.host)
-        predicted = Pod(subject.rules, subject.host).walk(flow)
+        loaded_rules, active_rules = _read_namespace(namespace, for_tracing=True)
+        assert loaded_rules.network is not None
+        flow = packet.flow(loaded_rules.network)
+        predicted = Pod(loaded_rules.rules, loaded_rules.network).walk(flow)
         events = tracing.send_and_trace(namespace, flow, peer_namespace, active_rules.rule_numbers(flow.family))
-        kernel_matches = tracing.matched_rules(events, subject.ruleset(flow.family))
+        kernel_matches = tracing.matched_rules(events, loaded_rules.ruleset(flow.family))
         sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
-    predicted_path = describe_trace(predicted, subject)
+    predicted_path = describe_trace(predicted, loaded_rules)
     result = tracing.TraceResult(
         flow,
         predicted_path.result,
         predicted_path.summary,
         tracing.predicted_rules(predicted),
         kernel_matches,
-        subject.notes,
+        loaded_rules.notes,
     )
     if predicted.end != "delivered":
         return result
@@ -392,9 +392,9 @@ def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int 
     from meshnet.probe.trace import watch_packets
 
     with _open_for_tracing(netns, pid) as namespace:
-        subject, active_rules = _read_namespace(namespace, for_tracing=True)
+        loaded_rules, active_rules = _read_namespace(namespace, for_tracing=True)
         yield from watch_packets(
-            namespace, family, nft_filter, subject.ruleset(family), active_rules.rule_numbers(family)
+            namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family)
         )
 
 
@@ -435,7 +435,7 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
         ) from error
 
 
-def load_subject(
+def load_rules(
     rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", file_family: Family | None = None
 ) -> LoadedRules:
     """Return the rules to analyse, given a spec, a spec file, or a file of iptables-save or ``nft list`` output.
@@ -458,16 +458,16 @@ def load_subject(
 
 def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules:
     """Load an iptables-save file and an ip6tables-save file as one subject for analysis. Either may be None."""
-    from meshnet.diagnosis.subject import merge_subjects, rules_from_text
+    from meshnet.diagnosis.subject import merge_loaded_rules, rules_from_text
 
     _reject_double_stdin(ipv4_file, ipv6_file)
     files: tuple[tuple[Family, File | None], ...] = ((4, ipv4_file), (6, ipv6_file))
-    subjects = []
+    rule_sources = []
     for family, file in files:
         if file is not None:
             text, name = read_text(file, "rule set", errors="replace")
-            subjects.append(rules_from_text(text, name, family))
-    return merge_subjects(subjects)
+            rule_sources.append(rules_from_text(text, name, family))
+    return merge_loaded_rules(rule_sources)
 
 
 def _reject_double_stdin(first: object, second: object) -> None:
@@ -552,7 +552,7 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
     With ``for_tracing``, raises UnsupportedError if several backends have rules and their evaluation order is unknown.
     """
     from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.probe.host import read_host
+    from meshnet.probe.host import read_network_config
     from meshnet.reconciler.active_rules import read_active_rules
 
     active_rules = read_active_rules(namespace)
@@ -565,7 +565,9 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
             hint="use `meshnet explain` to simulate the packet instead",
         )
     notes = (*active_rules.notes, *active_rules.order_warnings)
-    return LoadedRules(str(namespace.ref), active_rules.rules, notes=notes, host=read_host(namespace)), active_rules
+    return LoadedRules(
+        str(namespace.ref), active_rules.rules, notes=notes, network=read_network_config(namespace)
+    ), active_rules
 
 
 def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import simulated_host
+from meshnet.diagnosis.pod import simulated_network
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
@@ -125,15 +125,17 @@ def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings) -> C
 
 
 def _compare_family(
-    subjects: tuple[LoadedRules, LoadedRules], family: Family, settings: PodSettings
+    rule_sources: tuple[LoadedRules, LoadedRules], family: Family, settings: PodSettings
 ) -> FamilyComparison:
     """Compare the IPv4 or IPv6 rules of the two subjects."""
-    result = compare_sides(*(_build_side(subject, subjects, family, settings) for subject in subjects))
+    result = compare_sides(
+        *(_build_side(loaded_rules, rule_sources, family, settings) for loaded_rules in rule_sources)
+    )
     difference = None
     if result.difference is not None:
         traces = (result.difference.left, result.difference.right)
         left_path, right_path = (
-            describe_trace(trace, subject) for trace, subject in zip(traces, subjects, strict=True)
+            describe_trace(trace, loaded_rules) for trace, loaded_rules in zip(traces, rule_sources, strict=True)
         )
         difference = PacketDifference(
             result.difference.flow,
@@ -145,15 +147,17 @@ def _compare_family(
     return FamilyComparison(family, packet_classes=result.region_count, difference=difference)
 
 
-def _build_side(subject: LoadedRules, subjects: Sequence[LoadedRules], family: Family, settings: PodSettings) -> Side:
+def _build_side(
+    loaded_rules: LoadedRules, rule_sources: Sequence[LoadedRules], family: Family, settings: PodSettings
+) -> Side:
     """Return one side of a comparison: its rules, and the network configuration to simulate them in.
 
     A file of saved rules contains no routes. If the other side is a spec, the spec's routes are used. If both sides are
     files, the routes are inferred from their combined rules.
     """
-    routing_source = subject
-    if subject.program is None:  # only a spec has a compiled program
-        combined = LoadedRules(name="", rules=tuple(ruleset for side in subjects for ruleset in side.rules))
-        routing_source = next((side for side in subjects if side.program is not None), combined)
-    host = simulated_host(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
-    return Side(subject.ruleset(family), host)
+    routing_source = loaded_rules
+    if loaded_rules.program is None:  # only a spec has a compiled program
+        combined = LoadedRules(name="", rules=tuple(ruleset for side in rule_sources for ruleset in side.rules))
+        routing_source = next((side for side in rule_sources if side.program is not None), combined)
+    network = simulated_network(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
+    return Side(loaded_rules.ruleset(family), network)

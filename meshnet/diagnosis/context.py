@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.diagnosis.explanation import PacketPath
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.conversation import SidecarBehaviour, Step
     from meshnet.rules.ruleset import RuleSet
 
@@ -22,19 +22,20 @@ if TYPE_CHECKING:
 class CheckContext:
     """Everything a check needs to simulate traffic through one family's rules.
 
-    ``hosts``: the network configurations to simulate, as (label, configuration) pairs. A running pod has one, with an
+    ``networks``: the network configurations to simulate, as (label, configuration) pairs. A running pod has one, with
+    an
     empty label. Rules from a file usually have two, labelled "route_localnet=0" and "route_localnet=1".
     ``sidecars``: one entry for each uid and gid that the sidecar may run as.
     ``has_made_up_addresses``: true for rules from a file, where the pod's real addresses are unknown.
-    ``subject``: the spec, file or namespace that the rules came from.
+    ``loaded_rules``: the spec, file or namespace that the rules came from.
     """
 
     rules: RuleSet
-    hosts: tuple[tuple[str, Host], ...]
+    networks: tuple[tuple[str, NetworkConfig], ...]
     sidecars: tuple[SidecarBehaviour, ...]
     proxies: ProxyPorts = ProxyPorts()
     has_made_up_addresses: bool = False
-    subject: LoadedRules = LoadedRules(name="", rules=())
+    loaded_rules: LoadedRules = LoadedRules(name="", rules=())
 
     def locate_rule(self, table_name: str, chain_name: str, number: int) -> RuleLocation:
         """Return the text and location of rule ``number`` (starting at 1) in a chain."""
@@ -42,7 +43,7 @@ class CheckContext:
         chain = table.chain(chain_name) if table is not None else None
         assert chain is not None
         rule, family = chain.rules[number - 1], self.rules.family
-        spec_field, spec_location = self.subject.origin(rule)
+        spec_field, spec_location = self.loaded_rules.origin(rule)
         return RuleLocation(
             family,
             table_name,
@@ -57,7 +58,7 @@ class CheckContext:
 
     def describe_steps(self, steps: Iterable[Step]) -> tuple[PacketPath, ...]:
         """Convert the steps of a simulated connection to packet paths for display."""
-        return tuple(describe_trace(step.trace, self.subject, step.title) for step in steps)
+        return tuple(describe_trace(step.trace, self.loaded_rules, step.title) for step in steps)
 
     def choose_syntax(self, iptables: str, nft: str) -> str:
         """Choose between the iptables and nft versions of a suggested fix, to match the syntax of the rules."""

@@ -15,7 +15,7 @@ from meshnet.diagnosis.context import CheckContext
 from meshnet.diagnosis.finding import Diagnosis, with_command_prefix
 from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_host
+from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_network
 from meshnet.diagnosis.samples import simulate_connections, simulate_sidecar_packets
 from meshnet.model.value import replace
 from meshnet.rules.extensions.nat import Translate
@@ -37,21 +37,21 @@ POD_CHECKS = (check_listeners, check_redirection, check_identities, check_marks,
 SEVERITIES = ("error", "warning", "note")
 
 
-def diagnose(subject: LoadedRules, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
+def diagnose(loaded_rules: LoadedRules, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
     """Check the rules of a spec or a file. Raises RulesError if the kernel would reject them.
 
     With ``thorough``, also search for unreachable rules, which is slow for large rule sets.
     """
     findings: list[Finding] = []
-    notes, assumptions = list(subject.notes), []
-    for rules in subject.rules:
-        context, assumed_sidecar = build_context(subject, settings, rules.family)
+    notes, assumptions = list(loaded_rules.notes), []
+    for rules in loaded_rules.rules:
+        context, assumed_sidecar = build_context(loaded_rules, settings, rules.family)
         family_findings, family_notes = examine(context, thorough=thorough)
         findings += family_findings
         notes += family_notes
         if has_redirect_rule(rules):
             assumptions.append(f"IPv{rules.family}: {assumed_sidecar}")
-    return replace(_build_diagnosis(subject, findings, notes), assumptions=tuple(assumptions))
+    return replace(_build_diagnosis(loaded_rules, findings, notes), assumptions=tuple(assumptions))
 
 
 def diagnose_pod(
@@ -69,11 +69,11 @@ def diagnose_pod(
     """
     findings = [finding for check in POD_CHECKS for finding in check(pod)]
     findings += check_backends(mesh_rule_counts)
-    notes = list(pod.subject.notes)
+    notes = list(pod.loaded_rules.notes)
     mesh = detect_mesh(pod)
     has_errors = any(finding.severity == "error" for finding in findings)
-    for rules in pod.subject.rules:
-        context, _ = build_context(pod.subject, _with_observed_proxy(pod, settings, rules.family), rules.family)
+    for rules in pod.loaded_rules.rules:
+        context, _ = build_context(pod.loaded_rules, _with_observed_proxy(pod, settings, rules.family), rules.family)
         # Another mesh's proxy cannot be simulated reliably if it connects from the client's address.
         is_meshnet = mesh is not None and mesh.name == "meshnet"
         can_simulate = is_meshnet or not context.sidecars[0].uses_client_address
@@ -82,10 +82,12 @@ def diagnose_pod(
         findings += family_findings
         notes += family_notes
     findings = [with_command_prefix(finding, prefix) for finding in findings]
-    return _build_diagnosis(pod.subject, findings, notes, describe_setup(pod))
+    return _build_diagnosis(pod.loaded_rules, findings, notes, describe_setup(pod))
 
 
-def _build_diagnosis(subject: LoadedRules, findings: list[Finding], notes: list[str], setup: str = "") -> Diagnosis:
+def _build_diagnosis(
+    loaded_rules: LoadedRules, findings: list[Finding], notes: list[str], setup: str = ""
+) -> Diagnosis:
     """Build a Diagnosis: drop duplicate findings, merge identical IPv4 and IPv6 findings, and sort by severity.
 
     ``setup`` is a short description of the pod's mesh, interception mode and proxy.
@@ -98,7 +100,7 @@ def _build_diagnosis(subject: LoadedRules, findings: list[Finding], notes: list[
         key = (finding.kind, finding.summary, finding.details, finding.fix)
         merged[key] = replace(finding, family=None) if key in merged else finding
     ordered = sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))
-    return Diagnosis(subject.name, tuple(ordered), tuple(notes), setup)
+    return Diagnosis(loaded_rules.name, tuple(ordered), tuple(notes), setup)
 
 
 def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSettings:
@@ -119,36 +121,36 @@ def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family
     )
 
 
-def build_context(subject: LoadedRules, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
+def build_context(loaded_rules: LoadedRules, settings: PodSettings, family: Family) -> tuple[CheckContext, str]:
     """Return the check context for one family, and a note that describes the assumed sidecar.
 
     The context has one sidecar for each uid and gid in the spec, unless ``settings`` names a specific uid or gid.
     """
     default_packet = Packet()
-    default_sidecar, note = sidecar_behaviour(subject, default_packet, settings, family)
+    default_sidecar, note = sidecar_behaviour(loaded_rules, default_packet, settings, family)
     sidecars = [default_sidecar]
-    if subject.spec is not None:
-        identity = subject.spec.sidecar
+    if loaded_rules.spec is not None:
+        identity = loaded_rules.spec.sidecar
         sidecars += [replace(default_sidecar, uid=uid) for uid in identity.uids if settings.sidecar_uid is None]
         sidecars += [replace(default_sidecar, gid=gid) for gid in identity.gids if settings.sidecar_gid is None]
-    if subject.host is not None:
-        labelled_hosts = [("", subject.host)]
+    if loaded_rules.network is not None:
+        labelled_networks = [("", loaded_rules.network)]
     else:
         localnet_values = (False, True) if settings.route_localnet is None else (settings.route_localnet,)
-        labelled_hosts = [
+        labelled_networks = [
             (
                 f"route_localnet={int(enabled)}",
-                simulated_host(subject, default_packet, settings, route_localnet=enabled),
+                simulated_network(loaded_rules, default_packet, settings, route_localnet=enabled),
             )
             for enabled in localnet_values
         ]
     context = CheckContext(
-        rules=subject.ruleset(family),
-        hosts=tuple(labelled_hosts),
+        rules=loaded_rules.ruleset(family),
+        networks=tuple(labelled_networks),
         sidecars=tuple(dict.fromkeys(sidecars)),
-        proxies=proxy_ports(subject, settings),
-        has_made_up_addresses=subject.host is None,
-        subject=subject,
+        proxies=proxy_ports(loaded_rules, settings),
+        has_made_up_addresses=loaded_rules.network is None,
+        loaded_rules=loaded_rules,
     )
     return context, note
 

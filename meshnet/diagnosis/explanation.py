@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import groupby
 
-from meshnet.diagnosis.pod import proxy_ports, sidecar_behaviour, simulated_host
+from meshnet.diagnosis.pod import proxy_ports, sidecar_behaviour, simulated_network
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Listener
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.conversation import SidecarBehaviour
     from meshnet.rules.trace import End, ProxyPorts, Trace
 
@@ -167,17 +167,17 @@ class Explanation:
         return "\n".join(lines)
 
 
-def explain(subject: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
-    """Simulate one packet and return its path. ``subject`` holds the rules of a spec, file or namespace."""
-    host = simulated_host(subject, packet, settings, route_localnet=bool(settings.route_localnet))
-    flow = packet.flow(host)
-    pod = Pod(subject.rules, host, proxy_ports(subject, settings))
-    path = describe_trace(pod.walk(flow), subject)
-    notes = _notes(subject, packet.family)
-    return Explanation(flow, subject.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
+def explain(loaded_rules: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
+    """Simulate one packet and return its path. ``loaded_rules`` holds the rules of a spec, file or namespace."""
+    network = simulated_network(loaded_rules, packet, settings, route_localnet=bool(settings.route_localnet))
+    flow = packet.flow(network)
+    pod = Pod(loaded_rules.rules, network, proxy_ports(loaded_rules, settings))
+    path = describe_trace(pod.walk(flow), loaded_rules)
+    notes = _notes(loaded_rules, packet.family)
+    return Explanation(flow, loaded_rules.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
 
 
-def explain_connection(subject: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
+def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
     """Simulate a connection through the sidecar, until the reply reaches the client or a step fails.
 
     If the route_localnet sysctl is unknown, both values are simulated. The worse result is returned, and a note
@@ -187,24 +187,28 @@ def explain_connection(subject: LoadedRules, packet: Packet, settings: PodSettin
         raise UsageError(
             "--conversation supports only TCP and UDP", hint="remove --conversation to explain an ICMP packet"
         )
-    behaviour, sidecar_note = sidecar_behaviour(subject, packet, settings, packet.family)
-    localnet_unknown = settings.route_localnet is None and subject.host is None and not subject.route_localnet
+    sidecar, sidecar_note = sidecar_behaviour(loaded_rules, packet, settings, packet.family)
+    localnet_unknown = (
+        settings.route_localnet is None and loaded_rules.network is None and not loaded_rules.route_localnet
+    )
     localnet_values = (False, True) if localnet_unknown else (bool(settings.route_localnet),)
     flows, traces = {}, {}
     for localnet in localnet_values:
-        host = simulated_host(subject, packet, settings, route_localnet=localnet)
-        pod = pod_with_sidecar(subject, host, behaviour, proxy_ports(subject, settings))
-        flows[localnet] = packet.flow(host)
-        traces[localnet] = simulate_connection(pod, flows[localnet], behaviour)
+        network = simulated_network(loaded_rules, packet, settings, route_localnet=localnet)
+        pod = pod_with_sidecar(loaded_rules, network, sidecar, proxy_ports(loaded_rules, settings))
+        flows[localnet] = packet.flow(network)
+        traces[localnet] = simulate_connection(pod, flows[localnet], sidecar)
     worst_first = sorted(localnet_values, key=lambda localnet: _result_rank(traces[localnet].disposition))
     worst_localnet, best_localnet = worst_first[0], worst_first[-1]
     flow, worst, best = flows[worst_localnet], traces[worst_localnet], traces[best_localnet]
-    notes = [*_notes(subject, packet.family), sidecar_note]
+    notes = [*_notes(loaded_rules, packet.family), sidecar_note]
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
         notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.summary}")
-    steps = tuple(describe_trace(step.trace, subject, step.title) for step in worst.steps)
+    steps = tuple(describe_trace(step.trace, loaded_rules, step.title) for step in worst.steps)
     app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
-    return Explanation(flow, subject.name, worst.disposition, worst.port, app_sees, worst.summary, steps, tuple(notes))
+    return Explanation(
+        flow, loaded_rules.name, worst.disposition, worst.port, app_sees, worst.summary, steps, tuple(notes)
+    )
 
 
 def _result_rank(result: Disposition) -> int:
@@ -212,23 +216,25 @@ def _result_rank(result: Disposition) -> int:
     return FAILURES_WORST_FIRST.index(result) if result in FAILURES_WORST_FIRST else len(FAILURES_WORST_FIRST)
 
 
-def _notes(subject: LoadedRules, family: Family) -> tuple[str, ...]:
+def _notes(loaded_rules: LoadedRules, family: Family) -> tuple[str, ...]:
     """Return the notes about the rules, plus a note if there are no rules for ``family``."""
-    if any(ruleset.family == family for ruleset in subject.rules):
-        return subject.notes
-    return (*subject.notes, f"{subject.name} has no rules for IPv{family}")
+    if any(ruleset.family == family for ruleset in loaded_rules.rules):
+        return loaded_rules.notes
+    return (*loaded_rules.notes, f"{loaded_rules.name} has no rules for IPv{family}")
 
 
-def pod_with_sidecar(subject: LoadedRules, host: Host, behaviour: SidecarBehaviour, proxies: ProxyPorts) -> Pod:
+def pod_with_sidecar(
+    loaded_rules: LoadedRules, network: NetworkConfig, sidecar: SidecarBehaviour, proxies: ProxyPorts
+) -> Pod:
     """Return a simulated pod in which the sidecar listens on its inbound and outbound ports."""
     listeners = tuple(
-        Listener("sidecar", "tcp", port, transparent=behaviour.transparent, uid=behaviour.uid, gid=behaviour.gid)
-        for port in (behaviour.inbound_port, behaviour.outbound_port)
+        Listener("sidecar", "tcp", port, transparent=sidecar.transparent, uid=sidecar.uid, gid=sidecar.gid)
+        for port in (sidecar.inbound_port, sidecar.outbound_port)
     )
-    return Pod(subject.rules, replace(host, listeners=listeners), proxies)
+    return Pod(loaded_rules.rules, replace(network, listeners=listeners), proxies)
 
 
-def describe_trace(trace: Trace, subject: LoadedRules, title: str = "") -> PacketPath:
+def describe_trace(trace: Trace, loaded_rules: LoadedRules, title: str = "") -> PacketPath:
     """Convert a simulator trace to a printable path, adding the spec location of each rule."""
     hops = []
     for traced in trace.hops:
@@ -236,7 +242,7 @@ def describe_trace(trace: Trace, subject: LoadedRules, title: str = "") -> Packe
             traced.hook, traced.table, traced.chain, traced.number, rule="", verdict=traced.verdict, mark=traced.mark
         )
         if (rule := traced.rule) is not None:
-            origin, location = subject.origin(rule)
+            origin, location = loaded_rules.origin(rule)
             hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
         hops.append(hop)
     is_delivered_directly = trace.end == "delivered" and not trace.redirected

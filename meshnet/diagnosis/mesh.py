@@ -32,7 +32,7 @@ class Mesh:
 
 def detect_mesh(pod: ObservedPod) -> Mesh | None:
     """Return the mesh that a pod belongs to, or None."""
-    tables = [table for rules in pod.subject.rules for table in rules.tables]
+    tables = [table for rules in pod.loaded_rules.rules for table in rules.tables]
     names = {chain.name for table in tables for chain in table.chains}
     names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
     for prefix, mesh_name in MESHES:

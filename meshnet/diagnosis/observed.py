@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
     from meshnet.model.host import Address as InterfaceAddress
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.model.sockets import ListeningSocket, Process
     from meshnet.rules.trace import Hop, Trace
 
@@ -89,20 +89,20 @@ class ObservedPod:
 
     def __init__(
         self,
-        subject: LoadedRules,
+        loaded_rules: LoadedRules,
         sockets: tuple[ListeningSocket, ...] = (),
         envoy_listeners: tuple[EnvoyListener, ...] = (),
         conntrack_usage: tuple[int, int] = (0, 0),
         unparsed_tables: tuple[str, ...] = (),
     ) -> None:
-        assert subject.host is not None
-        self.subject = subject
-        self.host: Host = subject.host
+        assert loaded_rules.network is not None
+        self.loaded_rules = loaded_rules
+        self.network: NetworkConfig = loaded_rules.network
         self.sockets = sockets
         self.envoy_listeners = envoy_listeners
         self.conntrack_usage = conntrack_usage
         self.unparsed_tables = unparsed_tables
-        self._simulated_pod = Pod(subject.rules, self.host)
+        self._simulated_pod = Pod(loaded_rules.rules, self.network)
 
     @cached_property
     def families(self) -> tuple[Family, ...]:
@@ -112,7 +112,7 @@ class ObservedPod:
 
     def _interface_addresses(self, family: Family) -> Iterator[tuple[str, InterfaceAddress]]:
         """Yield the name and first address of each interface, ignoring lo and link-local addresses."""
-        for link in self.host.links:
+        for link in self.network.links:
             for address in link.addresses:
                 if link.name != "lo" and address.family == family and not is_ipv6_link_local(family, address.number):
                     yield link.name, address
@@ -184,7 +184,7 @@ class ObservedPod:
 
     def _sample_matched_values(self, family: Family, match_type: type[Address | Port]) -> list[int]:
         """Return one value from each range in the rules' ``-d`` matches (Address) or ``--dport`` matches (Port)."""
-        matches = (match for rule in self.subject.ruleset(family).rules() for match in rule.matches)
+        matches = (match for rule in self.loaded_rules.ruleset(family).rules() for match in rule.matches)
         ranges = [
             span
             for match in matches
@@ -246,13 +246,18 @@ class ObservedPod:
 
     def rule_context(self, family: Family) -> CheckContext:
         """Return a minimal CheckContext, which is enough to locate rules but not to simulate the sidecar."""
-        unlabelled_host = ("", self.host)
-        return CheckContext(self.subject.ruleset(family), hosts=(unlabelled_host,), sidecars=(), subject=self.subject)
+        unlabelled_network = ("", self.network)
+        return CheckContext(
+            self.loaded_rules.ruleset(family),
+            networks=(unlabelled_network,),
+            sidecars=(),
+            loaded_rules=self.loaded_rules,
+        )
 
     @cached_property
     def keeps_client_address(self) -> bool:
         """Whether the rules expect the proxy to connect from the client's address, judging by CONNMARK --save-mark."""
-        return any(saves_mark(rule) for rule_set in self.subject.rules for rule in rule_set.rules())
+        return any(saves_mark(rule) for rule_set in self.loaded_rules.rules for rule in rule_set.rules())
 
 
 def is_redirect(hop: Hop) -> bool:

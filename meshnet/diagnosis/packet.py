@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Direction, FlowTransport, State
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
 
 DEFAULT_SERVER: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 DEFAULT_CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
@@ -76,15 +76,15 @@ class Packet:
             return self.dport
         return ECHO_REQUEST[self.family] if self.proto == "icmp" else DEFAULT_DPORT
 
-    def flow(self, host: Host) -> Flow:
-        """Return this packet as a flow, filling in omitted addresses and the output interface from ``host``."""
+    def flow(self, network: NetworkConfig) -> Flow:
+        """Return this packet as a flow, filling in omitted addresses and the output interface from ``network``."""
         from meshnet.simulate.routing import Routing
 
         family, direction, uid = self.family, self.direction, self.uid or 0
-        link = host.link(self.iface)
+        link = network.link(self.iface)
         interface_address = link.primary_address(family) if link is not None else None
         pod_address = interface_address or address_to_int(DEFAULT_POD[family])
-        routing = Routing(host, family)
+        routing = Routing(network, family)
         if direction == "in":
             source = address_to_int(self.src or DEFAULT_CLIENT[family])
             destination = address_to_int(self.dst) if self.dst else pod_address

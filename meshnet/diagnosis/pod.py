@@ -9,7 +9,7 @@ from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_
 from meshnet.model import names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, parse_decimal
 from meshnet.model.value import replace, value
@@ -62,34 +62,34 @@ class PodSettings:
     sidecar_mark: int | None = None
 
 
-def simulated_host(
-    subject: LoadedRules, packet: Packet, settings: PodSettings, *, route_localnet: bool = False
-) -> Host:
+def simulated_network(
+    loaded_rules: LoadedRules, packet: Packet, settings: PodSettings, *, route_localnet: bool = False
+) -> NetworkConfig:
     """Return the network configuration to simulate.
 
     For a live namespace, this is the real configuration. Otherwise it is built from the addresses in ``settings`` and
     ``packet``, plus the policy routing that the rules need.
     """
-    if subject.host is not None:  # the rules came from a live namespace
-        return subject.host
+    if loaded_rules.network is not None:  # the rules came from a live namespace
+        return loaded_rules.network
     addresses = _assume_interface_addresses(packet, settings)
-    localnet = route_localnet or subject.route_localnet
+    localnet = route_localnet or loaded_rules.route_localnet
     links = tuple(
         Link(name, tuple(link_addresses), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
         for name, link_addresses in addresses.items()
     )
-    policy_rules, routes, loopback_cidrs = _policy_routing(subject) if settings.policy_route else ((), (), ())
+    policy_rules, routes, loopback_cidrs = _policy_routing(loaded_rules) if settings.policy_route else ((), (), ())
     default_routes = tuple(Route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
     extra_loopback_addresses = [
         Address(cidr.family, cidr.network, ADDRESS_BITS[cidr.family]) for cidr in loopback_cidrs
     ]
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, *extra_loopback_addresses))
     forwarding_families = FAMILIES if settings.forward else ()
-    return Host(
+    return NetworkConfig(
         (loopback, *links),
         (*default_routes, *routes),
         policy_rules,
-        sets=subject.sets,
+        sets=loaded_rules.sets,
         forwarding_families=forwarding_families,
     )
 
@@ -113,9 +113,9 @@ def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[s
     return addresses
 
 
-def proxy_ports(subject: LoadedRules, settings: PodSettings) -> ProxyPorts:
+def proxy_ports(loaded_rules: LoadedRules, settings: PodSettings) -> ProxyPorts:
     """Return the sidecar's listening ports, with the overrides from ``settings`` applied."""
-    proxies = subject.proxies
+    proxies = loaded_rules.proxies
     inbound = settings.inbound_port
     return replace(
         proxies,
@@ -126,16 +126,16 @@ def proxy_ports(subject: LoadedRules, settings: PodSettings) -> ProxyPorts:
 
 
 def sidecar_behaviour(
-    subject: LoadedRules, packet: Packet, settings: PodSettings, family: Family
+    loaded_rules: LoadedRules, packet: Packet, settings: PodSettings, family: Family
 ) -> tuple[SidecarBehaviour, str]:
     """Return the behaviour of the simulated sidecar, and a note that describes it to the user.
 
     The behaviour comes from the spec, or is inferred from the rules if there is no spec. ``settings`` override both.
     """
     loopback_endpoint = (LOOPBACK_LINK.primary_address(family) or 0, packet.port)
-    spec = subject.spec
+    spec = loaded_rules.spec
     if spec is not None:
-        behaviour = SidecarBehaviour(
+        sidecar = SidecarBehaviour(
             uid=next(iter(spec.sidecar.uids), 0),
             gid=next(iter(spec.sidecar.gids), 0),
             inbound_port=spec.inbound.port.first,
@@ -148,18 +148,18 @@ def sidecar_behaviour(
             default_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            behaviour = replace(behaviour, connect_to=loopback_endpoint)
+            sidecar = replace(sidecar, connect_to=loopback_endpoint)
     else:
-        behaviour = _infer_sidecar(subject.ruleset(family), family)
+        sidecar = _infer_sidecar(loaded_rules.ruleset(family), family)
     match settings.sidecar:
         case "original-source":
-            behaviour = replace(behaviour, uses_client_address=True, bind=None, connect_to=None)
+            sidecar = replace(sidecar, uses_client_address=True, bind=None, connect_to=None)
         case "passthrough":
-            behaviour = replace(
-                behaviour, uses_client_address=False, bind=_passthrough_address(family), connect_to=None, mark=0
+            sidecar = replace(
+                sidecar, uses_client_address=False, bind=_passthrough_address(family), connect_to=None, mark=0
             )
         case "loopback":
-            behaviour = replace(behaviour, connect_to=loopback_endpoint)
+            sidecar = replace(sidecar, connect_to=loopback_endpoint)
     # On an inbound packet, --uid and --gid describe the sidecar.
     inbound_packet = packet if packet.direction == "in" else Packet()
     overrides = {
@@ -169,23 +169,23 @@ def sidecar_behaviour(
         "inbound_port": settings.inbound_port,
         "outbound_port": settings.outbound_port,
     }
-    behaviour = replace(behaviour, **{name: override for name, override in overrides.items() if override is not None})
+    sidecar = replace(sidecar, **{name: override for name, override in overrides.items() if override is not None})
     basis = "based on the spec" if spec is not None else "inferred from the rules; override with the --sidecar options"
-    return behaviour, f"{_describe_sidecar(behaviour)} ({basis})"
+    return sidecar, f"{_describe_sidecar(sidecar)} ({basis})"
 
 
-def _describe_sidecar(behaviour: SidecarBehaviour) -> str:
+def _describe_sidecar(sidecar: SidecarBehaviour) -> str:
     """Describe the sidecar's uid and gid, and the source address and mark of its connections.
 
     By default, the passthrough address is 127.0.0.6 or ::6.
     """
-    if behaviour.uses_client_address:
+    if sidecar.uses_client_address:
         source = "the client's address"
     else:
-        source = "the passthrough address" if behaviour.bind else "the default address"
-    mark = behaviour.mark or behaviour.default_mark
+        source = "the passthrough address" if sidecar.bind else "the default address"
+    mark = sidecar.mark or sidecar.default_mark
     mark_text = f" with mark {mark:#x}" if mark else ""
-    return f"the sidecar runs as uid {behaviour.uid}, gid {behaviour.gid} and connects from {source}{mark_text}"
+    return f"the sidecar runs as uid {sidecar.uid}, gid {sidecar.gid} and connects from {source}{mark_text}"
 
 
 def _belongs_on_lo(text: str) -> bool:
@@ -210,19 +210,19 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
     return addresses
 
 
-def _policy_routing(subject: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
+def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """Return the policy rules, local routes and extra loopback addresses for the simulated pod.
 
     A spec defines all three. A saved rule set has no routing, so assume that each TPROXY mark is routed locally.
     """
-    if subject.program is not None:
-        program = subject.program
+    if loaded_rules.program is not None:
+        program = loaded_rules.program
         policy_rules = tuple(
             RoutingRule(rule.family, RULE_PRIORITY, rule.table, rule.mark) for rule in program.policy_rules
         )
         routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
         return policy_rules, routes, tuple(entry.address for entry in program.loopback_addresses)
-    marks = [(ruleset.family, mark) for ruleset in subject.rules for mark in tproxy_marks(ruleset)]
+    marks = [(ruleset.family, mark) for ruleset in loaded_rules.rules for mark in tproxy_marks(ruleset)]
     families = sorted({family for family, _ in marks})
     return (
         tuple(RoutingRule(family, RULE_PRIORITY, ROUTING_TABLE, mark) for family, mark in marks),

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.context import CheckContext
     from meshnet.model.cidr import Family
     from meshnet.model.flow import FlowTransport
-    from meshnet.model.host import Address, Host, Link
+    from meshnet.model.host import Address, Link, NetworkConfig
     from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
     from meshnet.rules.trace import Trace
 
@@ -59,37 +59,40 @@ class SidecarPacket:
 
 def simulate_connections(context: CheckContext) -> Iterator[SimulatedConnection]:
     """Simulate each sample connection with every network configuration and sidecar identity in ``context``."""
-    for sysctl_label, host in context.hosts:
+    for sysctl_label, network in context.networks:
         for sidecar in context.sidecars:
-            pod = _simulated_pod(context, host, sidecar)
-            for flow in (*_flows_to_pod(context, host, sidecar), *_flows_from_application(context, host, sidecar)):
+            pod = _simulated_pod(context, network, sidecar)
+            for flow in (
+                *_flows_to_pod(context, network, sidecar),
+                *_flows_from_application(context, network, sidecar),
+            ):
                 yield SimulatedConnection(flow, sidecar, sysctl_label, simulate_connection(pod, flow, sidecar))
 
 
 def simulate_sidecar_packets(context: CheckContext) -> Iterator[SidecarPacket]:
     """Simulate the first packet of each TCP and UDP sample flow from the sidecar to an external server."""
-    for host_label, host in context.hosts:
+    for network_label, network in context.networks:
         for sidecar in context.sidecars:
-            pod = _simulated_pod(context, host, sidecar)
-            for flow in _flows_from_sidecar(context, host, sidecar):
-                yield SidecarPacket(flow, sidecar, host_label, pod.walk(flow))
+            pod = _simulated_pod(context, network, sidecar)
+            for flow in _flows_from_sidecar(context, network, sidecar):
+                yield SidecarPacket(flow, sidecar, network_label, pod.walk(flow))
 
 
-def _simulated_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Pod:
+def _simulated_pod(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Pod:
     """Return a simulated pod in which only the sidecar's inbound and outbound ports are listening."""
     listeners = tuple(
         Listener("sidecar", "tcp", port, transparent=sidecar.transparent, uid=sidecar.uid, gid=sidecar.gid)
         for port in (sidecar.inbound_port, sidecar.outbound_port)
     )
-    return Pod([context.rules], replace(host, listeners=listeners), context.proxies)
+    return Pod([context.rules], replace(network, listeners=listeners), context.proxies)
 
 
-def _matched_values(context: CheckContext, host: Host) -> space.MatchedValues:
+def _matched_values(context: CheckContext, network: NetworkConfig) -> space.MatchedValues:
     """Return the ports, addresses, uids and gids that the rules match on.
 
     Similar rules are merged first, so that a thousand exclusions need only one sample.
     """
-    return space.MatchedValues([merge_similar_rules(context.rules)], host, context.rules.family)
+    return space.MatchedValues([merge_similar_rules(context.rules)], network, context.rules.family)
 
 
 def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, sidecar: SidecarBehaviour) -> list[int]:
@@ -112,13 +115,13 @@ def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, si
     ]
 
 
-def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+def _flows_to_pod(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows to each of the pod's addresses, from a client and from the pod itself."""
     family = context.rules.family
-    values_in_rules = _matched_values(context, host)
+    values_in_rules = _matched_values(context, network)
     uid, gid = _application_ids(values_in_rules)
     ports = _sample_ports(context, values_in_rules, sidecar)
-    for link in _reachable_interfaces(context, host):
+    for link in _reachable_interfaces(context, network):
         pod_address = link.primary_address(family)
         client = _client_address(link, family)
         assert pod_address is not None
@@ -128,9 +131,9 @@ def _flows_to_pod(context: CheckContext, host: Host, sidecar: SidecarBehaviour) 
             yield Flow("out", family, "tcp", pod_address, pod_address, port, "lo", uid, gid)
 
 
-def _reachable_interfaces(context: CheckContext, host: Host) -> Iterator[Link]:
+def _reachable_interfaces(context: CheckContext, network: NetworkConfig) -> Iterator[Link]:
     """Yield the interfaces, except lo, whose primary address is not link-local."""
-    for link in host.links:
+    for link in network.links:
         address = link.primary_address(context.rules.family)
         if link.name != "lo" and address is not None and not is_ipv6_link_local(context.rules.family, address):
             yield link
@@ -164,20 +167,20 @@ def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
     return matched_values.ids("uid")[0], matched_values.ids("gid")[0]
 
 
-def _flows_from_application(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+def _flows_from_application(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows from the application to external servers."""
-    matched_values = _matched_values(context, host)
+    matched_values = _matched_values(context, network)
     uid, gid = _application_ids(matched_values)
-    for server, pod_address in _sample_servers(context, host, matched_values):
+    for server, pod_address in _sample_servers(context, network, matched_values):
         for port in _sample_ports(context, matched_values, sidecar):
             yield Flow("out", context.rules.family, "tcp", pod_address, server, port, "eth0", uid, gid)
 
 
-def _flows_from_sidecar(context: CheckContext, host: Host, sidecar: SidecarBehaviour) -> Iterator[Flow]:
+def _flows_from_sidecar(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP and UDP flows from the sidecar to external servers."""
-    family, matched_values = context.rules.family, _matched_values(context, host)
+    family, matched_values = context.rules.family, _matched_values(context, network)
     transports: tuple[FlowTransport, ...] = ("tcp", "udp")
-    for server, pod_address in _sample_servers(context, host, matched_values):
+    for server, pod_address in _sample_servers(context, network, matched_values):
         for transport in transports:
             for port in _sample_ports(context, matched_values, sidecar):
                 flow = Flow("out", family, transport, pod_address, server, port, "eth0", sidecar.uid, sidecar.gid)
@@ -185,11 +188,11 @@ def _flows_from_sidecar(context: CheckContext, host: Host, sidecar: SidecarBehav
 
 
 def _sample_servers(
-    context: CheckContext, host: Host, matched_values: space.MatchedValues
+    context: CheckContext, network: NetworkConfig, matched_values: space.MatchedValues
 ) -> Iterator[tuple[int, int]]:
     """Yield (server address, pod's source address) for each group of external addresses that the rules treat alike."""
     family = context.rules.family
-    routing = Routing(host, family)
+    routing = Routing(network, family)
     _, default_server = parse_address(REMOTE_ADDRESS[family])
     for server in matched_values.addresses("destination", preferred=(default_server,)).values:
         route = routing.find(server, source=0, mark=0, in_interface="lo")

@@ -13,7 +13,7 @@ from itertools import pairwise
 from meshnet.model.cidr import Cidr, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
 from meshnet.model.layout import table
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace, value
@@ -53,7 +53,7 @@ class Case:
 
     name: str
     rules: str
-    host: Host
+    network: NetworkConfig
     client: int
     behaviour: SidecarBehaviour
     measured: tuple[Measurement, ...]
@@ -75,9 +75,9 @@ class Case:
             )
             for port in (sidecar.inbound_port, sidecar.outbound_port)
         ]
-        loopback, eth0 = self.host.links
+        loopback, eth0 = self.network.links
         links = (loopback, replace(eth0, route_localnet=bool(measurement.route_localnet)))
-        return Pod([rules], replace(self.host, links=links, listeners=tuple(listeners)))
+        return Pod([rules], replace(self.network, links=links, listeners=tuple(listeners)))
 
 
 @value
@@ -166,16 +166,16 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
     ``outcome`` is "loop", "reset" or the client address that the application sees. ``initiator`` is "client" or "pod",
     depending on whose connection produced that outcome.
     """
-    behaviour, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
-    _, eth0 = case.host.links
+    sidecar, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
+    _, eth0 = case.network.links
     pod_address = eth0.addresses[0].number
     from_client = simulate_connection(
-        pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), behaviour
+        pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), sidecar
     )
     if from_client.disposition == "loop":
         return "loop", from_client.summary, "client"
     from_pod = simulate_connection(
-        pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", uid=0, gid=0), behaviour
+        pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", uid=0, gid=0), sidecar
     )
     if from_pod.disposition == "loop":
         return "loop", from_pod.summary, "pod"
@@ -222,7 +222,7 @@ def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address,
     """Parse one case. ``routing`` is the mark and the table of the scenario's policy rule."""
     proxy = case["proxy"]
     address, _, port = proxy["dials"].rpartition(":")
-    behaviour = SidecarBehaviour(
+    sidecar = SidecarBehaviour(
         gid=int(proxy["gid"]),
         inbound_port=int(proxy["inbound_port"]),
         outbound_port=int(proxy["outbound_port"]),
@@ -243,11 +243,11 @@ def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address,
         mark, routing_table = routing
         routes.append(Route(any_address, "lo", routing_table, "local"))
         policy_rules.append(RoutingRule(4, RULE_PRIORITY, routing_table, mark))
-    host = Host(
+    network = NetworkConfig(
         (LOOPBACK_LINK, Link("eth0", (pod_address,))), tuple(routes), tuple(policy_rules), assume_listeners=False
     )
     return Case(
-        str(case["name"]), str(case["rules"]), host, client_address, behaviour, measured, str(case.get("about", ""))
+        str(case["name"]), str(case["rules"]), network, client_address, sidecar, measured, str(case.get("about", ""))
     )
 
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host, IpSet
+    from meshnet.model.host import IpSet, NetworkConfig
     from meshnet.model.spec import Spec
     from meshnet.rules.program import Program
     from meshnet.rules.ruleset import Rule, RuleSet
@@ -23,7 +23,7 @@ NO_FACTS = Facts()
 class LoadedRules:
     """The rules to analyse, with one rule set for each address family.
 
-    ``spec`` and ``program`` are set if the rules were compiled from a spec. ``host`` is set if they were read from a
+    ``spec`` and ``program`` are set if the rules were compiled from a spec. ``network`` is set if they were read from a
     live namespace. ``sets`` are the ipsets that the rules refer to.
     """
 
@@ -32,7 +32,7 @@ class LoadedRules:
     spec: Spec | None = None
     program: Program | None = None
     notes: tuple[str, ...] = ()
-    host: Host | None = None
+    network: NetworkConfig | None = None
     sets: tuple[IpSet, ...] = ()
 
     def ruleset(self, family: Family) -> RuleSet:
@@ -146,13 +146,13 @@ def is_saved_rules(text: str) -> bool:
     return first_line.startswith(("*", "-", ":")) or is_listing(text) or is_nft(text)
 
 
-def merge_subjects(subjects: Sequence[LoadedRules]) -> LoadedRules:
+def merge_loaded_rules(rule_sources: Sequence[LoadedRules]) -> LoadedRules:
     """Merge the saved rules from several files."""
     from meshnet.rules.ruleset import merge_by_family
 
-    names = " and ".join(subject.name for subject in subjects)
-    rulesets = merge_by_family(ruleset for subject in subjects for ruleset in subject.rules)
-    notes = [note for subject in subjects for note in subject.notes]
+    names = " and ".join(loaded_rules.name for loaded_rules in rule_sources)
+    rulesets = merge_by_family(ruleset for loaded_rules in rule_sources for ruleset in loaded_rules.rules)
+    notes = [note for loaded_rules in rule_sources for note in loaded_rules.notes]
     rules = [rule for ruleset in rulesets for table in ruleset.tables for chain in table.chains for rule in chain.rules]
     if not rules:
         notes.append(f"no rules found in {names}; try both iptables-legacy-save and iptables-nft-save")

@@ -73,7 +73,7 @@ def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Var
         f"uid {measurement.proxy_uid}, route_localnet {route_localnet}",
         rules=ForeignRules(
             rules_text,
-            policy_routing=bool(case.host.policy_rules),
+            policy_routing=bool(case.network.policy_rules),
             route_localnet=bool(route_localnet),
             mode=mode,
             mark=sidecar_behaviour.mark,

@@ -16,7 +16,7 @@ from meshnet.lab.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
 from meshnet.model.cidr import Cidr, format_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
@@ -121,7 +121,7 @@ def _simulated_pod(run: Run) -> Pod:
     return Pod(subject.rules, _simulated_host(run, [mark_route], localnet), subject.proxies)
 
 
-def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> Host:
+def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> NetworkConfig:
     """Return the pod's interfaces, routes and listeners for the simulator.
 
     Each (mark, table, priority) in ``mark_routes`` adds a policy rule that routes marked packets to lo.
@@ -138,7 +138,7 @@ def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet
     passthrough = Address(6, address_to_int(ADDRESSES["passthrough"][6]), 128)
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))
     links = (loopback, Link("eth0", addresses, route_localnet=localnet))
-    return Host(links, tuple(routes), tuple(policy_rules), _listeners(run), assume_listeners=False)
+    return NetworkConfig(links, tuple(routes), tuple(policy_rules), _listeners(run), assume_listeners=False)
 
 
 def _listeners(run: Run) -> tuple[Listener, ...]:

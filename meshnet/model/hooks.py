@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typing import Literal
 
     Kind = Literal["filter", "route", "nat"]
-    Stage = Literal["untracked", "tracked", "nat", "translated"]
+    Stage = Literal["before_conntrack", "before_nat", "nat", "after_nat"]
     TableName = Literal["raw", "mangle", "nat", "filter"]
     Hook = Literal["PREROUTING", "OUTPUT"]
 
@@ -54,15 +54,15 @@ class BaseChain:
     def stage(self) -> Stage:
         """The chain's position relative to conntrack and NAT.
 
-        In packet order, the stages are "untracked" (before conntrack), "tracked" (after conntrack), "nat" (the nat
-        chains) and "translated" (after NAT).
+        In packet order, the stages are "before_conntrack", "before_nat", "nat" (the nat
+        chains) and "after_nat".
         """
         if self.kind == "nat":
             return "nat"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority < CONNTRACK_PRIORITY:
-            return "untracked"
+            return "before_conntrack"
         nat_priority = NAT_PRIORITIES.get(self.hook)
-        return "tracked" if nat_priority is None or self.priority < nat_priority else "translated"
+        return "before_nat" if nat_priority is None or self.priority < nat_priority else "after_nat"
 
     @property
     def tied_with(self) -> str:

@@ -132,7 +132,7 @@ def to_simulated_ipset(ipset: SetText) -> IpSet:
 
 
 @value
-class Host:
+class NetworkConfig:
     """The state of a network namespace, apart from its netfilter rules.
 
     ``assume_listeners``: in addition to ``listeners``, assume that an application listens on every destination port and

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from meshnet.kernel import ipsets, links, rtnetlink
 from meshnet.model.errors import ToolError
-from meshnet.model.host import LOCAL_TABLE, LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule, to_simulated_ipset
+from meshnet.model.host import (
+    LOCAL_TABLE,
+    LOOPBACK_LINK,
+    Address,
+    Link,
+    NetworkConfig,
+    Route,
+    RoutingRule,
+    to_simulated_ipset,
+)
 from meshnet.model.names import CHAIN_PREFIX
 
 TYPE_CHECKING = False
@@ -29,7 +38,7 @@ ROUTE_KINDS: dict[int, RouteKind] = {
 RESERVED_TABLES = (0, 253, 254, 255)  # unspec, default, main, local
 
 
-def read_host(namespace: Namespace) -> Host:
+def read_network_config(namespace: Namespace) -> NetworkConfig:
     """Return the simulator's model of a namespace, without its netfilter rules and sockets.
 
     Only meshnet's ipsets are included, because other sets may use types and options that aren't modelled. Raises
@@ -45,7 +54,7 @@ def read_host(namespace: Namespace) -> Host:
     with namespace.entered():
         routing_state = {family: rtnetlink.read_routing(family) for family in families}
         sets = ipsets.read_sets(CHAIN_PREFIX)
-    return Host(
+    return NetworkConfig(
         tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
         tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
         tuple(rule for family in families for rule in _convert_policy_rules(family, routing_state[family].rules)),

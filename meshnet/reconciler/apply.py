@@ -13,36 +13,36 @@ from meshnet.reconciler.reconcile import reconcile
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.plan import ChangeSet, Observed, Plan
-    from meshnet.reconciler.host import Host
+    from meshnet.reconciler.host import KernelAccess
 
 
-def pending_changes(host: Host, plan: Plan) -> ChangeSet:
+def pending_changes(kernel: KernelAccess, plan: Plan) -> ChangeSet:
     """Return the changes that ``apply`` would make, without making them."""
-    return _compute_changes(host, plan, host.observe(plan))
+    return _compute_changes(kernel, plan, kernel.observe(plan))
 
 
-def apply(host: Host, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
+def apply(kernel: KernelAccess, plan: Plan, *, rewrite: bool = False) -> ChangeSet:
     """Apply a plan to a namespace and return the changes made. If a step fails, roll back and re-raise the error.
 
     With ``rewrite``, write the plan's tables even if they are already up to date.
     """
-    before = host.observe(plan)
-    changes = _compute_changes(host, plan, before, rewrite=rewrite)
+    before = kernel.observe(plan)
+    changes = _compute_changes(kernel, plan, before, rewrite=rewrite)
     try:
         if any(step.tool == "nft" for step in changes.steps):
             from meshnet.kernel import nft
 
             run_task(nft.begin_version_check)  # raises a clear error if nft is too old
-        host.run_steps(changes.steps)
+        kernel.run_steps(changes.steps)
         if changes.steps:
-            _delete_stale_udp_entries(host, before.managed, plan)
+            _delete_stale_udp_entries(kernel, before.managed, plan)
     except BaseException as error:
-        _roll_back(host, before, error)
+        _roll_back(kernel, before, error)
         raise
     return changes
 
 
-def _compute_changes(host: Host, plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
+def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
     """Return the changes needed to reach ``plan``.
 
     The result includes a notice if the changes switch backends or break open connections.
@@ -55,7 +55,7 @@ def _compute_changes(host: Host, plan: Plan, observed: Observed, *, rewrite: boo
     installs_rules = bool(plan.backends)  # false when removing everything
     old_backends = [name for name in observed.managed.backends if installs_rules and name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
-    if installs_rules and (count := count_broken_connections(observed.managed, plan, host.connections)):
+    if installs_rules and (count := count_broken_connections(observed.managed, plan, kernel.connections)):
         notices.append(
             f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
@@ -63,7 +63,7 @@ def _compute_changes(host: Host, plan: Plan, observed: Observed, *, rewrite: boo
     return replace(changes, notices=(*changes.notices, *notices))
 
 
-def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
+def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:
     """Delete UDP conntrack entries that would keep sending packets where the old rules sent them."""
     if not any(" udp " in rule for plan in (before, after) for rule in plan.rules()):
         return  # most specs have no UDP rules, so skip the import and the conntrack dump
@@ -71,12 +71,12 @@ def _delete_stale_udp_entries(host: Host, before: Plan, after: Plan) -> None:
 
     old_ports, new_ports = udp_redirect_ports(before), udp_redirect_ports(after)
     if old_ports or new_ports:
-        host.delete_connections(
-            entry for entry in host.connections() if is_stale_udp_entry(entry, old_ports, new_ports)
+        kernel.delete_connections(
+            entry for entry in kernel.connections() if is_stale_udp_entry(entry, old_ports, new_ports)
         )
 
 
-def _roll_back(host: Host, previous_state: Observed, cause: BaseException) -> None:
+def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseException) -> None:
     """Restore the namespace to ``previous_state``.
 
     ``cause`` is the exception that interrupted the change. The rollback's result is appended to its message. Raises
@@ -85,9 +85,9 @@ def _roll_back(host: Host, previous_state: Observed, cause: BaseException) -> No
     from meshnet.reconciler.restorable import rollback_plan
 
     try:
-        current = host.observe()
+        current = kernel.observe()
         plan, losses = rollback_plan(previous_state.managed, current.managed)
-        host.run_steps(reconcile(plan, current).steps)
+        kernel.run_steps(reconcile(plan, current).steps)
     except MeshnetError as rollback_error:
         cause_lines = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]
         error = ToolError(

@@ -10,21 +10,21 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.reconciler.host import Host
+    from meshnet.reconciler.host import KernelAccess
 
     RuleKey = tuple[Family | str, str, str, str]
     Counters = dict[RuleKey, int]
 
 
-def read_counters(host: Host) -> Counters:
+def read_counters(kernel: KernelAccess) -> Counters:
     """Return the packet count of each meshnet rule, keyed by (family, table, chain, rule text)."""
     counts: list[tuple[RuleKey, int]] = [
         ((family, table.name, rule.chain, rule.text), rule.packets)
-        for (_, family), text in host.dump_iptables().items()
+        for (_, family), text in kernel.dump_iptables().items()
         for table in saved.parse(text)
         for rule in table.rules
     ]
-    nft_tables, _ = host.read_nft()
+    nft_tables, _ = kernel.read_nft()
     counts += [
         (("inet", observed.table.name, chain, rule_text), packets)
         for observed in nft_tables

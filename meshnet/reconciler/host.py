@@ -34,7 +34,7 @@ MAX_RESTORE_ATTEMPTS = 50
 """Limit on the runs of iptables-restore for one step. Each retry skips one more failed deletion."""
 
 
-class Host:
+class KernelAccess:
     """Access to the rules, routes and sets of the current namespace.
 
     ``adapters``: the wrappers around iptables-save and iptables-restore, by (backend, family).

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.model.plan import ChangeSet
     from meshnet.model.spec import Spec
     from meshnet.reconciler.counters import Counters
-    from meshnet.reconciler.host import Host
+    from meshnet.reconciler.host import KernelAccess
     from meshnet.rules.program import Program
 
     BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
@@ -103,7 +103,7 @@ class Session:
         """Return the changes that ``apply`` would make, without making them."""
         from meshnet.reconciler.apply import pending_changes
 
-        return self._collect_notices(pending_changes(self.host, self.compile(spec)))
+        return self._collect_notices(pending_changes(self.kernel, self.compile(spec)))
 
     def apply(self, spec: Spec, *, rewrite: bool = False) -> Receipt:
         """Apply a spec with the chosen backend, and remove meshnet's rules from all other backends.
@@ -118,12 +118,12 @@ class Session:
         facts = self._facts_for(spec)
         plan = self._build_plan(spec, facts)
         try:
-            changes = apply(self.host, plan, rewrite=rewrite)
+            changes = apply(self.kernel, plan, rewrite=rewrite)
         except MeshnetError as error:
             ipv6_optional = spec.families == "auto" and 6 in facts.families and not facts.global_ipv6
             if not ipv6_optional or isinstance(error, BusyError):
                 raise
-            changes = apply(self.host, self._build_plan(spec, replace(facts, families=(4,))), rewrite=rewrite)
+            changes = apply(self.kernel, self._build_plan(spec, replace(facts, families=(4,))), rewrite=rewrite)
             reason = " ".join(error.lines())
             self.notices.append(
                 f"skipped IPv6: no interface has a global IPv6 address, and the rules failed to load: {reason}"
@@ -135,7 +135,7 @@ class Session:
         from meshnet.reconciler.apply import pending_changes
 
         empty_plan = Plan()
-        return self._collect_notices(pending_changes(self.host, empty_plan))
+        return self._collect_notices(pending_changes(self.kernel, empty_plan))
 
     def remove(self) -> Receipt:
         """Remove everything meshnet added to the namespace, on all backends."""
@@ -143,13 +143,13 @@ class Session:
 
     def installed_plan(self) -> Plan:
         """Return meshnet's currently installed rules and routes, on all backends, as a plan."""
-        return self.host.observe().managed
+        return self.kernel.observe().managed
 
     def apply_plan(self, plan: Plan) -> Receipt:
         """Apply a compiled plan and return the changes made. The plan determines which backends are used."""
         from meshnet.reconciler.apply import apply
 
-        return self._receipt(apply(self.host, plan))
+        return self._receipt(apply(self.kernel, plan))
 
     def compile(self, spec: Spec) -> Plan:
         """Compile a spec for this namespace. Raises UnsupportedError if IPv6 is needed but unavailable."""
@@ -174,7 +174,7 @@ class Session:
         """Return the packet count of each meshnet rule, keyed by (family, table, chain, rule text)."""
         from meshnet.reconciler.counters import read_counters
 
-        return read_counters(self.host)
+        return read_counters(self.kernel)
 
     def untouched_rules(self, baseline: Counters) -> tuple[dict[str, Any], ...]:
         """Return the meshnet rules that have matched no packet since the ``baseline`` counters were read."""
@@ -183,7 +183,7 @@ class Session:
         return untouched_rules(baseline, self.counters())
 
     def _choose_backend(self) -> None:
-        """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``host``."""
+        """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``kernel``."""
         family_states = detect.inspect_iptables(while_waiting=self._preload_and_gather_facts)
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
@@ -210,8 +210,8 @@ class Session:
         self.families: tuple[Family, ...] = (
             (4, 6) if self.backend == "nftables" else tuple(state.family for state in supported_states)
         )
-        self.host = self._create_host(family_states)
-        self.host.adopting = self._adopting
+        self.kernel = self._create_host(family_states)
+        self.kernel.adopting = self._adopting
 
     def _preload_and_gather_facts(self) -> None:
         """Preload the compiler and gather the facts. This is called while waiting for iptables-save, to save time."""
@@ -224,12 +224,12 @@ class Session:
         if self._on_facts is not None:
             self._on_facts(self.facts)
 
-    def _create_host(self, family_states: tuple[FamilyState, ...]) -> Host:
-        """Create the Host object that reads and writes the namespace's rules.
+    def _create_host(self, family_states: tuple[FamilyState, ...]) -> KernelAccess:
+        """Create the object that reads and writes the namespace's rules.
 
         Give it both iptables-nft and iptables-legacy where they work, because either may contain meshnet rules.
         """
-        from meshnet.reconciler.host import Host
+        from meshnet.reconciler.host import KernelAccess
 
         dumps = {
             (detect.BACKEND[dump.variant], state.family): dump
@@ -243,7 +243,7 @@ class Session:
         if self.backend != "nftables":
             chosen = xtables_adapter(self.backend)
             adapters |= {(self.backend, family): chosen for family in self.families}
-        return Host(adapters, {key: dump.text for key, dump in dumps.items()})
+        return KernelAccess(adapters, {key: dump.text for key, dump in dumps.items()})
 
     def _facts_for(self, spec: Spec) -> Facts:
         """Return the namespace's facts for compiling ``spec``, limited to IPv4 if ip6tables is missing.
@@ -282,7 +282,7 @@ class Session:
         from meshnet.render.plan import render
 
         # The istio profile uses the same chain names as istio-iptables, so it must take over those chains.
-        self.host.adopting = self._adopting or spec.profile == "istio"
+        self.kernel.adopting = self._adopting or spec.profile == "istio"
         if spec.profile == "istio" and self._in_ambient_mode:
             raise UnsupportedError(
                 ["cannot use the istio profile: this pod is in Istio's ambient mode, which uses the same chain names"],
@@ -312,8 +312,8 @@ class Session:
         return Receipt(self.backend, self._collect_notices(changes), tuple(self.notices))
 
     def _collect_notices(self, changes: ChangeSet) -> ChangeSet:
-        """Copy the notices of ``changes`` and of the host to the session, and return ``changes`` unmodified."""
-        self._add_notices(*changes.notices, *self.host.notices)
+        """Copy the notices of ``changes`` and ``self.kernel`` to the session, and return ``changes`` unmodified."""
+        self._add_notices(*changes.notices, *self.kernel.notices)
         return changes
 
     def _add_notices(self, *notices: str) -> None:

@@ -55,14 +55,14 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
     The namespace is new and unused, so there are no connections to protect and nothing to roll back.
     """
     from meshnet.compiler.pipeline import compile_spec
-    from meshnet.reconciler.host import Host
+    from meshnet.reconciler.host import KernelAccess
     from meshnet.reconciler.reconcile import reconcile
     from meshnet.render.plan import render
 
     assert spec.families != "auto"
     plan = render(compile_spec(spec, Facts()), backend)
     iptables_families = () if backend == "nftables" else spec.families
-    host = Host({(backend, family): Xtables("nft") for family in iptables_families})
+    host = KernelAccess({(backend, family): Xtables("nft") for family in iptables_families})
     try:
         host.run_steps(reconcile(plan, host.observe(plan)).steps)
     except ToolError:

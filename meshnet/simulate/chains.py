@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.rules.match import Match, PacketTest
     from meshnet.rules.packet import Packet
     from meshnet.rules.ruleset import Rule, RuleSet, Table
-    from meshnet.simulate.world import World
+    from meshnet.simulate.world import SimulatedKernel
 
     RuleAction = Callable[[Packet, Any], str | None]
 
@@ -120,7 +120,7 @@ class Chain:
 class CompiledRules:
     """The compiled base chains of one address family, in priority order. Chains with no effect are omitted."""
 
-    def __init__(self, rule_set: RuleSet, world: World) -> None:
+    def __init__(self, rule_set: RuleSet, kernel: SimulatedKernel) -> None:
         """Compile every chain, then group the base chains by hook."""
         validate_rules(rule_set)
         base_chains: list[tuple[BaseChain, Chain]] = []
@@ -129,9 +129,9 @@ class CompiledRules:
             for chain in table.chains:
                 compiled = chains[chain.name]
                 compiled.rules = [
-                    _compile_rule(compiled, number, rule, chains, world) for number, rule in enumerate(chain.rules, 1)
+                    _compile_rule(compiled, number, rule, chains, kernel) for number, rule in enumerate(chain.rules, 1)
                 ]
-                compiled.build_index(chain.rules, world.can_use_index)
+                compiled.build_index(chain.rules, kernel.can_use_index)
                 base = table.base_chain_info(chain)
                 if base is not None and _has_effect(chain):
                     compiled.reroutes = base.kind == "route"
@@ -163,7 +163,7 @@ def _has_effect(chain: ruleset.Chain) -> bool:
 
 
 def _compile_rule(
-    chain: Chain, number: int, rule: Rule, chains_by_name: dict[str, Chain], world: World
+    chain: Chain, number: int, rule: Rule, chains_by_name: dict[str, Chain], kernel: SimulatedKernel
 ) -> tuple[PacketTest | None, RuleAction]:
     """Compile a rule into a (test, action) pair.
 
@@ -174,7 +174,7 @@ def _compile_rule(
     if isinstance(target, Jump):
         action = _jump_action(location, chains_by_name[target.chain], target.goto)
     else:
-        apply_target = target.build_action(world)
+        apply_target = target.build_action(kernel)
 
         def action(packet: Packet, _: Any) -> str | None:
             result = apply_target(packet)
@@ -186,7 +186,7 @@ def _compile_rule(
 
     if any(match.may_be_undecided for match in rule.matches):
         action = _guard_undecided(location, action, target.is_passive)
-    return compile_matches(rule.matches, world), action
+    return compile_matches(rule.matches, kernel), action
 
 
 def _jump_action(location: tuple[str, str, int, Rule], chain: Chain, goto: bool) -> RuleAction:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Direction
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.trace import Trace
     from meshnet.simulate.region import Region
     from meshnet.simulate.walk import PacketResult
@@ -49,7 +49,7 @@ UNMENTIONED_INTERFACE = "other0"
 """Represents all interfaces that no rule mentions."""
 
 FIRST_SPARE_SUBNET = {4: parse_cidr("198.18.0.0/24"), 6: parse_cidr("2001:db8:2::/64")}
-"""Interfaces that the simulator adds to a host get their subnets from here upwards."""
+"""Interfaces that the simulator adds to a pod get their subnets from here upwards."""
 
 SPARE_PROTOCOLS = (253, 254, 99)
 """Experimental and private protocol numbers. One of them represents all protocols that no rule mentions."""
@@ -63,7 +63,7 @@ class Side:
     """One side of a comparison: the rules of one address family and the namespace they run in."""
 
     rules: RuleSet
-    host: Host
+    network: NetworkConfig
 
 
 @value
@@ -109,7 +109,7 @@ def compare(left: Side, right: Side) -> ComparisonResult:
 
 def egress_interfaces(left: Side, right: Side) -> list[str]:
     """Return the outgoing interfaces to test: eth0, plus those that the rules mention. ``lo`` is left out."""
-    rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    rule_values = MatchedValues((left.rules, right.rules), left.network, left.rules.family)
     names = [name for name in rule_values.interfaces("out_interface") if name != "lo"]
     return list(dict.fromkeys(("eth0", *names)))
 
@@ -126,14 +126,17 @@ class Exploration:
         self.family = left.rules.family
         self.region_count = 0
         simplified = [self.simplify(side.rules) for side in (left, right)]
-        self._hosts = [_with_interfaces(side.host, left, right, egress_interface) for side in (left, right)]
-        self._original_pods = [Pod([side.rules], host) for side, host in zip((left, right), self._hosts, strict=True)]
-        rule_values = _collect_rule_values(simplified, self._hosts, self.family)
+        self._networks = [_with_interfaces(side.network, left, right, egress_interface) for side in (left, right)]
+        self._original_pods = [
+            Pod([side.rules], network) for side, network in zip((left, right), self._networks, strict=True)
+        ]
+        rule_values = _collect_rule_values(simplified, self._networks, self.family)
         self._opaque_matches = rule_values.opaque_matches  # such as "-m limit", tried as true and as false
         self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
         self._watched_pods = [
-            WatchedPod([rules], host, self._tracker) for rules, host in zip(simplified, self._hosts, strict=True)
+            WatchedPod([rules], network, self._tracker)
+            for rules, network in zip(simplified, self._networks, strict=True)
         ]
 
     def simplify(self, rules: RuleSet) -> RuleSet:
@@ -147,7 +150,7 @@ class Exploration:
     def _build_dimensions(self, rule_values: MatchedValues) -> dict[str, Dimension]:
         """Return the values to test for each packet field, with the most typical value first."""
         family = self.family
-        eth0 = self._hosts[LEFT].link("eth0")
+        eth0 = self._networks[LEFT].link("eth0")
         pod_address = (eth0.primary_address(family) if eth0 is not None else None) or 0
         _, remote = parse_address(REMOTE_ADDRESS[family])
         _, client = parse_address(CLIENT_ADDRESS[family])
@@ -362,16 +365,16 @@ def _conntrack_states(states_in_rules: set[str]) -> list[ConntrackState]:
     return states
 
 
-def _collect_rule_values(rule_sets: list[RuleSet], hosts: list[Host], family: Family) -> MatchedValues:
+def _collect_rule_values(rule_sets: list[RuleSet], networks: list[NetworkConfig], family: Family) -> MatchedValues:
     """Collect the values that appear in either side's rules, ipsets, routes and policy rules."""
-    left_host, right_host = hosts
-    ipsets = tuple(dict.fromkeys((*left_host.sets, *right_host.sets)))
-    rule_values = MatchedValues(rule_sets, replace(left_host, sets=ipsets), family)
-    # MatchedValues takes only one host, so record the remaining values by calling field_test.
-    for ranges in MatchedValues(rule_sets=(), host=right_host, family=family).range_sets("source"):
+    left_network, right_network = networks
+    ipsets = tuple(dict.fromkeys((*left_network.sets, *right_network.sets)))
+    rule_values = MatchedValues(rule_sets, replace(left_network, sets=ipsets), family)
+    # MatchedValues takes only one network, so record the remaining values by calling field_test.
+    for ranges in MatchedValues(rule_sets=(), network=right_network, family=family).range_sets("source"):
         rule_values.field_test("source", ranges)
         rule_values.field_test("destination", ranges)
-    for policy_rule in (*left_host.policy_rules, *right_host.policy_rules):
+    for policy_rule in (*left_network.policy_rules, *right_network.policy_rules):
         if policy_rule.mark is not None:
             rule_values.field_test("mark", MaskedValues((policy_rule.mark.number,), policy_rule.mark.mask))
     return rule_values
@@ -382,26 +385,26 @@ def _restores_mark(rules: RuleSet) -> bool:
     return any(isinstance(rule.target, RestoreMark) for rule in rules.rules())
 
 
-def _with_interfaces(host: Host, left: Side, right: Side, egress_interface: str) -> Host:
-    """Return a copy of the host with every interface that the rules mention.
+def _with_interfaces(network: NetworkConfig, left: Side, right: Side, egress_interface: str) -> NetworkConfig:
+    """Return a copy of the network with every interface that the rules mention.
 
     The copy's default routes point to ``egress_interface``.
     """
-    rule_values = MatchedValues((left.rules, right.rules), left.host, left.rules.family)
+    rule_values = MatchedValues((left.rules, right.rules), left.network, left.rules.family)
     names = dict.fromkeys(
         (*rule_values.interfaces("in_interface"), *rule_values.interfaces("out_interface"), UNMENTIONED_INTERFACE)
     )
-    missing = [name for name in names if name != "lo" and host.link(name) is None]
-    localnet = any(link.route_localnet for link in host.links)
+    missing = [name for name in names if name != "lo" and network.link(name) is None]
+    localnet = any(link.route_localnet for link in network.links)
     ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
     links = tuple(Link(name, (next(ipv4), next(ipv6)), route_localnet=localnet) for name in missing)
     routes = tuple(
         Route(route.cidr, egress_interface, route.table, route.kind, route.source)
         if route.cidr.covers_all and route.kind == "unicast"
         else route
-        for route in host.routes
+        for route in network.routes
     )
-    return replace(host, links=(*host.links, *links), routes=routes)
+    return replace(network, links=(*network.links, *links), routes=routes)
 
 
 def _spare_addresses(family: Family, rule_values: MatchedValues) -> Iterator[Address]:

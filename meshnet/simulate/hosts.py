@@ -1,4 +1,4 @@
-"""Variants of a simulated host, for checking rules independently of one pod's addresses and sysctls."""
+"""Variants of a simulated network, for checking rules independently of one pod's addresses and sysctls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.match import Match
     from meshnet.rules.ruleset import RuleSet
 
@@ -20,8 +20,8 @@ MAX_EXTRA_ADDRESSES = 16
 """Limit on added addresses. The rest of a long CIDR list is assumed to behave like its first entries."""
 
 
-def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
-    """Return a copy of the host with extra addresses: one in the first CIDR of each address match in the rules.
+def with_matching_addresses(rule_set: RuleSet, network: NetworkConfig) -> NetworkConfig:
+    """Return a copy of the network with extra addresses: one in the first CIDR of each address match in the rules.
 
     Use this if the pod's real addresses are unknown. Otherwise a rule could look unreachable just because the assumed
     pod address is outside its CIDR.
@@ -29,30 +29,30 @@ def with_matching_addresses(rule_set: RuleSet, host: Host) -> Host:
     family = rule_set.family
     all_addresses = (0, (1 << ADDRESS_BITS[family]) - 1)
     matches = (match for rule in rule_set.rules() for match in rule.matches)
-    ranges = (bounds for match in matches for bounds in _first_address_range(match, host) if bounds != all_addresses)
+    ranges = (bounds for match in matches for bounds in _first_address_range(match, network) if bounds != all_addresses)
     # Use the first host address of each CIDR, such as 10.0.0.1 for 10.0.0.0/8.
     candidates = dict.fromkeys(first if first == last else first + 1 for first, last in ranges)
-    primary_link = next((link for link in host.links if link.name != "lo"), host.links[0])
-    existing = {address.number for link in host.links for address in link.addresses}
+    primary_link = next((link for link in network.links if link.name != "lo"), network.links[0])
+    existing = {address.number for link in network.links for address in link.addresses}
     new_addresses = tuple(
         Address(family, candidate, ADDRESS_BITS[family])
         for candidate in candidates
         if candidate not in existing and not LOOPBACK[family].contains(family, candidate)
     )
     updated_link = replace(primary_link, addresses=(*primary_link.addresses, *new_addresses[:MAX_EXTRA_ADDRESSES]))
-    return replace(host, links=tuple(updated_link if link is primary_link else link for link in host.links))
+    return replace(network, links=tuple(updated_link if link is primary_link else link for link in network.links))
 
 
-def _first_address_range(rule_match: Match, host: Host) -> Iterator[tuple[int, int]]:
+def _first_address_range(rule_match: Match, network: NetworkConfig) -> Iterator[tuple[int, int]]:
     """Yield the first address range of an address or ipset match. Yield nothing for other matches."""
     match rule_match:
         case AddressMatch(ranges=ranges):
             yield from ranges[:1]
         case InSet(name=name):
-            yield from next((ipset.address_ranges[:1] for ipset in host.sets if ipset.name == name), ())
+            yield from next((ipset.address_ranges[:1] for ipset in network.sets if ipset.name == name), ())
 
 
-def permissive_host(host: Host) -> Host:
-    """Return a copy of the host with the most permissive sysctls, so that only the rules can block a packet."""
-    links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in host.links)
-    return replace(host, links=links, forwarding_families=(4, 6), listeners=(), assume_listeners=True)
+def permissive_network(network: NetworkConfig) -> NetworkConfig:
+    """Return a copy of the network with the most permissive sysctls, so that only the rules can block a packet."""
+    links = tuple(replace(link, route_localnet=True, rp_filter=0, accept_local=True) for link in network.links)
+    return replace(network, links=links, forwarding_families=(4, 6), listeners=(), assume_listeners=True)

@@ -19,7 +19,7 @@ from meshnet.rules.extensions.verdicts import Jump, Return
 from meshnet.rules.packet import ACK, SYN
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.compare import Exploration, Side, egress_interfaces
-from meshnet.simulate.hosts import permissive_host
+from meshnet.simulate.hosts import permissive_network
 from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 from meshnet.simulate.region import ConntrackState
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from meshnet.model.flow import Direction
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.match import Target
     from meshnet.rules.ruleset import Chain, Rule
 
@@ -66,13 +66,14 @@ class UnreachableRule:
     undecided_reason: str = ""
 
 
-def find_unreachable_rules(rule_set: RuleSet, hosts: Iterable[Host]) -> tuple[UnreachableRule, ...]:
+def find_unreachable_rules(rule_set: RuleSet, networks: Iterable[NetworkConfig]) -> tuple[UnreachableRule, ...]:
     """Return the rules that no packet can reach, in rule order.
 
-    ``hosts`` are the network configurations to try. Their sysctls are ignored. If every jump to a chain is unreachable,
+    ``networks`` are the network configurations to try. Their sysctls are ignored. If every jump to a chain is
+    unreachable,
     only the jumps are reported. Raises RulesError if the rules are invalid.
     """
-    search = _Search(rule_set, [permissive_host(host) for host in hosts])
+    search = _Search(rule_set, [permissive_network(network) for network in networks])
     return tuple(sorted(search.run(), key=search.sort_key))
 
 
@@ -83,11 +84,11 @@ class _Search:
     or port) is merged into one rule. Positions refer to that copy until they are converted for the result.
     """
 
-    def __init__(self, rule_set: RuleSet, hosts: list[Host]) -> None:
-        """Prepare the search. ``hosts`` are the network configurations (interfaces and routes) to try."""
+    def __init__(self, rule_set: RuleSet, networks: list[NetworkConfig]) -> None:
+        """Prepare the search. ``networks`` are the network configurations (interfaces and routes) to try."""
         numbered_rules, self._original_positions = _number_rules(rule_set)
         self._merged = merge_similar_rules(numbered_rules, MIN_MERGED_RUN)
-        self._hosts = hosts
+        self._networks = networks
         self._original = rule_set
         self._base_chains = _find_base_chains(rule_set)
         self._rules = {
@@ -245,10 +246,10 @@ class _Search:
         return blockers
 
     def _all_paths(self, rules: RuleSet) -> Iterator[Hops]:
-        """Yield every path that a packet can take through the rules, on any of the hosts."""
+        """Yield every path that a packet can take through the rules, on any of the networks."""
         directions: tuple[Direction, ...] = ("in", "out")
-        for host in self._hosts:
-            side = Side(rules, host)  # the search is built for comparisons, so compare the rules with themselves
+        for network in self._networks:
+            side = Side(rules, network)  # the search is built for comparisons, so compare the rules with themselves
             for direction in directions:
                 for interface in egress_interfaces(side, side):
                     yield from _PathExploration(side, direction, interface).paths()

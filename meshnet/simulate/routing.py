@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Address, Host, Link
+    from meshnet.model.host import Address, Link, NetworkConfig
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
@@ -83,15 +83,15 @@ class _Table:
 class Routing:
     """The routing tables and policy rules of one address family."""
 
-    def __init__(self, host: Host, family: Family) -> None:
+    def __init__(self, network: NetworkConfig, family: Family) -> None:
         self.family = family
-        self.links = {link.name: link for link in host.links}
-        self.forwarding_enabled = family in host.forwarding_families
+        self.links = {link.name: link for link in network.links}
+        self.forwarding_enabled = family in network.forwarding_families
         self._tables: dict[int, _Table] = {}
-        for link in host.links:
+        for link in network.links:
             for cidr, implicit_route in _implicit_routes(link, family):
                 self._table(implicit_route.table).add(cidr, implicit_route)
-        for route in host.routes:
+        for route in network.routes:
             if route.cidr.family == family:
                 result = RouteResult(route.kind, route.link, route.table, route.source)
                 self._table(route.table).add(route.cidr, result)
@@ -100,7 +100,7 @@ class Routing:
             RoutingRule(family, priority=32766, table=MAIN_TABLE),
             RoutingRule(family, priority=32767, table=DEFAULT_TABLE),
         ]
-        custom_rules = [rule for rule in host.policy_rules if rule.family == family]
+        custom_rules = [rule for rule in network.policy_rules if rule.family == family]
         self._policy_rules = sorted([*default_rules, *custom_rules], key=lambda rule: rule.priority)
         self._cache: dict[tuple[int, int, int, str, str, int], RouteResult | None] = {}
 

@@ -7,7 +7,7 @@ from meshnet.rules.packet import PROTOCOL_NUMBERS, TCP, Sock
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
 
 NO_SOCKET_NAME = ""
 """The name of a socket whose process is unknown."""
@@ -17,16 +17,16 @@ class Sockets:
     """The listening and connected sockets of a namespace.
 
     In lookups, ``address`` and ``port`` are the local endpoint, and ``peer`` and ``peer_port`` the remote one. If the
-    host's real listeners are unknown (``assume_listeners``), every port is assumed to have one.
+    pod's real listeners are unknown (``assume_listeners``), every port is assumed to have one.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, network: NetworkConfig) -> None:
         # Keyed by (protocol, port).
         self._listening: dict[tuple[int, int], list[Sock]] = {}
         # Keyed by (protocol, address, port, peer, peer_port).
         self._connected: dict[tuple[int, int, int, int, int], Sock] = {}
-        self._assume_listeners = host.assume_listeners
-        for listener in host.listeners:
+        self._assume_listeners = network.assume_listeners
+        for listener in network.listeners:
             sock = Sock(
                 listener.name,
                 listener.family,
@@ -92,7 +92,7 @@ class Sockets:
         return sock
 
     def assumed_listener(self, family: Family, protocol: int, port: int) -> Sock | None:
-        """Return a placeholder listener for the port, or None if the host's real listeners are known."""
+        """Return a placeholder listener for the port, or None if the pod's real listeners are known."""
         if not self._assume_listeners:
             return None
         name = "application" if protocol == TCP else NO_SOCKET_NAME

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.model.ranges import Ranges
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import PacketTest
@@ -79,9 +79,9 @@ class MatchedValues:
     looks for, and this class records them. The tests are never run.
     """
 
-    def __init__(self, rule_sets: Iterable[RuleSet], host: Host, family: Family) -> None:
+    def __init__(self, rule_sets: Iterable[RuleSet], network: NetworkConfig, family: Family) -> None:
         self.family = family
-        self.sets = {ipset.name: ipset for ipset in host.sets}
+        self.sets = {ipset.name: ipset for ipset in network.sets}
         self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
         self.opaque_matches: list[str] = []  # matches that the simulator cannot evaluate
         self.uses_tproxy = False
@@ -94,7 +94,7 @@ class MatchedValues:
                 for field, values in rule.target.relevant_values():
                     self.field_test(field, values)
                 self.uses_tproxy |= isinstance(rule.target, Tproxy)
-        for bounds in _special_ranges(host, family):  # loopback, multicast, local subnets and routes
+        for bounds in _special_ranges(network, family):  # loopback, multicast, local subnets and routes
             self.field_test("source", RangeSet((bounds,)))
             self.field_test("destination", RangeSet((bounds,)))
 
@@ -222,18 +222,18 @@ def _placeholder_test(_: Packet) -> bool:
     raise NotImplementedError
 
 
-def _special_ranges(host: Host, family: Family) -> Iterator[tuple[int, int]]:
-    """Yield the (first, last) address ranges that the host's routing treats specially."""
+def _special_ranges(network: NetworkConfig, family: Family) -> Iterator[tuple[int, int]]:
+    """Yield the (first, last) address ranges that the pod's routing treats specially."""
     loopback = LOOPBACK[family]
     yield loopback.network, loopback.last
     all_ones = (1 << ADDRESS_BITS[family]) - 1
-    for link in host.links:
+    for link in network.links:
         for address in link.addresses:
             if address.family == family:
                 host_mask = all_ones >> address.prefix
                 yield address.number, address.number
                 yield address.number & ~host_mask, address.number | host_mask  # its subnet
-    for route in host.routes:
+    for route in network.routes:
         if route.cidr.family == family:
             yield route.cidr.network, route.cidr.last
     if family == 4:

@@ -19,7 +19,7 @@ from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
 from meshnet.simulate.routing import Routing
 from meshnet.simulate.sockets import Sockets
-from meshnet.simulate.world import World
+from meshnet.simulate.world import SimulatedKernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
     from meshnet.model.hooks import Stage
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.ruleset import RuleSet
     from meshnet.rules.trace import End
     from meshnet.simulate.routing import RouteResult
@@ -60,34 +60,36 @@ class Pod:
     Methods that return ``PacketResult | None`` return a result if the packet was stopped, and None if it continues.
     """
 
-    def __init__(self, rules: Iterable[RuleSet], host: Host, proxies: ProxyPorts | None = None) -> None:
-        self.host = host
+    def __init__(self, rules: Iterable[RuleSet], network: NetworkConfig, proxies: ProxyPorts | None = None) -> None:
+        self.network = network
         self.proxies = proxies or ProxyPorts()
-        self.sockets = self.make_sockets(host)
+        self.sockets = self.make_sockets(network)
         self.connections = Connections()
         self._rules: dict[Family, CompiledRules] = {}
-        self._routing: dict[Family, Routing] = {4: self.make_routing(host, 4), 6: self.make_routing(host, 6)}
-        self._worlds: list[World] = []  # one per family; gives the rules access to routes, sockets and conntrack
+        self._routing: dict[Family, Routing] = {4: self.make_routing(network, 4), 6: self.make_routing(network, 6)}
+        self._kernels: list[
+            SimulatedKernel
+        ] = []  # one per family; gives the rules access to routes, sockets and conntrack
         for rule_set in rules:
-            world = self.make_world(host, rule_set.family, self._routing[rule_set.family])
-            self._worlds.append(world)
-            self._rules[rule_set.family] = CompiledRules(rule_set, world)
+            kernel = self.make_kernel(network, rule_set.family, self._routing[rule_set.family])
+            self._kernels.append(kernel)
+            self._rules[rule_set.family] = CompiledRules(rule_set, kernel)
 
-    def make_routing(self, host: Host, family: Family) -> Routing:
-        return Routing(host, family)
+    def make_routing(self, network: NetworkConfig, family: Family) -> Routing:
+        return Routing(network, family)
 
-    def make_sockets(self, host: Host) -> Sockets:
-        return Sockets(host)
+    def make_sockets(self, network: NetworkConfig) -> Sockets:
+        return Sockets(network)
 
-    def make_world(self, host: Host, family: Family, routing: Routing) -> World:
-        return World(host, family, routing, self.sockets, self.connections)
+    def make_kernel(self, network: NetworkConfig, family: Family, routing: Routing) -> SimulatedKernel:
+        return SimulatedKernel(network, family, routing, self.sockets, self.connections)
 
     def reset(self) -> None:
         """Clear all conntrack entries and connected sockets."""
         self.sockets.reset()
         self.connections = Connections()
-        for world in self._worlds:
-            world.connections = self.connections
+        for kernel in self._kernels:
+            kernel.connections = self.connections
 
     def routing(self, family: Family) -> Routing:
         return self._routing[family]
@@ -186,17 +188,17 @@ class Pod:
     def _run_hook(self, packet: Packet, rules: CompiledRules | None) -> PacketResult | None:
         """Run the chains of the packet's current hook, along with conntrack and NAT.
 
-        The chains run in three stages: "untracked" before conntrack (the raw table), "tracked" between conntrack and
-        NAT (the mangle table), and "translated" after NAT.
+        The chains run in three stages: "before_conntrack" (the raw table), "before_nat" (the mangle table) and
+        "after_nat".
         """
         runs_conntrack = packet.hook in ("OUTPUT", "PREROUTING")
         if runs_conntrack:
-            if rules is not None and (stopped := self._run_stage(packet, rules, "untracked")):
+            if rules is not None and (stopped := self._run_stage(packet, rules, "before_conntrack")):
                 return stopped
             self.connections.track(packet)
         if rules is None:
             return None
-        if stopped := self._run_stage(packet, rules, "tracked"):
+        if stopped := self._run_stage(packet, rules, "before_nat"):
             return stopped
         if rules.has_nat:
             old_destination = packet.destination
@@ -207,7 +209,7 @@ class Pod:
                     packet.route = None  # an incoming packet is routed after this hook
                 elif error := self._reroute(packet, packet.sender, self._routing[packet.family]):
                     return _dropped(packet, f"rerouting failed after its destination changed: {error}")
-        return self._run_stage(packet, rules, "translated")
+        return self._run_stage(packet, rules, "after_nat")
 
     def _run_stage(self, packet: Packet, rules: CompiledRules, stage: Stage) -> PacketResult | None:
         """Run the current hook's base chains for one stage, such as before conntrack or after NAT."""
@@ -294,7 +296,7 @@ class Pod:
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
             packet.note("no route")  # the route to ::1 applies only on lo (route.c, rt6_need_strict)
             return f"there is no route to ::1 from {link}"
-        route = routing.multicast_route(packet.destination, link, assume_joined=self.host.assume_listeners)
+        route = routing.multicast_route(packet.destination, link, assume_joined=self.network.assume_listeners)
         if route is not None and route.kind == "unreachable":
             return "the pod hasn't joined this multicast group"
         route = route or routing.find(packet.destination, packet.source, packet.mark, link)
@@ -346,7 +348,7 @@ class Pod:
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
         packet.hook, packet.out_interface = "FORWARD", route.link
         # FORWARD has no conntrack or NAT step, so all of its chains run in a single stage.
-        if rules is not None and (stopped := self._run_stage(packet, rules, "tracked")):
+        if rules is not None and (stopped := self._run_stage(packet, rules, "before_nat")):
             return stopped
         stopped = self._postrouting(packet, rules)
         return stopped or PacketResult(packet, "forwarded", f"is forwarded via {route.link}")

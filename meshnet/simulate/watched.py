@@ -13,7 +13,7 @@ from meshnet.simulate.routing import Routing, allows_zero_source
 from meshnet.simulate.sockets import NO_SOCKET_NAME, Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
 from meshnet.simulate.walk import Pod
-from meshnet.simulate.world import World, conntrack_state
+from meshnet.simulate.world import SimulatedKernel, conntrack_state
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.extensions.nat import Translate
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import PacketTest
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 class WatchedRouting(Routing):
     """Routing that splits the region on every address and mark that it looks up."""
 
-    def __init__(self, host: Host, family: Family, tracker: RegionTracker) -> None:
-        super().__init__(host, family)
+    def __init__(self, network: NetworkConfig, family: Family, tracker: RegionTracker) -> None:
+        super().__init__(network, family)
         self._tracker = tracker
-        policy_rules = [rule for rule in host.policy_rules if rule.family == family]
+        policy_rules = [rule for rule in network.policy_rules if rule.family == family]
         self._fwmarks = [rule.mark for rule in policy_rules if rule.mark is not None]
 
     def _fwmark_results(self, mark: int) -> tuple[bool, ...]:
@@ -99,7 +99,7 @@ class WatchedRouting(Routing):
     def multicast_route(self, destination: int, link: str, assume_joined: bool) -> RouteResult | None:
         """Return the route for a multicast or broadcast packet, and split the region by destination.
 
-        With ``assume_joined``, the host is treated as a member of every multicast group.
+        With ``assume_joined``, the pod is treated as a member of every multicast group.
         """
         multicast_route = super().multicast_route
         self._split_on_address(
@@ -125,8 +125,8 @@ class WatchedSockets(Sockets):
     if a process listens on the TPROXY port.
     """
 
-    def __init__(self, host: Host, tracker: RegionTracker) -> None:
-        super().__init__(host)
+    def __init__(self, network: NetworkConfig, tracker: RegionTracker) -> None:
+        super().__init__(network)
         self._tracker = tracker
 
     def find(self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int) -> Sock | None:
@@ -163,12 +163,12 @@ class WatchedSockets(Sockets):
         return Sock(NO_SOCKET_NAME, family, protocol, address=None, port=proxy_port, transparent=True)
 
 
-class WatchedWorld(World):
+class WatchedKernel(SimulatedKernel):
     """Builds the packet tests for rules. Each test also splits the current region when it runs."""
 
     def __init__(
         self,
-        host: Host,
+        network: NetworkConfig,
         family: Family,
         routing: Routing,
         sockets: Sockets,
@@ -176,7 +176,7 @@ class WatchedWorld(World):
         tracker: RegionTracker,
     ) -> None:
         self._stateful_match_counts: dict[str, int] = {}  # how often each match such as "-m limit" has occurred
-        super().__init__(host, family, routing, sockets, connections)
+        super().__init__(network, family, routing, sockets, connections)
         self._tracker = tracker
 
     def can_use_index(self, packet: Packet) -> bool:
@@ -305,18 +305,18 @@ class WatchedWorld(World):
 class WatchedPod(Pod):
     """A single-family Pod that reports all rule, route and socket lookups to a RegionTracker."""
 
-    def __init__(self, rules: Iterable[RuleSet], host: Host, tracker: RegionTracker) -> None:
+    def __init__(self, rules: Iterable[RuleSet], network: NetworkConfig, tracker: RegionTracker) -> None:
         self._tracker = tracker
-        super().__init__(rules, host)
+        super().__init__(rules, network)
 
-    def make_routing(self, host: Host, family: Family) -> Routing:
-        return WatchedRouting(host, family, self._tracker)
+    def make_routing(self, network: NetworkConfig, family: Family) -> Routing:
+        return WatchedRouting(network, family, self._tracker)
 
-    def make_sockets(self, host: Host) -> Sockets:
-        return WatchedSockets(host, self._tracker)
+    def make_sockets(self, network: NetworkConfig) -> Sockets:
+        return WatchedSockets(network, self._tracker)
 
-    def make_world(self, host: Host, family: Family, routing: Routing) -> World:
-        return WatchedWorld(host, family, routing, self.sockets, self.connections, self._tracker)
+    def make_kernel(self, network: NetworkConfig, family: Family, routing: Routing) -> SimulatedKernel:
+        return WatchedKernel(network, family, routing, self.sockets, self.connections, self._tracker)
 
     def translate(self, packet: Packet, rules: CompiledRules) -> PacketResult | None:
         """Apply NAT, after splitting the region into new connections and all others."""

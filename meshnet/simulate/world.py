@@ -1,4 +1,4 @@
-"""Give matches and targets access to packet fields and to the simulated namespace (``rules.match.World``)."""
+"""Give matches and targets access to packet fields and to the simulated namespace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.extensions.nat import Translate
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import Match, PacketTest
@@ -68,17 +68,17 @@ OPTIONAL_FIELD_GETTERS: dict[str, Callable[[Packet], Any]] = {
 """Each getter returns None if the packet lacks the field. ICMP packets store their type in the port field."""
 
 
-class World:
+class SimulatedKernel:
     """The namespace state that the rules of one address family can query: routing, sockets, conntrack and ipsets."""
 
     def __init__(
-        self, host: Host, family: Family, routing: Routing, sockets: Sockets, connections: Connections
+        self, network: NetworkConfig, family: Family, routing: Routing, sockets: Sockets, connections: Connections
     ) -> None:
         self.family = family
         self.routing = routing
         self.sockets = sockets
         self.connections = connections
-        self.sets = {ipset.name: ipset for ipset in host.sets}
+        self.sets = {ipset.name: ipset for ipset in network.sets}
 
     def can_use_index(self, packet: Packet) -> bool:
         """Return whether a chain may look up its rules by destination address instead of testing them all."""
@@ -157,7 +157,7 @@ class World:
         return self.sockets.find_for_tproxy(packet.family, packet.protocol, *endpoints, (address, port))
 
 
-def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None:
+def compile_matches(matches: Iterable[Match], kernel: SimulatedKernel) -> PacketTest | None:
     """Combine a rule's matches into one test, or return None if the rule matches every packet.
 
     Matches that the simulator may be unable to evaluate run last, so they only matter if all the others succeed.
@@ -165,7 +165,7 @@ def compile_matches(matches: Iterable[Match], world: World) -> PacketTest | None
     tests = [
         test
         for match in sorted(matches, key=lambda match: match.may_be_undecided)
-        if (test := match.build_test(world)) is not None
+        if (test := match.build_test(kernel)) is not None
     ]
     return _all_of(tests)
 

@@ -19,7 +19,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshnet.kernel import links
 from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, IpSet, Link, Listener, Route, RoutingRule, SetMember
+from meshnet.model.host import (
+    LOOPBACK_LINK,
+    Address,
+    IpSet,
+    Link,
+    Listener,
+    NetworkConfig,
+    Route,
+    RoutingRule,
+    SetMember,
+)
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
@@ -194,7 +204,7 @@ class FuzzNetwork:
     def parse_rules(self, text: str) -> RuleSet:
         return parse_iptables(text, self.family)  # type: ignore[arg-type]
 
-    def host(self, settings: Settings) -> Host:
+    def host(self, settings: Settings) -> NetworkConfig:
         """Describe the pod for the simulator."""
         family = self.family
         interfaces = tuple(
@@ -208,7 +218,7 @@ class FuzzNetwork:
             for index, link in enumerate(("eth0", "eth1"))
         )
         default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
-        return Host(
+        return NetworkConfig(
             (LOOPBACK_LINK, *interfaces),
             (Route(default_cidr, "eth0"), Route(default_cidr, "lo", 133, "local")),
             (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.kernel.tasks import Task
     from meshnet.model.plan import Step
-    from meshnet.reconciler.host import Host
+    from meshnet.reconciler.host import KernelAccess
 
 
-def interrupt_at(host: Host, step_index: int, interrupt: Callable[[], None], *, after: bool = False) -> None:
+def interrupt_at(host: KernelAccess, step_index: int, interrupt: Callable[[], None], *, after: bool = False) -> None:
     """Make a host call ``interrupt`` before one step of its plan, or after it if ``after`` is true."""
     begin, steps = host.begin, iter(range(1000))
 
@@ -62,7 +62,7 @@ def interrupted_session(
     class InterruptedSession(Session):
         def __enter__(self) -> Session:
             super().__enter__()
-            interrupt_at(self.host, step_index, interrupt, after=after)
+            interrupt_at(self.kernel, step_index, interrupt, after=after)
             return self
 
     return InterruptedSession(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]

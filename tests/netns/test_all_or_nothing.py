@@ -17,8 +17,8 @@ from tests.netns.specs import pod_spec
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.kernel import ports
     from meshnet.kernel.netns import Namespace
+    from meshnet.kernel.tasks import Task
     from meshnet.model.spec import Spec
 
     Action = Callable[[Session], Any]
@@ -156,9 +156,9 @@ def test_tool_rejects_one_family(
     insert_foreign_rules(namespace, backend)
     before = snapshot(namespace)
     with Session(namespace_ref(namespace.ref.text), backend) as session:
-        real, families_to_fail = session.host.adapters[backend, 4], set(families)
+        real, families_to_fail = session.kernel.adapters[backend, 4], set(families)
 
-        def restore_with_invalid_rule(family: int, text: str, **options: bool) -> ports.Work[object]:
+        def restore_with_invalid_rule(family: int, text: str, **options: bool) -> Task[object]:
             if family in families_to_fail:
                 families_to_fail.discard(family)
                 text = text.replace("*nat\n", "*nat\n-A NO_SUCH_CHAIN -j RETURN\n")
@@ -171,7 +171,7 @@ def test_tool_rejects_one_family(
             restore = real.restore
             delete_empty_table = real.delete_empty_table
 
-        session.host.adapters = {(backend, 4): FailingXtables(), (backend, 6): FailingXtables()}  # type: ignore[dict-item]
+        session.kernel.adapters = {(backend, 4): FailingXtables(), (backend, 6): FailingXtables()}  # type: ignore[dict-item]
         with pytest.raises(ToolError, match="NO_SUCH_CHAIN") as error:
             session.apply(TPROXY)
         assert not families_to_fail and "all changes were rolled back" in error.value.message

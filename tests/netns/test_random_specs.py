@@ -12,7 +12,7 @@ from meshnet.kernel.xtables import Xtables
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.reconciler.apply import apply, pending_changes
-from meshnet.reconciler.host import Host
+from meshnet.reconciler.host import KernelAccess
 from meshnet.render.plan import render
 from tests.strategies import specs
 
@@ -28,7 +28,7 @@ FACTS = Facts(global_ipv6=True, resolvers=(parse_cidr("10.96.0.10/32"), parse_ci
 def test_any_spec(inside: Namespace, backend: str, spec: Spec) -> None:
     """Each spec replaces the previous one, and a second apply then has nothing to do."""
     tables = Xtables("legacy" if backend == "iptables-legacy" else "nft")
-    host = Host({(tables.name, family): tables for family in (4, 6)})
+    host = KernelAccess({(tables.name, family): tables for family in (4, 6)})
     plan = render(compile_spec(spec, FACTS), backend)
     apply(host, plan)
     assert pending_changes(host, plan).empty

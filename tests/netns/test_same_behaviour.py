@@ -12,7 +12,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
 from meshnet.reconciler.apply import apply
-from meshnet.reconciler.host import Host
+from meshnet.reconciler.host import KernelAccess
 from meshnet.render.plan import render
 from tests.combinations import sample
 from tests.netns.landing import connect_from
@@ -63,7 +63,7 @@ def test_backends_agree_on_golden_configurations(
         spec = replace(spec, profile="meshnet", marks=replace(spec.marks, mask=0xFFF))
         facts = replace(facts, resolvers=facts.resolvers or (parse_cidr(RESOLVER[4]), parse_cidr(RESOLVER[6])))
     expected = None
-    host = Host({("iptables-nft", family): Xtables("nft") for family in (4, 6)})
+    host = KernelAccess({("iptables-nft", family): Xtables("nft") for family in (4, 6)})
     for backend in ("iptables-nft", "nftables"):
         with pod.pod.entered():
             apply(host, render(compile_spec(spec, facts), backend))

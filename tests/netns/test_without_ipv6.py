@@ -12,7 +12,7 @@ from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import ToolError, UnsupportedError
 from meshnet.model.plan import Step
 from meshnet.model.spec import Spec
-from meshnet.reconciler.host import Host
+from meshnet.reconciler.host import KernelAccess
 from meshnet.reconciler.session import Session
 from tests.netns.snapshot import snapshot
 
@@ -44,14 +44,14 @@ def no_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def failing_ip6tables(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a kernel that accepts IPv4 rules but rejects IPv6 rules."""
-    real = Host.begin
+    real = KernelAccess.begin
 
-    def begin(self: Host, step: Step) -> Task[object]:
+    def begin(self: KernelAccess, step: Step) -> Task[object]:
         if (step.tool, step.family) == ("restore", 6):
             raise ToolError("ip6tables-restore refused", detail="no such table")
         return real(self, step)
 
-    monkeypatch.setattr(Host, "begin", begin)
+    monkeypatch.setattr(KernelAccess, "begin", begin)
 
 
 def test_missing_tool_skips_ipv6_without_a_global_address(namespace: Namespace, no_ip6tables: None) -> None:

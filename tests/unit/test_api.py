@@ -77,7 +77,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     monkeypatch.setattr(api, "open_namespace", fake.open)
     monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)
     fake.tables = fake_tables(monkeypatch)
-    monkeypatch.setattr(probing, "read_host", lambda _: host())
+    monkeypatch.setattr(probing, "read_network_config", lambda _: host())
     monkeypatch.setattr(tracing, "send_and_trace", lambda *_: fake.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
     monkeypatch.setattr(tracing, "watch_packets", fake.watch_packets)

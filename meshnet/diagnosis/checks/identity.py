@@ -39,7 +39,7 @@ def exempt_ids(pod: ObservedPod, family: Family) -> list[tuple[str, int]]:
     """Return the users and groups that are exempt from interception, as pairs such as ``("uid", 1337)``."""
     owners = [
         match
-        for rule in pod.subject.ruleset(family).rules()
+        for rule in pod.loaded_rules.ruleset(family).rules()
         for match in rule.matches
         if isinstance(match, Owner) and not match.negated and isinstance(rule.target, Return)
     ]

@@ -51,7 +51,7 @@ def check_listeners(pod: ObservedPod) -> Iterator[Finding]:
 
 def _dropped_finding(pod: ObservedPod, family: Family, redirect: Interception) -> Finding:
     """Build the finding for packets that the kernel drops after the redirect, usually because of a sysctl."""
-    link = pod.host.link(redirect.interface)
+    link = pod.network.link(redirect.interface)
     commands = []
     if link and (link.src_valid_mark or link.rp_filter):
         sysctl = "src_valid_mark" if link.src_valid_mark else "rp_filter"

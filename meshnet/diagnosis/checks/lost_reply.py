@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedConnection]) -> Iterator[Finding]:
     """Yield one finding per group of simulated connections whose replies are lost for the same reason."""
     failures = (_find_lost_reply(context, connection) for connection in connections)
-    sysctl_count = len(context.hosts)  # one host is simulated for each route_localnet value
+    sysctl_count = len(context.networks)  # one network is simulated for each route_localnet value
     for group in group_failures(failures, sysctl_count):
         sidecar = group.sidecar
         yield Finding(
@@ -91,7 +91,7 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
     reply_mark = group.steps[-1].trace.mark
     family = context.rules.family
     policy_rules = [
-        rule for _, host in context.hosts for rule in host.policy_rules if rule.family == family and rule.mark
+        rule for _, network in context.networks for rule in network.policy_rules if rule.family == family and rule.mark
     ]
     ip_command = f"ip -{family}"
     matching_rules = [rule for rule in policy_rules if rule.mark and rule.mark.matches(sidecar.mark)]

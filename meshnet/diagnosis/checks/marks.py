@@ -36,10 +36,12 @@ def check_marks(pod: ObservedPod) -> Iterator[Finding]:
 
 def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each mark that is restored on replies but not matched by any policy rule."""
-    matches = [match for rule in pod.subject.ruleset(family).rules() if restores_mark(rule) for match in rule.matches]
+    matches = [
+        match for rule in pod.loaded_rules.ruleset(family).rules() if restores_mark(rule) for match in rule.matches
+    ]
     mark_matches = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
     policy_rules = [
-        policy_rule for policy_rule in pod.host.policy_rules if policy_rule.family == family and policy_rule.mark
+        policy_rule for policy_rule in pod.network.policy_rules if policy_rule.family == family and policy_rule.mark
     ]
     mesh = detect_mesh(pod)
     reapply_hint = (
@@ -64,7 +66,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _check_envoy_mark(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding if no rule matches the mark that Envoy sets on its connections to the application."""
-    matches = [match for rule in pod.subject.ruleset(family).rules() for match in rule.matches]
+    matches = [match for rule in pod.loaded_rules.ruleset(family).rules() for match in rule.matches]
     mark_matches = [match for match in matches if isinstance(match, HasMark | HasConnectionMark) and not match.negated]
     for mark in {listener.mark for listener in pod.envoy_listeners if listener.original_source}:
         if mark_matches and not any(mark & match.mask in match.numbers for match in mark_matches):
@@ -81,7 +83,7 @@ def _check_envoy_mark(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding if the mesh overwrites mark bits that another tool, such as Calico, uses in this namespace."""
-    chains = [chain for table in pod.subject.ruleset(family).tables for chain in table.chains]
+    chains = [chain for table in pod.loaded_rules.ruleset(family).tables for chain in table.chains]
     foreign_prefixes = {prefix for prefix in FOREIGN_MARKS if any(chain.name.startswith(prefix) for chain in chains)}
     mesh_targets = [
         rule.target for chain in chains if not chain.name.startswith(tuple(FOREIGN_MARKS)) for rule in chain.rules
@@ -106,7 +108,7 @@ def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _check_duplicate_rules(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a note for each fwmark policy rule that exists more than once, ignoring priorities."""
-    policy_rules = [replace(rule, priority=0) for rule in pod.host.policy_rules if rule.mark]
+    policy_rules = [replace(rule, priority=0) for rule in pod.network.policy_rules if rule.mark]
     for rule in dict.fromkeys(policy_rules):
         if (count := policy_rules.count(rule)) > 1 and rule.mark:
             command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"

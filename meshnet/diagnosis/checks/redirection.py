@@ -105,7 +105,7 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
     directions = {redirect.direction for redirect in pod.interceptions(family)}
     if directions == {"inbound", "outbound"}:
         return
-    tables = pod.subject.ruleset(family).tables
+    tables = pod.loaded_rules.ruleset(family).tables
     jump_targets = {
         rule.target.chain
         for table in tables
@@ -135,7 +135,7 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
 def _excluded_interfaces(pod: ObservedPod, family: Family) -> dict[str, str]:
     """Return {interface: table} for each rule of the form ``-i INTERFACE -j RETURN`` in a built-in chain."""
     tables_by_interface: dict[str, str] = {}
-    for table in pod.subject.ruleset(family).tables:
+    for table in pod.loaded_rules.ruleset(family).tables:
         rules = [rule for chain in table.chains if table.base_chain_info(chain) for rule in chain.rules]
         for rule in rules:
             if isinstance(rule.target, Return) and len(rule.matches) == 1:

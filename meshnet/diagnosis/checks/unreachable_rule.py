@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[str]]:
     """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
     findings, notes = [], []
-    _, host = context.hosts[0]
+    _, network = context.networks[0]
     # Rules can depend on the pod's address. If it is unknown, also try a pod that has the addresses used in the rules.
-    hosts = (host, with_matching_addresses(context.rules, host)) if context.has_made_up_addresses else (host,)
-    for unreachable in find_unreachable_rules(context.rules, hosts):
+    networks = (
+        (network, with_matching_addresses(context.rules, network)) if context.has_made_up_addresses else (network,)
+    )
+    for unreachable in find_unreachable_rules(context.rules, networks):
         location = context.locate_rule(
             unreachable.position.table, unreachable.position.chain, unreachable.position.number
         )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.diagnosis.observed import ObservedPod, is_intercepted
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import PodSettings, simulated_host
+from meshnet.diagnosis.pod import PodSettings, simulated_network
 from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
@@ -89,13 +89,13 @@ def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> ObservedPod:
 
 def build_pod(subject: LoadedRules, *sockets: ListeningSocket) -> ObservedPod:
     """Return a pod that has addresses only in the families that ``subject`` has rules for."""
-    host = simulated_host(subject, Packet(), PodSettings())
+    host = simulated_network(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
     links = (
         replace(link, addresses=tuple(address for address in link.addresses if address.family in families))
         for link in host.links
     )
-    return ObservedPod(replace(subject, host=replace(host, links=tuple(links))), sockets)
+    return ObservedPod(replace(subject, network=replace(host, links=tuple(links))), sockets)
 
 
 def healthy_pod(subject: LoadedRules, identities: tuple[int, ...]) -> ObservedPod:

@@ -94,9 +94,9 @@ def test_findings_match_measurements(param) -> None:
     """A measured "loop" is reported as a loop and a "reset" as a lost reply. Working cases have no findings."""
     case, measured = param
     behaviour = replace(case.behaviour, uid=measured.proxy_uid)
-    loopback, eth0 = case.host.links
+    loopback, eth0 = case.network.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
-    network = replace(case.host, links=links, assume_listeners=True)
+    network = replace(case.network, links=links, assume_listeners=True)
     check_context = CheckContext(
         parse_iptables((FOLDER / case.rules).read_text(), 4, case.rules), (("", network),), (behaviour,)
     )

@@ -11,7 +11,7 @@ from meshnet.diagnosis.examine import diagnose_pod
 from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.diagnosis.subject import merge_subjects, rules_from_text
+from meshnet.diagnosis.subject import merge_loaded_rules, rules_from_text
 from meshnet.model.host import RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
@@ -40,10 +40,10 @@ def test_ambient_mode_with_and_without_its_policy_rule() -> None:
     lost = diagnose_pod(pod_with(AMBIENT, *sockets), PodSettings(), {})
     assert lost.setup == "Istio ambient, REDIRECT, proxy outside of the pod"
     assert [finding.kind for finding in lost] == ["no-policy-rule"]
-    subject = pod_with(AMBIENT).subject
-    assert subject.host is not None
-    host = replace(subject.host, policy_rules=(RoutingRule(4, 32764, 100, Mark(0x111, 0xFFF)),))
-    assert not diagnose_pod(ObservedPod(replace(subject, host=host), sockets), PodSettings(), {}).findings
+    subject = pod_with(AMBIENT).loaded_rules
+    assert subject.network is not None
+    host = replace(subject.network, policy_rules=(RoutingRule(4, 32764, 100, Mark(0x111, 0xFFF)),))
+    assert not diagnose_pod(ObservedPod(replace(subject, network=host), sockets), PodSettings(), {}).findings
 
 
 @pytest.mark.conformance
@@ -62,6 +62,6 @@ def test_rules_of_other_meshes(path: Path) -> None:
         rules_from_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()
     ]  # type: ignore[arg-type]
     identities = tuple(int(number) for text in rules.values() for number in re.findall(r"--[ug]id-owner (\d+)", text))
-    diagnosis = diagnose_pod(healthy_pod(merge_subjects(subjects), identities), PodSettings(), {})
+    diagnosis = diagnose_pod(healthy_pod(merge_loaded_rules(subjects), identities), PodSettings(), {})
     assert diagnosis.setup.startswith(("Istio sidecar, ", "Kuma, "))
     assert diagnosis.healthy, str(diagnosis)

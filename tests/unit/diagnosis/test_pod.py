@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import PodSettings, sidecar_behaviour, simulated_host, tproxy_marks
+from meshnet.diagnosis.pod import PodSettings, sidecar_behaviour, simulated_network, tproxy_marks
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec, rules_from_text
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
@@ -19,7 +19,7 @@ from tests.unit.cli.commands import HEAD
 from tests.unit.simulate.pods import table
 
 if TYPE_CHECKING:
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.rules.conversation import SidecarBehaviour
 
 NO_RULES = LoadedRules("saved", ())
@@ -37,11 +37,11 @@ def split_fields(fields: dict[str, Any]) -> tuple[Packet, PodSettings]:
     return Packet(**packet), PodSettings(**fields)
 
 
-def host(subject: LoadedRules = NO_RULES, *, route_localnet: bool = False, **fields: Any) -> Host:
-    return simulated_host(subject, *split_fields({"forward": False} | fields), route_localnet=route_localnet)
+def host(subject: LoadedRules = NO_RULES, *, route_localnet: bool = False, **fields: Any) -> NetworkConfig:
+    return simulated_network(subject, *split_fields({"forward": False} | fields), route_localnet=route_localnet)
 
 
-def addresses(network: Host, link: str = "eth0") -> dict[int, list[tuple[int, int]]]:
+def addresses(network: NetworkConfig, link: str = "eth0") -> dict[int, list[tuple[int, int]]]:
     interface = network.link(link)
     assert interface is not None
     return {family: [(a.number, a.prefix) for a in interface.addresses if a.family == family] for family in (4, 6)}

@@ -45,8 +45,8 @@ def error_message(text):
 
 def test_complete_case():
     case = parse_case(policy_routing="ip rule add fwmark 0x539/0xfff lookup 77; ip route add local default table 77")
-    (measured,), (lookup,) = case.measured, case.host.policy_rules
-    assert (case.client, case.host.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
+    (measured,), (lookup,) = case.measured, case.network.policy_rules
+    assert (case.client, case.network.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
     assert (case.behaviour.gid, case.behaviour.uses_client_address, case.behaviour.mark, case.behaviour.connect_to) == (
         9,
@@ -59,8 +59,10 @@ def test_complete_case():
 
 
 def test_defaults():
-    assert [(lookup.mark, lookup.table) for lookup in parse_case().host.policy_rules] == [(Mark(1337, 0xFFFFFFFF), 133)]
-    assert parse_case({"policy_routing": False}).host.policy_rules == ()
+    assert [(lookup.mark, lookup.table) for lookup in parse_case().network.policy_rules] == [
+        (Mark(1337, 0xFFFFFFFF), 133)
+    ]
+    assert parse_case({"policy_routing": False}).network.policy_rules == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
     behaviour = parse_case({"proxy": plain}).behaviour
     assert (behaviour.bind, behaviour.mark, behaviour.connect_to) == (None, 0, (0x7F000001, 8080))

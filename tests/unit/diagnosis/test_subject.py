@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.diagnosis.subject import LoadedRules, is_saved_rules, merge_subjects, rules_from_spec, rules_from_text
+from meshnet.diagnosis.subject import LoadedRules, is_saved_rules, merge_loaded_rules, rules_from_spec, rules_from_text
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 from tests.unit.simulate.pods import table
@@ -42,10 +42,10 @@ def test_proxy_ports_come_from_spec_or_defaults() -> None:
 
 def test_saved_rules_of_both_families() -> None:
     texts = [(table("nat", f'-A OUTPUT -m comment --comment "{name}" -j ACCEPT'), name) for name in ("v4", "v6")]
-    merged = merge_subjects([rules_from_text(*texts[0]), rules_from_text(*texts[1], 6)])
+    merged = merge_loaded_rules([rules_from_text(*texts[0]), rules_from_text(*texts[1], 6)])
     assert merged.name == "v4 and v6" and merged.notes == ()
     assert [ruleset.family for ruleset in merged.rules] == [4, 6]
-    assert "no rules found in saved" in merge_subjects([rules_from_text("*nat\nCOMMIT\n", "saved")]).notes[0]
+    assert "no rules found in saved" in merge_loaded_rules([rules_from_text("*nat\nCOMMIT\n", "saved")]).notes[0]
 
 
 def test_ip6tables_header_implies_ipv6() -> None:

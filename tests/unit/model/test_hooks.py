@@ -10,15 +10,15 @@ RAW_OUT = BaseChain("filter", "OUTPUT", -300)
 @pytest.mark.parametrize(
     ("base", "stage"),
     [
-        (RAW_OUT, "untracked"),
-        (BaseChain("filter", "OUTPUT", -200), "tracked"),
-        (BaseChain("filter", "INPUT", -300), "tracked"),
-        (BaseChain("route", "OUTPUT", -150), "tracked"),
+        (RAW_OUT, "before_conntrack"),
+        (BaseChain("filter", "OUTPUT", -200), "before_nat"),
+        (BaseChain("filter", "INPUT", -300), "before_nat"),
+        (BaseChain("route", "OUTPUT", -150), "before_nat"),
         (BaseChain("nat", "OUTPUT", -300), "nat"),
-        (BaseChain("filter", "OUTPUT", -99), "translated"),
-        (BaseChain("filter", "INPUT", 0), "tracked"),
-        (BaseChain("filter", "INPUT", 101), "translated"),
-        (BaseChain("filter", "FORWARD", 1000), "tracked"),
+        (BaseChain("filter", "OUTPUT", -99), "after_nat"),
+        (BaseChain("filter", "INPUT", 0), "before_nat"),
+        (BaseChain("filter", "INPUT", 101), "after_nat"),
+        (BaseChain("filter", "FORWARD", 1000), "before_nat"),
     ],
 )
 def test_stage(base: BaseChain, stage: str) -> None:
@@ -57,4 +57,10 @@ def test_built_in_chain_kinds() -> None:
 
 def test_stages_of_the_output_chains() -> None:
     chains = [built_in_chain(table, "OUTPUT") for table in ("raw", "mangle", "nat", "filter", "security")]
-    assert [base.stage for base in chains if base] == ["untracked", "tracked", "nat", "translated", "translated"]
+    assert [base.stage for base in chains if base] == [
+        "before_conntrack",
+        "before_nat",
+        "nat",
+        "after_nat",
+        "translated",
+    ]

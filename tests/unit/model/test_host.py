@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 
 ETH0 = Link("eth0", (Address(6, 9, 64), Address(4, 1, 24), Address(4, 2, 24)))
 
@@ -15,6 +15,6 @@ def test_zero_is_a_valid_address():
 
 
 def test_link_lookup_by_name():
-    host = Host((LOOPBACK_LINK, ETH0))
+    host = NetworkConfig((LOOPBACK_LINK, ETH0))
     assert (host.link("eth0"), host.link("lo"), host.link("eth")) == (ETH0, LOOPBACK_LINK, None)
-    assert Host().link("lo") == LOOPBACK_LINK
+    assert NetworkConfig().link("lo") == LOOPBACK_LINK

@@ -8,7 +8,7 @@ from meshnet.kernel.rtnetlink import RoutingState
 from meshnet.kernel.tasks import deferred_task
 from meshnet.model.errors import ToolError
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
-from meshnet.reconciler.host import Host
+from meshnet.reconciler.host import KernelAccess
 from tests.fake import FakeXtables
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from meshnet.reconciler.nft_observe import ObservedTable
 
 
-class MemoryHost(Host):
+class MemoryHost(KernelAccess):
     """A Host that needs no kernel. Steps whose 1-based number is in ``fail_at`` raise ``error`` instead of running."""
 
     def __init__(self, *backends: str) -> None:

@@ -11,7 +11,7 @@ from meshnet.model.names import NFT_TABLE_COMMENT, ROUTE_PROTOCOL
 from meshnet.model.plan import Step
 from meshnet.model.routing import LocalAddress, RoutingChange
 from meshnet.reconciler import host as module
-from meshnet.reconciler.host import Host, parallel_groups
+from meshnet.reconciler.host import KernelAccess, parallel_groups
 from tests.fake import FakeXtables
 from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.reconciler.memory import MemoryHost
@@ -31,7 +31,7 @@ def host() -> MemoryHost:
     return MemoryHost("iptables-nft", "iptables-legacy")
 
 
-def ipv4_dump(host: Host) -> str:
+def ipv4_dump(host: KernelAccess) -> str:
     return host.dump_iptables()["iptables-nft", 4]
 
 
@@ -48,7 +48,7 @@ def test_empty_tables_are_deleted(host: MemoryHost) -> None:
 
 def test_cached_output_is_used_only_once() -> None:
     adapters: Any = {("iptables-nft", family): FakeXtables() for family in (4, 6)}
-    host = Host(adapters, {("iptables-nft", 4): NAT})
+    host = KernelAccess(adapters, {("iptables-nft", 4): NAT})
     assert host.dump_iptables() == {("iptables-nft", 4): NAT, ("iptables-nft", 6): ""}
     assert host.dump_iptables() == {("iptables-nft", 4): "", ("iptables-nft", 6): ""}
 
@@ -93,7 +93,7 @@ def tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
 def test_managed_tables_are_recognised_by_comment_not_name(tables: Tables) -> None:
     tables |= dict.fromkeys(("filter", "meshnet2"), ("", ""))
     tables |= {name: (NFT_TABLE_COMMENT, f"table inet {name} {{\n}}\n") for name in ("meshnet", "pod")}
-    managed, foreign = Host({}).read_nft()
+    managed, foreign = KernelAccess({}).read_nft()
     assert [observed.table.name for observed in managed] == ["meshnet", "pod"]
     assert foreign == {"filter", "meshnet2"}
     assert not any(observed.table.has_foreign_content for observed in managed)
@@ -101,7 +101,7 @@ def test_managed_tables_are_recognised_by_comment_not_name(tables: Tables) -> No
 
 def test_istio_tables_are_adopted_but_never_written(tables: Tables) -> None:
     tables |= {"filter": ("", ""), "istio-proxy-nat": ("", "table inet istio-proxy-nat {\n}\n")}
-    host = Host({})
+    host = KernelAccess({})
     assert host.read_nft() == ((), {"filter", "istio-proxy-nat"})
     host.adopting = True
     (managed,), foreign = host.read_nft()
@@ -113,7 +113,7 @@ def test_foreign_routing_is_read_only_when_adopting(
     monkeypatch: pytest.MonkeyPatch, adopting: bool, protocol: int
 ) -> None:
     monkeypatch.setattr(module.rtnetlink, "read_routing", lambda *args: RoutingState(args))  # type: ignore[arg-type]
-    host = Host({})
+    host = KernelAccess({})
     host.adopting = adopting
     assert host.read_routing(6).rules == (6, protocol)
 
@@ -140,7 +140,7 @@ def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
     ):
         monkeypatch.setattr(target, name, lambda argument: calls.append(argument) or argument)
     change = RoutingChange("add", LocalAddress(parse_cidr("::6")))
-    host = Host({})
+    host = KernelAccess({})
     host.run_steps(
         [
             Step("ip", 6, routing=(change,)),

@@ -95,17 +95,17 @@ def test_parses_nft_list_output() -> None:
 @pytest.mark.parametrize(
     ("kind", "hook", "priority", "stage"),
     [
-        ("filter", "PREROUTING", -300, "untracked"),
-        ("filter", "PREROUTING", -150, "tracked"),
+        ("filter", "PREROUTING", -300, "before_conntrack"),
+        ("filter", "PREROUTING", -150, "before_nat"),
         ("nat", "PREROUTING", -150, "nat"),
-        ("filter", "PREROUTING", 0, "translated"),
-        ("filter", "INPUT", -300, "tracked"),
-        ("filter", "INPUT", 0, "tracked"),
-        ("filter", "INPUT", 101, "translated"),
-        ("filter", "FORWARD", 300, "tracked"),
-        ("route", "OUTPUT", -150, "tracked"),
-        ("filter", "OUTPUT", 0, "translated"),
-        ("filter", "POSTROUTING", 0, "tracked"),
+        ("filter", "PREROUTING", 0, "after_nat"),
+        ("filter", "INPUT", -300, "before_nat"),
+        ("filter", "INPUT", 0, "before_nat"),
+        ("filter", "INPUT", 101, "after_nat"),
+        ("filter", "FORWARD", 300, "before_nat"),
+        ("route", "OUTPUT", -150, "before_nat"),
+        ("filter", "OUTPUT", 0, "after_nat"),
+        ("filter", "POSTROUTING", 0, "before_nat"),
     ],
 )
 def test_base_chain_stage(kind, hook: str, priority: int, stage: str) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse_iptables
@@ -33,17 +33,17 @@ def link(name: str = "eth0", *addresses: str, **settings: Any) -> Link:
     return Link(name, tuple(parsed), **settings)
 
 
-def host(*links: Link, policy: bool = True, **overrides: Any) -> Host:
+def host(*links: Link, policy: bool = True, **overrides: Any) -> NetworkConfig:
     interfaces = links or (link(),)
     routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
     policy_rules = []
     if policy:
         routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
         policy_rules = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
-    return Host((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(policy_rules), **overrides)
+    return NetworkConfig((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(policy_rules), **overrides)
 
 
-def pod(rules: str = "", family: int = 4, pod_host: Host | None = None) -> Pod:
+def pod(rules: str = "", family: int = 4, pod_host: NetworkConfig | None = None) -> Pod:
     return Pod([parse_iptables(rules, family)], pod_host or host())
 
 
@@ -64,7 +64,7 @@ def outbound_flow(to: str = REMOTE, port: int = 80, source: str = "", **override
     return replace(flow, **overrides)
 
 
-def walk(rules: str, flow: Flow, pod_host: Host | None = None) -> Trace:
+def walk(rules: str, flow: Flow, pod_host: NetworkConfig | None = None) -> Trace:
     """Simulate a flow through a pod with these iptables rules, and return the trace."""
     return pod(rules, flow.family, pod_host).walk(flow)
 

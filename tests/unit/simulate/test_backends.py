@@ -27,7 +27,7 @@ from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
-from meshnet.simulate.world import World, compile_matches
+from meshnet.simulate.world import SimulatedKernel, compile_matches
 from meshnet.spec.check import find_problems
 from meshnet.spec.load import load_text
 from tests import conformance
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.model.cidr import Family
-    from meshnet.model.host import Host
+    from meshnet.model.host import NetworkConfig
     from meshnet.model.spec import Profile, Spec
     from meshnet.rules.program import Program
     from meshnet.rules.ruleset import RuleSet
@@ -67,7 +67,7 @@ def render_nftables(program: Program, family: Family) -> RuleSet:
     return result
 
 
-def host_for(program: Program) -> Host:
+def host_for(program: Program) -> NetworkConfig:
     """Return a host with the policy routes that the program needs."""
     base = host()
     routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
@@ -203,7 +203,7 @@ def _ownerless_differences(program: Program) -> Iterator[str]:
                     owners = [match for match in rule.matches if isinstance(match, Owner)]
                     name = nftables.base_rule_id(rule.comment.removeprefix("meshnet:"))
                     if owners or name in matches_by_id or rule.comment.endswith(nftables.NO_OWNER_SUFFIX):
-                        test = compile_matches(owners, World(host(), 4, None, None, None))  # type: ignore[arg-type]
+                        test = compile_matches(owners, SimulatedKernel(host(), 4, None, None, None))  # type: ignore[arg-type]
                         matches_by_id[name] = matches_by_id.get(name, False) or test is None or bool(test(ownerless))
         per_backend.append(matches_by_id)
     yield from (

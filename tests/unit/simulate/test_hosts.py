@@ -3,14 +3,14 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import Host, IpSet, SetMember
+from meshnet.model.host import IpSet, NetworkConfig, SetMember
 from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.nft_ruleset import parse_nftables
-from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_host, with_matching_addresses
+from meshnet.simulate.hosts import MAX_EXTRA_ADDRESSES, permissive_network, with_matching_addresses
 from tests.unit.simulate.pods import POD, host, number, table
 
 
-def added_addresses(after: Host, before: Host) -> list[int]:
+def added_addresses(after: NetworkConfig, before: NetworkConfig) -> list[int]:
     known = {address.number for link in before.links for address in link.addresses}
     return [item.number for link in after.links for item in link.addresses if item.number not in known]
 
@@ -46,6 +46,6 @@ def test_number_of_added_addresses_is_limited() -> None:
 
 
 def test_permissive_host_blocks_nothing() -> None:
-    permissive = permissive_host(host())
+    permissive = permissive_network(host())
     assert permissive.assume_listeners and permissive.forwarding_families == (4, 6)
     assert all(link.route_localnet and link.accept_local and link.rp_filter == 0 for link in permissive.links)

@@ -16,7 +16,7 @@ from meshnet.compiler.pipeline import compile_spec, resolve
 from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Listener, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
 from meshnet.model.value import replace
 from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
@@ -65,7 +65,7 @@ def build_pod(program: Program, spec: Spec, links: list[Link], **overrides: Any)
         Address(item.address.family, item.address.network, ADDRESS_BITS[item.address.family])
         for item in program.loopback_addresses
     ]
-    host = Host(
+    host = NetworkConfig(
         (replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, *loopback)), *links),
         (
             *(Route(parse_cidr(cidr), links[0].name) for cidr in ("0.0.0.0/0", "::/0")),
@@ -171,7 +171,7 @@ def build_flow(flow: dict[str, Any], family: int, pod: Pod) -> Flow:
         source = number(flow.get("source") or sender)
         return Flow("in", family, flow.get("transport", "tcp"), source, destination, flow["port"], link)
     route = pod.routing(family).find(destination, 0, flow.get("mark", 0), "lo", uid=flow.get("uid", 0))
-    link = next((link for link in pod.host.links if route and link.name == route.link), None)
+    link = next((link for link in pod.network.links if route and link.name == route.link), None)
     default_source = (
         destination if route is None or route.kind == "local" else (link.primary_address(family) if link else 0)
     )

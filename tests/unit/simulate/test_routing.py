@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import LOOPBACK_LINK, Address, Host, Link, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import POD, POD6, link, number
@@ -14,7 +14,7 @@ DEFAULT_ROUTES = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0",
 
 def routing(family=4, *links, routes=DEFAULT_ROUTES, policy_rules=(), **overrides):
     return Routing(
-        Host((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(policy_rules), **overrides), family
+        NetworkConfig((LOOPBACK_LINK, *(links or (link(),))), tuple(routes), tuple(policy_rules), **overrides), family
     )
 
 

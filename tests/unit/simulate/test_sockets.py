@@ -1,12 +1,12 @@
 from __future__ import annotations
 
-from meshnet.model.host import Host, Listener
+from meshnet.model.host import Listener, NetworkConfig
 from meshnet.rules.packet import TCP, UDP, Sock
 from meshnet.simulate.sockets import Sockets
 
 
 def sockets(*listeners, assume_listeners=False):
-    return Sockets(Host(listeners=listeners, assume_listeners=assume_listeners))
+    return Sockets(NetworkConfig(listeners=listeners, assume_listeners=assume_listeners))
 
 
 def name(sock):

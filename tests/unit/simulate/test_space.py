@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import Host, IpSet, SetMember
+from meshnet.model.host import IpSet, NetworkConfig, SetMember
 from meshnet.rules.iptables import parse_iptables
 from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
@@ -13,7 +13,9 @@ from tests.unit.simulate.pods import host, number, table
 
 def matched_values(*rules, family=4, pod_host=None):
     return MatchedValues(
-        [parse_iptables(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)], pod_host or Host(), family
+        [parse_iptables(table("mangle", *(f"-A OUTPUT {rule}" for rule in rules)), family)],
+        pod_host or NetworkConfig(),
+        family,
     )
 
 
@@ -75,7 +77,7 @@ def test_addresses_inside_and_outside_a_cidr(family, cidr, inside):
 
 def test_ipset_members_get_a_class():
     ipset = IpSet("s", ("net",), (SetMember(parse_cidr("10.9.0.0/16")),))
-    matched = matched_values("-m set --match-set s dst", pod_host=Host(sets=(ipset,)))
+    matched = matched_values("-m set --match-set s dst", pod_host=NetworkConfig(sets=(ipset,)))
     assert any(parse_cidr("10.9.0.0/16").contains(4, value) for value in matched.addresses("destination", [1]).values)
 
 

@@ -27,12 +27,12 @@ def test_healthy() -> None:
 
 def test_without_a_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
-    host = replace(pod.host, policy_rules=())
-    assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["no-policy-rule"]
+    host = replace(pod.network, policy_rules=())
+    assert kinds(ObservedPod(replace(pod.loaded_rules, network=host))) == ["no-policy-rule"]
 
 
 def test_envoy_mark_must_match_rules() -> None:
-    subject = pod_with(MANGLE + ISTIO).subject
+    subject = pod_with(MANGLE + ISTIO).loaded_rules
     for mark, expected in ((0x539, []), (0x53A, ["envoy-mark"])):
         envoy = (EnvoyListener("in", "0.0.0.0", 15006, original_source=True, mark=mark),)
         assert kinds(ObservedPod(subject, envoy_listeners=envoy)) == expected
@@ -47,9 +47,9 @@ def test_collision_with_foreign_marks() -> None:
 
 def test_duplicate_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
-    duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.host.policy_rules)
-    host = replace(pod.host, policy_rules=pod.host.policy_rules + duplicates)
-    assert kinds(ObservedPod(replace(pod.subject, host=host))) == ["duplicate-rule"]
+    duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.network.policy_rules)
+    host = replace(pod.network, policy_rules=pod.network.policy_rules + duplicates)
+    assert kinds(ObservedPod(replace(pod.loaded_rules, network=host))) == ["duplicate-rule"]
 
 
 def test_suggested_mask_avoids_cilium_bits() -> None:
