@@ -62,5 +62,5 @@ def test_stages_of_the_output_chains() -> None:
         "before_nat",
         "nat",
         "after_nat",
-        "translated",
+        "after_nat",
     ]

@@ -16,7 +16,7 @@ STEPS = (
 
 
 class FakeSession:
-    location, backend, reason, notices = "pod", "iptables-nft", "requested explicitly", ["a note"]
+    namespace_ref, backend, reason, notices = "pod", "iptables-nft", "requested explicitly", ["a note"]
 
 
 def test_steps_are_printed_with_their_commands() -> None:
