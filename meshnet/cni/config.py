@@ -136,7 +136,9 @@ def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
 
 def _parse_basic_settings(raw: Mapping[str, Any], version: str, network: str) -> Config:
     """Return the logging and state settings that DEL needs. Invalid values fall back to their defaults."""
-    level, log_file, state_dir = raw.get("logLevel"), raw.get("logFile"), raw.get("stateDir")
+    level = raw.get("logLevel")
+    log_file = raw.get("logFile")
+    state_dir = raw.get("stateDir")
     return Config(
         raw,
         version,
@@ -158,7 +160,8 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
     namespaces = raw.get("excludeNamespaces") or []
     if not isinstance(namespaces, list) or not all(isinstance(name, str) for name in namespaces):
         raise CniError(BAD_CONFIG, "excludeNamespaces must be a list of namespace names")
-    interception, kubernetes = raw.get("interception"), raw.get("kubernetes")
+    interception = raw.get("interception")
+    kubernetes = raw.get("kubernetes")
     if interception is not None and not isinstance(interception, dict):
         raise CniError(BAD_CONFIG, '"interception" must be a JSON object, such as {"inbound": {"mode": "redirect"}}')
     if kubernetes is not None and not isinstance(kubernetes, dict):
@@ -170,7 +173,8 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
         backend=raw.get("backend", "auto"),
     )
     if kubernetes is not None:
-        kubeconfig, agent = kubernetes.get("kubeconfig"), kubernetes.get("agent", DEFAULT_AGENT)
+        kubeconfig = kubernetes.get("kubeconfig")
+        agent = kubernetes.get("agent", DEFAULT_AGENT)
         if not _is_absolute_path(kubeconfig):
             raise CniError(BAD_CONFIG, "kubernetes.kubeconfig must be an absolute path")
         agent_namespace, _, agent_name = str(agent).partition("/")

@@ -226,7 +226,8 @@ class Api:
 
     def _retry(self, send_request: Any, subject: str) -> dict[str, Any]:
         """Call ``send_request`` until it succeeds, with exponential backoff. ``subject`` is used in error messages."""
-        delay, problem = MIN_RETRY_SECONDS, "no response"
+        delay = MIN_RETRY_SECONDS
+        problem = "no response"
         try:
             while True:
                 try:

@@ -71,7 +71,8 @@ def parse_request(environment: Mapping[str, str]) -> Request:
             else "CNI_COMMAND is missing"
         )
         raise CniError(BAD_ENVIRONMENT, message)
-    container, interface = environment.get("CNI_CONTAINERID", ""), environment.get("CNI_IFNAME", "")
+    container = environment.get("CNI_CONTAINERID", "")
+    interface = environment.get("CNI_IFNAME", "")
     netns = environment.get("CNI_NETNS", "")
     if verb not in ("ADD", "DEL", "CHECK"):
         return Request(verb)

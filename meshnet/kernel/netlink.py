@@ -124,7 +124,8 @@ class Netlink:
     def _receive_dump(self) -> tuple[list[bytes], int, bool]:
         """Receive a dump and return (payloads, number of datagrams with data, whether it was uninterrupted)."""
         payloads: list[bytes] = []
-        datagram_count, consistent = 0, True
+        datagram_count = 0
+        consistent = True
         while True:
             has_data = False
             for sequence, message_type, flags, body in parse_messages(self._receive(), self._subject):

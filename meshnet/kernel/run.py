@@ -225,7 +225,9 @@ class ChildProcess:
                 pass  # the kernel has already reaped the child, which happens if SIGCHLD is ignored
             finally:
                 _close_all([fd for fd in (self._pidfd, *self._streams) if fd >= 0])
-                self._pid, self._pidfd, self._streams = 0, -1, []
+                self._pid = 0
+                self._pidfd = -1
+                self._streams = []
 
     def __enter__(self) -> ChildProcess:
         return self

@@ -130,7 +130,8 @@ def _is_alive(pid: int) -> bool:
 
 def main(arguments: list[str]) -> int:
     """Run the lab until SIGTERM and return the exit code. ``arguments`` is [prefix, JSON config]."""
-    prefix, config = arguments[0], json.loads(arguments[1])
+    prefix = arguments[0]
+    config = json.loads(arguments[1])
     os.setsid()  # detach from the terminal, so that Ctrl-C does not stop the lab
     try:
         with Testbed(_build_run(config), prefix=prefix, capture=False):

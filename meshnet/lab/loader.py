@@ -133,8 +133,10 @@ def parse_scenario(text: str, name: str) -> Scenario:
     try:
         fields = load_document(Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS)), text, name)
         about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
-        layout, overrides = fields.pop("topology", Layout()), fields.pop("variants", ())
-        problem_variant, fix_variant = fields.pop("problem_variant", ""), fields.pop("fix_variant", "")
+        layout = fields.pop("topology", Layout())
+        overrides = fields.pop("variants", ())
+        problem_variant = fields.pop("problem_variant", "")
+        fix_variant = fields.pop("fix_variant", "")
         base = Variant(**fields)
         variants = tuple(_build_variant(base, dict(variant_fields)) for variant_fields in overrides) or (base,)
         return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant)

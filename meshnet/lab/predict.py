@@ -92,7 +92,8 @@ def _predict_outcome(pod: Pod, flow: Flow, behaviour: SidecarBehaviour, family: 
 def _step_flow(run: Run, step: Step) -> Flow | None:
     """Return the flow for a step's connection, or None if its origin or target is not supported."""
     family = run.family
-    target, pod = address_to_int(ADDRESSES[step.target][family]), address_to_int(ADDRESSES["pod"][family])
+    target = address_to_int(ADDRESSES[step.target][family])
+    pod = address_to_int(ADDRESSES["pod"][family])
     if step.origin in NEIGHBOURS and step.target == "pod":
         source = address_to_int(ADDRESSES[step.origin][family])
         return Flow("in", family, "tcp", source, target, step.port, "eth0")

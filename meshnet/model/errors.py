@@ -64,7 +64,9 @@ class MeshnetError(Exception):
         if omitted_count > 0:
             noun = "problem" if omitted_count == 1 else "problems"
             self.problems += (f"{omitted_count} more {noun} not shown",)
-        self.hint, self.detail, self.outcome = hint, detail, ""
+        self.hint = hint
+        self.detail = detail
+        self.outcome = ""
 
     @property
     def message(self) -> str:
@@ -172,7 +174,8 @@ class CniError(MeshnetError):
 
     def __init__(self, code: int, message: str, detail: str = "", log: str = "") -> None:
         super().__init__(message, detail=detail)
-        self.code, self.log = code, log
+        self.code = code
+        self.log = log
 
     def __str__(self) -> str:
         return f"{self.message}: {self.detail}" if self.detail else self.message
@@ -204,7 +207,9 @@ class ConversationEnded(Exception):
 
     def __init__(self, summary: str, disposition: Disposition | None = None, client_address: int | None = None) -> None:
         super().__init__(summary)
-        self.summary, self.disposition, self.client_address = summary, disposition, client_address
+        self.summary = summary
+        self.disposition = disposition
+        self.client_address = client_address
 
 
 class NotAllowed(Exception):

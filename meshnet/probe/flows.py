@@ -197,7 +197,8 @@ class FlowGenerator:
 
     def sidecar(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows sent by the sidecar, under each uid, gid and mark that identifies it."""
-        outside, port = self.layout.main.remote_address[self.family], self._intercepted_port()
+        outside = self.layout.main.remote_address[self.family]
+        port = self._intercepted_port()
         passthrough = self.spec.passthrough.for_family(self.family).network  # 127.0.0.6 or ::6 by default
         for name, identity in self._sidecar_identities():
             to_outside = replace(self._app_flow(outside, self.unlisted_port), **identity)

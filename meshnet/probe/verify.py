@@ -373,7 +373,8 @@ class ProbeRun:
         A probe addressed to a proxy's own port reaches the proxy without a redirect, so it counts as "direct".
         """
         outcome = self._outcomes.get(index, "direct" if self._may_get_no_reply(index) else "dropped")
-        transport, port = self._probes[index].flow.transport, self._probes[index].flow.port
+        transport = self._probes[index].flow.transport
+        port = self._probes[index].flow.port
         is_listening_port = {
             "inbound-proxy": self._spec.inbound.port.covers(port),
             "outbound-proxy": (transport, port) in self._spec.outbound.listeners,

@@ -97,7 +97,8 @@ def render_create(ipset: SetText) -> str:
 
 def render_repair(old: SetText, new: SetText) -> str:
     """Return ``ipset restore`` input that turns ``old`` into ``new``. Rules are using the set, so it is not flushed."""
-    extra, missing = _expand_members(old) - _expand_members(new), _expand_members(new) - _expand_members(old)
+    extra = _expand_members(old) - _expand_members(new)
+    missing = _expand_members(new) - _expand_members(old)
     changes = [("del", member) for member in sorted(extra)] + [("add", member) for member in sorted(missing)]
     return "".join(f"{verb} {new.name} {_format_member(new, member)}\n" for verb, member in changes)
 

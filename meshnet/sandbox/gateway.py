@@ -153,7 +153,8 @@ class Gateway:
 
         Without this check, a program could reach a forbidden site that shares an IP address with an allowed one.
         """
-        rules, port = self._get_rules(), connection.destination.port
+        rules = self._get_rules()
+        port = connection.destination.port
         try:
             connection.server_name = name = parse_server_name(first_bytes)
         except (IncompleteHello, AmbiguousHello):

@@ -51,7 +51,8 @@ class _TlsStream:
 
     def __init__(self, raw: socket.socket, host: str) -> None:
         self._tcp_socket = raw
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = _context().wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         self._send_lock = asyncio.Lock()
         self._bytes_received = 0

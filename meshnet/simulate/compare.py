@@ -433,7 +433,8 @@ def _outcome(result: PacketResult) -> tuple[Any, ...]:
 
     If the packet was blocked, the tuple has a single item, such as ("dropped",).
     """
-    packet, connection = result.packet, result.packet.connection
+    packet = result.packet
+    connection = result.packet.connection
     is_blocked = result.end in ("dropped", "rejected", "unsent")
     if is_blocked:
         return (result.end,)

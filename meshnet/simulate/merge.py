@@ -60,7 +60,8 @@ def _merge_chain(rules: tuple[Rule, ...], min_length: int) -> Iterator[Rule]:
         )
         if rule_key is None or rule_key != run_key:
             yield from _merge_run(run, min_length)
-            run, run_key = [], rule_key
+            run = []
+            run_key = rule_key
         if varying_match is None:
             yield rule
         else:

@@ -270,7 +270,8 @@ def equivalence_classes(
             toggles[high + 1] = toggles.get(high + 1, 0) ^ (1 << index)
             candidates |= set(_boundary_values(low, high))
     points = sorted(toggles)
-    memberships, membership = [], 0
+    memberships = []
+    membership = 0
     for point in points:
         membership ^= toggles[point]
         memberships.append(membership)

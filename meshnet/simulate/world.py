@@ -42,7 +42,8 @@ def conntrack_state(packet: Packet) -> tuple[str, bool, str]:
 
     The NAT type is "DNAT", "SNAT", "DNATSNAT" if both apply, or "" if neither does.
     """
-    connection, nat_type = packet.connection, ""
+    connection = packet.connection
+    nat_type = ""
     if connection is not None:
         nat_type = "DNAT" if connection.destination_translated else ""
         nat_type += "SNAT" if connection.source_translated else ""

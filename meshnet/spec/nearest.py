@@ -32,10 +32,13 @@ def edit_distance(source: str, target: str) -> int:
     previous_row: list[int] = []
     row = list(range(len(target) + 1))
     for i, source_char in enumerate(source, 1):
-        two_rows_back, previous_row, row = previous_row, row, [i]
+        two_rows_back = previous_row
+        previous_row = row
+        row = [i]
         for j, target_char in enumerate(target, 1):
             substitution = previous_row[j - 1] + (source_char != target_char)
-            deletion, insertion = previous_row[j] + 1, row[j - 1] + 1
+            deletion = previous_row[j] + 1
+            insertion = row[j - 1] + 1
             edits = min(substitution, deletion, insertion)
             if i > 1 and j > 1 and source_char == target[j - 2] and source[i - 2] == target_char:
                 edits = min(edits, two_rows_back[j - 2] + 1)

@@ -48,7 +48,8 @@ class Port(Match):
         which holds 15 ports per clause. Each clause gets a separate rule. For a negated match, all clauses go into one
         rule, because the port must be in none of them.
         """
-        option, negation = OPTIONS[self.side], iptables_negation(self.negated)
+        option = OPTIONS[self.side]
+        negation = iptables_negation(self.negated)
         if name := context.ipset_name("bitmap:port", self.ranges):
             return [f"-m set {negation}--match-set {name} {'src' if self.side == 'source' else 'dst'}"]
         if len(self.ranges) == 1 and self.side != "either" and context.protocol in PROTOCOLS_WITH_PORTS:
