@@ -561,7 +561,7 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
         raise UnsupportedError([f"cannot trace: {warning}" for warning in active_rules.order_warnings], hint=hint)
     if for_tracing and active_rules.tables and active_rules.has_legacy_rules:
         raise UnsupportedError(
-            "cannot trace: the namespace has rules in both iptables-legacy and nftables",
+            "cannot trace a namespace that has rules in both iptables-legacy and nftables",
             hint="use `meshnet explain` to simulate the packet instead",
         )
     notes = (*active_rules.notes, *active_rules.order_warnings)

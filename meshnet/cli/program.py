@@ -106,7 +106,9 @@ def _load_spec(
             return result, {"intercepted": True}
         return result, {"intercepted": False, "reason": result.reason}
     if profile is not None:
-        raise meshnet.UsageError("--profile requires --pod", hint="set the profile field in the spec instead")
+        raise meshnet.UsageError(
+            "--profile requires --pod", hint="for a spec file, omit --profile and set 'profile' in the file"
+        )
     if dialect != "linkerd" and len(arguments) != 1:
         expected = f"{dialect} configuration file" if dialect else "spec file"
         actual = f"{len(arguments)} ({' '.join(arguments)})" if arguments else "none"

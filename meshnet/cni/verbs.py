@@ -78,7 +78,8 @@ def check(request: Request, config: Config, logger: Logger) -> str:
     with open_pod_netns(request.netns) as namespace:
         if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             raise CniError(
-                BAD_NAMESPACE, f"CNI_NETNS differs from the namespace that container {request.container} was set up in"
+                BAD_NAMESPACE,
+                f"container {request.container} was set up in a different namespace than CNI_NETNS ({request.netns})",
             )
         _reject_namespace_of_other_container(request, config, store, namespace)
         drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))

@@ -59,12 +59,12 @@ def all_scenarios() -> tuple[Scenario, ...]:
 def missing_conformance_notice() -> str:
     """Return a notice if the optional conformance test data is missing, otherwise "".
 
-    In CI the data is required, so UnsupportedError is raised instead.
+    Raises UnsupportedError if the data is missing in a CI job.
     """
     if conformance.scenarios():
         return ""
     directory = conformance.conformance_directory() / conformance.SUBDIRECTORY
-    text = f"skipping the conformance scenarios: {directory} not found"
+    text = f"cannot run the conformance scenarios: {directory} not found"
     if os.environ.get("CI") == "true":
         raise UnsupportedError([text], hint="set MESHNET_CONFORMANCE to the directory with the conformance files")
     return f"{text} (set MESHNET_CONFORMANCE to use another directory)"

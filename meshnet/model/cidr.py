@@ -87,7 +87,7 @@ def enclosing_cidr(family: Family, address: int, prefix: int) -> Cidr:
 def parse_address(text: object) -> tuple[Family, int]:
     """Parse an IPv4 or IPv6 address into (family, integer). Raises InvalidValue if it is malformed."""
     if not isinstance(text, str):
-        raise InvalidValue(f"invalid address ({text})", "use a string, such as 10.0.0.1 or 2001:db8::1")
+        raise InvalidValue(f"invalid address ({text})", 'use a quoted string, such as "10.0.0.1" or "2001:db8::1"')
     family: Family = 6 if ":" in text else 4
     address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
     if address is None:

@@ -98,8 +98,8 @@ class Settings:
                 )
         if self.segment_sizes and (len(self.segment_sizes) != 2 or min(self.segment_sizes) < TCP_MIN_MSS):
             raise InvalidValue(
-                f"invalid TCP segment sizes {list(self.segment_sizes)}",
-                f"use two sizes of at least {TCP_MIN_MSS} bytes, such as [1386, 1387]",
+                f"invalid segment_sizes {list(self.segment_sizes)}",
+                f"give an inbound and an outbound MSS, each at least {TCP_MIN_MSS} bytes, such as [1386, 1387]",
             )
 
     @property

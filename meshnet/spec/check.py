@@ -248,7 +248,10 @@ def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
                 message = f"{intercepted_range} overlaps {path}, so the proxy would connect to itself"
                 involved = ("outbound.loopbackPorts", path)
                 yield Conflict(
-                    f"outbound.loopbackPorts[{index}]", message, f"leave out {proxy_port}", involved=involved
+                    f"outbound.loopbackPorts[{index}]",
+                    message,
+                    f"remove {proxy_port} from outbound.loopbackPorts",
+                    involved=involved,
                 )
 
 

@@ -148,7 +148,7 @@ def parse_interface(text: str) -> str:
     if text == "lo" or (text.endswith("+") and "lo".startswith(text[:-1])):
         raise InvalidValue(
             f"name matches the loopback interface ({text})",
-            "use another interface; the sidecar forwards intercepted traffic over loopback",
+            "use another interface, because the sidecar needs lo to reach the application",
         )
     return text
 

@@ -25,7 +25,7 @@ def check_backends(rule_counts: Mapping[Family, Mapping[str, int]]) -> Iterator[
                 family=family,
                 summary=f"mesh rules are installed in more than one backend: {' and '.join(in_use)}",
                 details=(
-                    f"all rules are active ({breakdown}), and their order depends on which backend was loaded first",
+                    f"all of these rules are active ({breakdown}); their order depends on which backend loaded first",
                 ),
                 fix="move the rules to one backend with 'meshnet apply --backend NAME', "
                 "or delete meshnet's rules with 'meshnet remove'",

@@ -95,7 +95,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         (
             "outbound: {loopbackPorts: [80, 15000-15009]}\ninbound: {mode: none}\n",
             "3: outbound.loopbackPorts[1]: 15000-15009 overlaps outbound.port, so the proxy would connect to itself: "
-            "leave out 15001",
+            "remove 15001 from outbound.loopbackPorts",
         ),
         (
             "outbound: {otherwise: reject}\ninterfaces: {guest: [tap0]}\n",
