@@ -102,7 +102,8 @@ def _dispatch(settings: Settings) -> int:
     report = _apply(request, namespace_ref, output_format)
     code = EXIT_OK
     if settings.flag("run-validation") and not settings.flag("dry-run"):
-        report["validation"] = validation = _validate(request, namespace_ref, output_format)
+        validation = _validate(request, namespace_ref, output_format)
+        report["validation"] = validation
         code = EXIT_OK if validation["redirected"] else EXIT_VALIDATION_FAILED
     if output_format == "json":
         _print_json(report)

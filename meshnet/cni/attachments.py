@@ -134,7 +134,7 @@ class AttachmentStore:
     def others_in_namespace(self, device: int, inode: int, exclude: tuple[str, str, str]) -> list[Attachment]:
         """Return the attachments in the network namespace with this device and inode, except ``exclude``.
 
-        ``exclude`` is (network, container, interface). An empty network matches any network.
+        ``exclude`` is (network, container, interface). Pass "" as the network to match all networks.
         """
         records = []
         for network in _list_directory(self.directory):

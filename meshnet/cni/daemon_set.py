@@ -59,7 +59,7 @@ class DaemonSetWatch:
         if exists:
             self._existed = True
             self._deleted.clear()
-        elif self._existed:  # if it never existed, the configured name is wrong; that is not a deletion
+        elif self._existed:  # this check stops a misspelt DaemonSet name from looking like a deletion
             self._deleted.set()
 
     def _watch_forever(self) -> None:

@@ -32,7 +32,7 @@ def delete(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> N
         with Deadline("DEL", TIMEOUT_SECONDS, GRACE_SECONDS, give_up=lambda: os._exit(0)):
             _delete_and_log(environment, read_stdin)
     except BaseException:
-        return  # even the attempt to log an error failed or timed out
+        return  # logging itself failed or timed out, but DEL must still report success
 
 
 def _delete_and_log(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> None:

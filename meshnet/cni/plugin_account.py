@@ -38,8 +38,11 @@ class PluginAccount:
         log: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._api, self._namespace, self._name = api, namespace, name
-        self._log, self._last_problem = log, ""
+        self._api = api
+        self._namespace = namespace
+        self._name = name
+        self._log = log
+        self._last_problem = ""
         self._clock = clock
         self._renew_at: float | None = None
         self._temp_dir = tempfile.TemporaryDirectory(prefix="meshnet-account-")

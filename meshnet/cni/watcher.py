@@ -51,7 +51,8 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
 
     Raises UsageError if ``options.daemon_set`` is malformed or used outside a pod.
     """
-    account = daemon_set = None
+    account = None
+    daemon_set = None
     if options.daemon_set:
         api, namespace, name = _resolve_daemon_set(options.daemon_set)
         account = PluginAccount(api, namespace, name, log)

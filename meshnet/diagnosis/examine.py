@@ -98,7 +98,8 @@ def _build_diagnosis(
     merged: dict[object, Finding] = {}
     for finding in unique.values():
         key = (finding.kind, finding.summary, finding.details, finding.fix)
-        merged[key] = replace(finding, family=None) if key in merged else finding
+        affects_both_families = key in merged
+        merged[key] = replace(finding, family=None) if affects_both_families else finding
     ordered = sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))
     return Diagnosis(loaded_rules.name, tuple(ordered), tuple(notes), setup)
 

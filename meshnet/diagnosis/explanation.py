@@ -199,8 +199,11 @@ def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodS
         flows[localnet] = packet.flow(network)
         traces[localnet] = simulate_connection(pod, flows[localnet], sidecar)
     worst_first = sorted(localnet_values, key=lambda localnet: _result_rank(traces[localnet].disposition))
-    worst_localnet, best_localnet = worst_first[0], worst_first[-1]
-    flow, worst, best = flows[worst_localnet], traces[worst_localnet], traces[best_localnet]
+    worst_localnet = worst_first[0]
+    best_localnet = worst_first[-1]
+    flow = flows[worst_localnet]
+    worst = traces[worst_localnet]
+    best = traces[best_localnet]
     notes = [*_notes(loaded_rules, packet.family), sidecar_note]
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
         notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.summary}")

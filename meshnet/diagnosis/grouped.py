@@ -19,7 +19,7 @@ class FailureGroup:
     """Simulated connections that fail in the same way: one example (``flow``), and ``similar_count`` others.
 
     ``sysctl``: the setting that the example was simulated with, such as "route_localnet=1".
-    ``required_sysctl``: a setting without which the failure does not happen, or "".
+    ``required_sysctl``: the setting that triggers the failure, or "" if the connections fail with any setting.
     ``culprit``: the rule that causes the failure.
     """
 

@@ -80,7 +80,9 @@ class Packet:
         """Return this packet as a flow, filling in omitted addresses and the output interface from ``network``."""
         from meshnet.simulate.routing import Routing
 
-        family, direction, uid = self.family, self.direction, self.uid or 0
+        family = self.family
+        direction = self.direction
+        uid = self.uid or 0
         link = network.link(self.iface)
         interface_address = link.primary_address(family) if link is not None else None
         pod_address = interface_address or address_to_int(DEFAULT_POD[family])

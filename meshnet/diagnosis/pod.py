@@ -213,7 +213,8 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
 def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """Return the policy rules, local routes and extra loopback addresses for the simulated pod.
 
-    A spec defines all three. A saved rule set has no routing, so assume that each TPROXY mark is routed locally.
+    A spec defines all three. Saved rules include no routes, so assume the usual setup, in which packets marked by
+    TPROXY are delivered locally.
     """
     if loaded_rules.program is not None:
         program = loaded_rules.program

@@ -111,7 +111,9 @@ def _try_destroy(netlink: Netlink, name: str) -> bool:
 def _read_set(netlink: Netlink, name: str) -> SetText:
     """Read one set's type, family and members, which may span several messages."""
     request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
-    set_type, family, members = "", 0, []
+    set_type = ""
+    family = 0
+    members = []
     for body in netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False):
         attrs = parse_attributes(body, NFGENMSG_SIZE)
         if TYPE in attrs:

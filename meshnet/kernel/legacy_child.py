@@ -57,7 +57,7 @@ class Extensions:
         self._pack_cache: dict[tuple[Any, ...], PackedExtension] = {}
         self._argument_counts: dict[tuple[str, str], dict[str, int]] = {}
         self._text_cache: dict[tuple[Any, ...], str] = {}
-        self._stdout_offset = 0
+        self._stdout_offset = 0  # libxtables prints to stdout, which has been read back up to this offset
 
     def argument_counts(self, kind: str, name: str) -> dict[str, int]:
         """Map each option of an extension to the number of arguments it takes, or VARIADIC."""

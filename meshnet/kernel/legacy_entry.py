@@ -209,7 +209,8 @@ def _format_interface(name: bytes, mask: bytes) -> str:
     """Return the interface name, with ``+`` if the mask covers only a prefix, or "" for any interface."""
     if not mask[0]:
         return ""
-    unpadded, mask_length = name.split(b"\0")[0], mask.count(b"\xff")
+    unpadded = name.split(b"\0")[0]
+    mask_length = mask.count(b"\xff")
     if mask_length > len(unpadded):  # the mask includes the terminating NUL, so the whole name must match
         return unpadded.decode(errors="replace")
     return f"{unpadded[:mask_length].decode(errors='replace')}+"

@@ -56,7 +56,7 @@ def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
 
 
 def with_this_machine_as_node(facts: Facts) -> Facts:
-    """Return ``facts`` plus node addresses, assuming that this machine is the node. Used when there is no pod.
+    """Return a copy of ``facts`` with this machine's addresses as the node addresses.
 
     Addresses set in the environment take precedence. Raises SpecError if they are invalid.
     """

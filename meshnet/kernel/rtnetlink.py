@@ -223,10 +223,10 @@ def parse_route(family: Family, body: bytes) -> Route:
 
 
 def _route_as_request(body: bytes, flags: int, *, with_nexthop: bool) -> bytes:
-    """Convert a dumped route into the body of a request to add or delete it, without statistics and status flags.
+    """Convert a dumped route into the body of an add or delete request, by removing statistics and status flags.
 
-    ``with_nexthop`` means that the route uses a nexthop object (``ip nexthop``). The dump then also includes that
-    object's gateway and interface, which the kernel rejects in a request.
+    Set ``with_nexthop`` if the route uses a nexthop object (``ip nexthop``). The gateway and interface are then removed
+    too, because the kernel rejects them in combination with a nexthop object.
     """
     route_type = UNICAST if with_nexthop else body[RTM_TYPE_OFFSET]
     header = body[:RTM_TYPE_OFFSET] + bytes((route_type,)) + struct.pack("=I", flags & RTNH_F_ONLINK)

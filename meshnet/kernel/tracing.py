@@ -320,7 +320,8 @@ class Tracer:
         attrs = parse_attributes(body, NFGENMSG_SIZE)
         packet_id = 0
         if data := attrs.get(LOG_PAYLOAD, b""):
-            version, ihl = data[0] >> 4, data[0] & 0xF
+            version = data[0] >> 4
+            ihl = data[0] & 0xF  # the IPv4 header length, in 32-bit words
             header_size = IPV6_HEADER.size if version == 6 else 4 * ihl
             packet_id = self._assign_packet_id(data[:header_size], data[header_size:])
         prefix = decode_string(attrs.get(LOG_PREFIX, b""))

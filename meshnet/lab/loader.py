@@ -152,11 +152,14 @@ def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
     """
     step_overrides = {step.name: step for step in overrides.pop("outcomes", ())}
     variant = replace(base, **overrides)
-    steps = tuple(_with_expected_outcome(step, step_overrides.pop(step.name, step)) for step in variant.steps)
-    if step_overrides:
+    steps = []
+    for step in variant.steps:
+        override = step_overrides.pop(step.name, None)
+        steps.append(step if override is None else _with_expected_outcome(step, override))
+    if step_overrides:  # any that remain matched no step
         message = f"variant {variant.name}: 'outcomes' refers to an unknown step: {', '.join(step_overrides)}"
         raise InvalidValue(message, "use a name that is listed under 'steps'")
-    return replace(variant, steps=steps)
+    return replace(variant, steps=tuple(steps))
 
 
 def _with_expected_outcome(step: Step, override: Step) -> Step:

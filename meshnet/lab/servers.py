@@ -317,7 +317,7 @@ def is_listening(pid: int, port: int) -> bool:
 def _embedded_counts(child: Child) -> Counts:
     """Read the embedded proxy's connection counters."""
     stats = child.stats()
-    # "direct_refused" counts connections to the proxy's own port, which would also loop if forwarded.
+    # A connection to the proxy's own port ("direct_refused") counts as a loop: the proxy would forward it to itself.
     loops = stats["loops_refused"] + stats["direct_refused"]
     return Counts(stats["accepted_inbound"], stats["accepted_outbound"], loops, stats["upstream_failures"])
 
@@ -356,6 +356,6 @@ def _admin_get(child: Child, path: str) -> str:
             text = response.read().decode(errors="replace")
         except HTTPException as error:
             raise ToolError(f"no valid HTTP response from Envoy's admin interface ({type(error).__name__})") from error
-    if response.status != 200 and path != "/ready":
+    if response.status != 200 and path != "/ready":  # /ready returns 503 while Envoy is starting
         raise ToolError(f"Envoy's admin interface returned status {response.status} for {path}", detail=text[:400])
     return text

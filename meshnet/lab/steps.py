@@ -87,7 +87,7 @@ def _send_request(testbed: Testbed, step: Step) -> str:
         wait_until(lambda: len(testbed.access_log()) > log_length, seconds=2.0)
         logged = testbed.access_log()[log_length:]
         outcome = logged[0].split()[0] if logged else "nothing in the access log"
-    if not _is_address(outcome):
+    if not _is_address(outcome):  # the request failed, so record the pod's sockets for the report
         testbed.take_snapshot()
     return outcome
 

@@ -229,15 +229,16 @@ class _RedirectCheck:
         After REDIRECT this comes from conntrack. After TPROXY it is the socket's local address.
         """
         connection = self._stack.enter_context(listener.accept()[0])
-        level, sockaddr_size = (socket.SOL_IP, 16) if self._family == 4 else (socket.IPPROTO_IPV6, 28)
+        level = socket.SOL_IP if self._family == 4 else socket.IPPROTO_IPV6
+        sockaddr_size = 16 if self._family == 4 else 28
         try:
             sockaddr = connection.getsockopt(level, SO_ORIGINAL_DST, sockaddr_size)
         except OSError:
             local_address: tuple[str, int] = connection.getsockname()[:2]
             return local_address
-        offset, length = (4, 4) if self._family == 4 else (8, 16)  # the address in sockaddr_in or sockaddr_in6
+        address_bytes = sockaddr[4:8] if self._family == 4 else sockaddr[8:24]  # sin_addr or sin6_addr
         (port,) = struct.unpack_from("!H", sockaddr, 2)
-        return format_address(self._family, int.from_bytes(sockaddr[offset : offset + length], "big")), port
+        return format_address(self._family, int.from_bytes(address_bytes, "big")), port
 
     def _listen_if_free(self, port: int) -> list[socket.socket]:
         """Return a list with one listener on ``port``, or an empty list if the port is in use."""

@@ -249,9 +249,11 @@ class ProbeRun:
 
     def wait(self, progress: Callable[[int, int], None]) -> None:
         """Process replies until every probe has an outcome, or until the wait times out."""
-        idle_seconds, resent = 0.0, False
+        idle_seconds = 0.0
+        has_retransmitted = False
         while len(self._outcomes) < len(self._probes):
-            done_before, poll_start = len(self._outcomes), time.monotonic()
+            done_before = len(self._outcomes)
+            poll_start = time.monotonic()
             self._poll()
             # Count at most one poll interval, so that a pause on a busy machine doesn't cause a timeout.
             idle_seconds += min(time.monotonic() - poll_start, POLL_SECONDS)
@@ -263,8 +265,8 @@ class ProbeRun:
             )
             if idle_seconds > (SILENCE_TIMEOUT_SECONDS if no_reply_expected else REPLY_TIMEOUT_SECONDS):
                 return
-            if idle_seconds > RESEND_AFTER_SECONDS and not resent:
-                resent = True
+            if idle_seconds > RESEND_AFTER_SECONDS and not has_retransmitted:
+                has_retransmitted = True
                 for raw_socket, frame in (self._frames[index] for index in self._pending() if index in self._frames):
                     raw_socket.send(frame)
 

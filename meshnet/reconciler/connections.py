@@ -104,7 +104,7 @@ def draining_plan(plan: Plan) -> Plan:
     """Return a plan that keeps existing connections working, but no longer intercepts or rejects new ones.
 
     Each redirect becomes a RETURN rule that records the ports in its comment. TPROXY and REJECT rules are deleted.
-    Only "restorable" rules, those that meshnet could have generated, are kept.
+    Rules that meshnet doesn't recognise are also deleted, because writing them back would be unsafe.
     """
     return replace(
         plan,

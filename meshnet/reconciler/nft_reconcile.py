@@ -58,8 +58,8 @@ def _delete_steps(names: Iterable[str]) -> list[Step]:
 def _transitional_table(new: NftTable, old: NftTable | None) -> NftTable | None:
     """Return an intermediate table for switching from REDIRECT to TPROXY, or None if none is needed.
 
-    It combines the new table with the old nat chains. Without it, a packet in flight could escape interception: it
-    could pass mangle before the TPROXY rule is added, and reach nat after the REDIRECT rule is gone.
+    With a direct switch, a packet could pass mangle before TPROXY is added, then reach nat after REDIRECT is removed,
+    and so escape interception. The intermediate table prevents this by combining the new rules with the old nat chains.
     """
     if old is None or old.has_foreign_content:
         return None

@@ -85,20 +85,19 @@ def steps_for_empty_namespace(plan: Plan) -> tuple[Step, ...]:
 
 def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and observed routing, and return (add steps, delete steps, diff lines)."""
-    installed_counts = dict.fromkeys(observed.managed.routing, 0)
+    # Every installed entry counts as surplus until it is found in the plan.
+    surplus_counts = dict.fromkeys(observed.managed.routing, 0)
     for entry in observed.managed.routing:
-        installed_counts[entry] += 1
+        surplus_counts[entry] += 1
     missing = []
     for entry in sorted(plan.routing, key=_routing_order):
-        if installed_counts.get(entry):
-            installed_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
-        elif entry not in installed_counts and not _is_set_by_another_program(
-            entry, observed, managed=installed_counts
-        ):
+        if surplus_counts.get(entry):
+            surplus_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
+        elif entry not in surplus_counts and not _is_set_by_another_program(entry, observed, managed=surplus_counts):
             missing.append(entry)
-    surplus = [entry for entry, count in installed_counts.items() for _ in range(count)]
+    surplus = [entry for entry, count in surplus_counts.items() for _ in range(count)]
     surplus.sort(key=_routing_order, reverse=True)
-    # Both sides of the diff show an entry as the `ip ... add` command that creates it.
+    # The diff always shows an entry as an `ip ... add` command, even on "-" lines.
     differences = [f"+ {RoutingChange('add', entry)}" for entry in missing]
     differences += [f"- {RoutingChange('add', entry)}" for entry in surplus]
     old_route_keys = {_route_key(entry) for entry in surplus if isinstance(entry, Route)}

@@ -210,7 +210,7 @@ class Session:
         self.families: tuple[Family, ...] = (
             (4, 6) if self.backend == "nftables" else tuple(state.family for state in supported_states)
         )
-        self.kernel = self._create_host(family_states)
+        self.kernel = self._create_kernel_access(family_states)
         self.kernel.adopting = self._adopting
 
     def _preload_and_gather_facts(self) -> None:
@@ -224,7 +224,7 @@ class Session:
         if self._on_facts is not None:
             self._on_facts(self.facts)
 
-    def _create_host(self, family_states: tuple[FamilyState, ...]) -> KernelAccess:
+    def _create_kernel_access(self, family_states: tuple[FamilyState, ...]) -> KernelAccess:
         """Create the object that reads and writes the namespace's rules.
 
         Give it both iptables-nft and iptables-legacy where they work, because either may contain meshnet rules.

@@ -102,7 +102,7 @@ class _RuleRenderer:
     """Renders program rules, caching those whose text is the same for IPv4 and IPv6."""
 
     def __init__(self, sets: SetRegistry | None, traced: bool) -> None:
-        """``sets`` collects the ipsets, or is None to avoid them. ``traced`` adds a logging rule before each rule."""
+        """If ``sets`` is given, long lists become ipsets. ``traced`` adds a logging rule before each rule."""
         self._sets = sets
         self._traced = traced
         self._cache: dict[int, tuple[str, ...]] = {}

@@ -18,11 +18,11 @@ ELEMENTS_PER_LINE = 8
 def render_transaction(desired: Iterable[NftTable], current: Iterable[NftTable] = ()) -> str:
     """Return an nft script that atomically replaces the ``current`` tables with the ``desired`` ones.
 
-    An existing table is flushed and refilled. Recreating its base chains would let a few packets bypass both the old
-    and the new rules (about 1 in 10,000 connections in tests).
+    An existing table is normally flushed and refilled, because deleting and recreating it lets a few packets bypass the
+    rules (about 1 in 10,000 connections in tests).
 
-    If a table contains another tool's rules or objects, it is deleted and recreated instead, so that the script
-    never has to mention their untrusted names.
+    The exception is a table to which another tool has added rules or objects. Their names are untrusted and must stay
+    out of the script, so the whole table is deleted and recreated.
 
     Run the script from ``render_missing_sets`` before this one. Otherwise the new rules would briefly see empty sets.
     """

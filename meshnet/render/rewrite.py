@@ -68,7 +68,7 @@ def normalise_nft_rule(text: str, sets: Mapping[str, NftSet]) -> str:
 
     A rule with unrecognised syntax becomes a placeholder that never equals a rendered rule.
     """
-    placeholder = f"{UNRECOGNISED_MARKER} {printable(text)})"  # "(not written by meshnet: TEXT)"
+    placeholder = f"{UNRECOGNISED_MARKER} {printable(text)})"  # the marker includes the opening parenthesis
     families, rule = parse_nft_rule(text, sets)
     context = _NftContext(families[0] if len(families) == 1 else None, rule.matches, sets)
     try:

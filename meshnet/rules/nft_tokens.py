@@ -52,7 +52,7 @@ class NftTokens:
         return token
 
     def consume(self, token: str) -> bool:
-        """Skip the next token if it equals ``token``, and return whether it did."""
+        """If ``token`` comes next, skip it and return True. Otherwise return False."""
         if self.peek() != token:
             return False
         self.position += 1

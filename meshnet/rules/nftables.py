@@ -111,7 +111,7 @@ class _Parser:
         return tuple(tables.values())
 
     def _current_line(self) -> int:
-        """Return the line number of the current token. Only the text since the previous call is scanned."""
+        """Return the line number of the current token. Counting resumes where the previous call stopped."""
         index = min(self._position, len(self._tokens) - 1)
         end = self._tokens[index].start() if index >= 0 else 0
         self._line += self._text.count("\n", self._counted_offset, end)

@@ -113,7 +113,7 @@ class AccessRules:
             allow_rule = name_allow_rule or self.allow.match_address(family, numeric_address, port)
             if address_deny_rule is None and (allow_rule or not self.default_deny):
                 usable[address] = allow_rule
-            deny_rule = deny_rule or address_deny_rule
+            deny_rule = deny_rule or address_deny_rule  # keep the first, to report it if every address is refused
         if usable:
             allow_rule = next(iter(usable.values()))
             return Decision("allowed", allow_rule.label if allow_rule else "", tuple(usable))
@@ -216,7 +216,9 @@ def _parse_rule(entry: str, label: str) -> Rule:
     """Parse a ``HOST[:PORTS]`` entry into a rule that messages will show as ``label``."""
     if "://" in entry:
         raise InvalidValue("expected a host, not a URL", f"use HOST or HOST:PORT, {EXAMPLES}")
-    host, colon, ports = entry, "", ""
+    host = entry
+    colon = ""
+    ports = ""
     if entry.startswith("["):
         host, bracket, rest = entry[1:].partition("]")
         colon, ports = rest[:1], rest[1:]

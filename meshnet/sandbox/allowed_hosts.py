@@ -102,7 +102,7 @@ def _run_in_sandbox(function: pytest.Function, rules: AccessRules) -> tuple[dict
 def _supervise(function: pytest.Function, rules: AccessRules, outcome_fd: int, refusals_fd: int) -> NoReturn:
     """Run the sandbox and its proxy for one test, write the results to the two descriptors, and exit.
 
-    This runs in a forked child, because the pytest process may have threads.
+    This runs in a forked child, because setting up a sandbox needs a single-threaded process.
     """
     refused: list[str] = []
 

@@ -23,7 +23,7 @@ only after the proxy has been silent for this long."""
 
 
 async def open_tls_tunnel(proxy: socket.socket, host: str) -> socket.socket:
-    """Start TLS on the ``proxy`` socket, and return a plain socket whose data is sent through it.
+    """Start TLS on the ``proxy`` socket, and return a plain socket that forwards data over the TLS connection.
 
     Takes ownership of ``proxy`` on success. Raises ConnectionError if the handshake fails.
     """

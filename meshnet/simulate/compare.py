@@ -325,12 +325,12 @@ class Exploration:
             sample["destination"],
             sample["port"],
             interface,
-            sample["uid"] if is_outbound else None,
-            sample["gid"] if is_outbound else None,
-            sample["mark"],
-            sample["source_port"],
-            sample["groups"] if is_outbound else (),
-            sample["state"].name,
+            uid=sample["uid"] if is_outbound else None,
+            gid=sample["gid"] if is_outbound else None,
+            mark=sample["mark"],
+            source_port=sample["source_port"],
+            groups=sample["groups"] if is_outbound else (),
+            state=sample["state"].name,
             transparent=is_outbound,  # lets the sender use any source address
         )
 

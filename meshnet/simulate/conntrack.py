@@ -1,7 +1,7 @@
 """Simulated connection tracking (the kernel's nf_conntrack_core.c).
 
 Zones, directions, marks and states are modelled, but timeouts and TCP windows are not. A connection has one zone per
-direction. A caller can force a state, to simulate an ESTABLISHED packet without its handshake, for example.
+direction. ``force_state`` puts a packet in a state such as ESTABLISHED without simulating a handshake.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ class _Conversation:
                 raise ConversationEnded(
                     f"connection refused: the packet from {client.name} {result.reason}", "rejected"
                 )
-            case "left" | "forwarded" if client.sock is not None:  # a client in the pod connects to an external server
+            case "left" | "forwarded" if client.sock is not None:  # the SYN left the pod for an external server
                 return self._accept_remotely(result, client)
             case _:
                 raise ConversationEnded(f"the connection from {client.name} {result.reason}", trace.disposition)

@@ -187,7 +187,7 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
         port = first + (offset + step) % size
         if is_free(port):
             return port
-    return first + offset
+    return first + offset  # every port is in use
 
 
 def _set_up_snat(

@@ -67,11 +67,11 @@ class UnreachableRule:
 
 
 def find_unreachable_rules(rule_set: RuleSet, networks: Iterable[NetworkConfig]) -> tuple[UnreachableRule, ...]:
-    """Return the rules that no packet can reach, in rule order.
+    """Return the rules that no packet can reach, in rule order. Raises RulesError if the rules are invalid.
 
-    ``networks`` are the network configurations to try. Their sysctls are ignored. If every jump to a chain is
-    unreachable,
-    only the jumps are reported. Raises RulesError if the rules are invalid.
+    If a whole chain is unreachable, the result lists the rules that jump to the chain instead of the rules inside it.
+
+    ``networks`` are the network configurations to try. Their sysctls are ignored.
     """
     search = _Search(rule_set, [permissive_network(network) for network in networks])
     return tuple(sorted(search.run(), key=search.sort_key))
@@ -146,7 +146,7 @@ class _Search:
         """Find the blockers of each unreachable rule and yield the results.
 
         The first pass looks for blockers in the same chain, and needs only one simulation per chain. The second pass
-        searches more widely for each rule that still has no blocker.
+        handles the remaining rules one at a time, and also looks in other chains.
         """
         blockers: dict[RulePosition, set[RulePosition]] = {}
         for chain_key in dict.fromkeys(position.chain_key for position in unreachable):
@@ -282,7 +282,7 @@ class _Search:
 
     def _original_position(self, position: RulePosition) -> RulePosition:
         """Convert a position in the merged rule set to a position in the original."""
-        # Before merging, the rules were numbered 1, 2, 3 and so on. That number is stored in Rule.line.
+        # In the merged copy, ``line`` holds the rule's number in the original rule set, counting from 1.
         sequence_number = self._rules[position].line
         return self._original_positions[sequence_number - 1]
 

@@ -92,7 +92,7 @@ class RegionTracker:
     def _pin_connection_mark(self) -> None:
         """Narrow the region to the packets with the same connection mark as the sample.
 
-        A new connection has no mark yet, so the region is first split into new and existing connections.
+        Only existing connections can have a mark, so first separate existing, new and untracked traffic.
         """
         self.split("state", cache_key="existing", predicate=is_existing_connection)
         self.split("state", cache_key="tracked", predicate=is_tracked)

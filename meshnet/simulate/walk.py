@@ -357,7 +357,7 @@ class Pod:
         """Convert a simulation result to an immutable Trace."""
         packet, sock = result.packet, result.sock
         port = packet.port
-        # A socket without a peer is a listener.
+        # Check whether TPROXY handed the packet to a listening socket (``peer`` is None).
         if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
             port = packet.tproxy_socket.port  # TPROXY doesn't rewrite the packet, so report the listener's port
         disposition = self._disposition(result, port)

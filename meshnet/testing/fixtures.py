@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the ``--meshnet-backend`` and ``--meshnet-sidecar`` options."""
     group = parser.getgroup("meshnet")
-    backends, sidecars = ("iptables-nft", "iptables-legacy", "nftables"), ("auto", "envoy", "embedded")
+    backends = ("iptables-nft", "iptables-legacy", "nftables")
+    sidecars = ("auto", "envoy", "embedded")
     group.addoption(
         "--meshnet-backend",
         choices=backends,

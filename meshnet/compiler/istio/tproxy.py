@@ -61,7 +61,8 @@ def add_chains(draft: Draft) -> None:
 def intercept(draft: Draft, matches: list[Match], spec_field: str) -> None:
     """Intercept the matching packets.
 
-    Packets of established connections go to their existing socket. New connections go to the inbound listener.
+    The DIVERT chain handles established connections: it marks their packets for local delivery. The TPROXY chain sends
+    new connections to the inbound listener.
     """
     established = in_state("RELATED", "ESTABLISHED")
     draft.add(("mangle", INBOUND_CHAIN), "in.established", [*matches, established], Jump(DIVERT), spec_field)

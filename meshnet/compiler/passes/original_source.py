@@ -34,5 +34,5 @@ def add_mark_rules(draft: Draft) -> None:
     draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)
     reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
     draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, restore, spec_field)
-    # Without this rule, a non-root sidecar would be redirected to itself, as happens with istio-iptables.
+    # Skip the nat rules too, or they could redirect the sidecar's connection back to the sidecar.
     draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), spec_field)

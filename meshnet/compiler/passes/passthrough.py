@@ -1,4 +1,4 @@
-"""Rules for the passthrough address (127.0.0.6 or ::6), from which the sidecar connects to the application."""
+"""Rules for the passthrough address (127.0.0.6 or ::6), the source of the sidecar's connections to the application."""
 
 from __future__ import annotations
 

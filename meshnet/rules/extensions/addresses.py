@@ -56,7 +56,7 @@ class Address(Match):
     def _format_range(self, option: str, first: int, last: int, family: Family) -> str:
         """Format a range as a CIDR if possible, otherwise with ``-m iprange``.
 
-        Returns "" for a /0 that is not negated, because iptables-save omits it.
+        Returns "" if every address matches, because iptables-save omits ``-s 0.0.0.0/0``.
         """
         size = last - first + 1
         is_cidr = size > 0 and size.bit_count() == 1 and first % size == 0

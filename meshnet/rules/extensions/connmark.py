@@ -163,8 +163,8 @@ class RestoreMark(Target):
 def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConnectionMark], mask: int) -> int:
     """Return the mark value that the rule matches on, limited to the bits in ``mask``.
 
-    A rule that matches mark 0x539 can write the constant 0x539 instead of copying the mark. This matters because
-    copying part of a mark needs nft 1.1.2 and Linux 6.13.
+    Copying part of a mark needs nft 1.1.2 and Linux 6.13. To support older versions, "if the mark is 0x539, copy it" is
+    rendered as "if the mark is 0x539, set 0x539".
 
     Raises UnsupportedError unless the rule matches exactly one value.
     """

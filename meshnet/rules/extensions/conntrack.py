@@ -96,7 +96,8 @@ class _MatchingStates:
                     return False
             if not match.direction:
                 return True
-            if not tracked:  # the packet has no direction, so it can match only by state (xt_conntrack.c)
+            if not tracked:
+                # Untracked packets have no direction. They match only if they passed a state test above.
                 return bool(match.states)
             return is_reply == (match.direction == "REPLY")
 
@@ -137,7 +138,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 @parses_nft_match("ct direction")
 def direction_from_nft(tokens: NftTokens) -> Iterable[Match]:
-    negated, direction = tokens.parse_negation(), tokens.next()
+    negated = tokens.parse_negation()
+    direction = tokens.next()
     if direction not in ("original", "reply"):
         raise UnknownSyntax
     matches_replies = direction == ("original" if negated else "reply")

@@ -158,7 +158,8 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
     address_range = None
     if first:
         low = parse_ip(first.strip("[]"), family)
-        address_range = low, parse_ip(last.strip("[]"), family) if dash else low
+        high = parse_ip(last.strip("[]"), family) if dash else low
+        address_range = (low, high)
     port_range_text, slash, base_port_text = port_text.partition("/")
     base_port = parse_number(base_port_text, maximum=65535) if slash else None
     return Translate(kind, address_range, _parse_ports(port_range_text) if port_range_text else None, base_port, flags)

@@ -63,13 +63,14 @@ class Track(Target):
         The action does nothing if the packet already has a conntrack state or zone.
         """
         del simulator
-        original_zone, reply_zone = self.original_zone or 0, self.reply_zone or 0
+        original_zone = self.original_zone or 0
+        reply_zone = self.reply_zone or 0
         zones = (original_zone, reply_zone)
         zone_text = f"zone {original_zone}" if original_zone == reply_zone else f"zones {zones}"
         description = "notrack" if self.notrack else zone_text
 
         def act(packet: Packet) -> tuple[None, str]:
-            if self.overrides_notrack and packet.state == "UNTRACKED":
+            if self.overrides_notrack and packet.state == "UNTRACKED":  # nft's "ct zone set" undoes a notrack
                 packet.state = ""
             if packet.state or packet.zones is not None:
                 return NO_VERDICT, "already tracked"
