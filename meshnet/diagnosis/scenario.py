@@ -55,13 +55,13 @@ class Case:
     rules: str
     network: NetworkConfig
     client: int
-    behaviour: SidecarBehaviour
+    sidecar: SidecarBehaviour
     measured: tuple[Measurement, ...]
     about: str = ""
 
     def pod(self, rules: RuleSet, measurement: Measurement) -> Pod:
         """Return a simulated pod that has the same proxy uid and route_localnet value as the measured pod."""
-        sidecar = self.behaviour
+        sidecar = self.sidecar
         listeners = [Listener("application", "tcp", APPLICATION_PORT, family=4)]
         listeners += [
             Listener(
@@ -166,7 +166,7 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
     ``outcome`` is "loop", "reset" or the client address that the application sees. ``initiator`` is "client" or "pod",
     depending on whose connection produced that outcome.
     """
-    sidecar, pod = replace(case.behaviour, uid=measurement.proxy_uid), case.pod(rules, measurement)
+    sidecar, pod = replace(case.sidecar, uid=measurement.proxy_uid), case.pod(rules, measurement)
     _, eth0 = case.network.links
     pod_address = eth0.addresses[0].number
     from_client = simulate_connection(

@@ -133,7 +133,7 @@ class Tracer:
         self._selectors = {"prerouting": incoming, "output": outgoing}
         self._logger_path = f"/proc/sys/net/netfilter/nf_log/{PROTOCOL_FAMILY[family]}"
         self.packets: dict[int, tuple[str, str]] = {}
-        self._original_nf_log_backend = ""
+        self._original_nf_logger = ""
         self._rule_numbers: RuleNumbers = {}  # covers all tables, not only inet; filled in by __enter__
         self._legacy_rule_counts: dict[tuple[str, str], int] = {}
         self._trace_socket: Socket | None = None
@@ -144,7 +144,7 @@ class Tracer:
             self._trace_socket = self._open_trace_socket()
             self._rule_numbers = {**self._read_rule_numbers(), **self._inet_rule_numbers}
             self._legacy_rule_counts = self._count_legacy_rules()
-            self._original_nf_log_backend = self._read_original_nf_log_backend()
+            self._original_nf_logger = self._read_original_nf_logger()
             self._install_table()
             self._log_socket = self._open_log_socket()
         except BaseException:
@@ -210,7 +210,7 @@ class Tracer:
                 counts[table, chain] = counts.get((table, chain), 0) + 1
         return counts
 
-    def _read_original_nf_log_backend(self) -> str:
+    def _read_original_nf_logger(self) -> str:
         """Return the netfilter logger to restore after tracing, or "" if the setting is unavailable.
 
         An earlier trace may have been killed before restoring the logger. Each trace therefore saves the logger's name
@@ -245,11 +245,11 @@ class Tracer:
                     f"cannot read the kernel's packet log: {os.strerror(code)}",
                     hint="stop any other trace that is running in this namespace",
                 )
-        if self._original_nf_log_backend:  # empty if the nf_log sysctl, which selects the logger, is unavailable
-            self._set_nf_log_backend(NETLINK_LOGGER)
+        if self._original_nf_logger:  # empty if the nf_log sysctl, which selects the logger, is unavailable
+            self._set_nf_logger(NETLINK_LOGGER)
         return sock
 
-    def _set_nf_log_backend(self, logger: str) -> None:
+    def _set_nf_logger(self, logger: str) -> None:
         with contextlib.suppress(OSError), open(self._logger_path, "w", encoding="ascii") as file:
             file.write(logger)
 
@@ -261,9 +261,9 @@ class Tracer:
             for hook, selector in self._selectors.items()
             if selector is not None
         )
-        if self._original_nf_log_backend:
+        if self._original_nf_logger:
             # Store the original nf_log sysctl value in a chain name, so that it can be restored after a crash.
-            chains += f" chain {SAVED_LOGGER_PREFIX}{self._original_nf_log_backend} {{ }}\n"
+            chains += f" chain {SAVED_LOGGER_PREFIX}{self._original_nf_logger} {{ }}\n"
         name = f"{family} {TABLE_NAME}"
         result = run(["nft", "-f", "-"], text=f"add table {name}\ndelete table {name}\ntable {name} {{\n{chains}}}\n")
         if not result.ok:
@@ -279,9 +279,9 @@ class Tracer:
         if find_program("nft") is not None:
             # Adding the table first makes the deletion succeed even if it does not exist.
             run(["nft", "-f", "-"], text=f"add table {family} {TABLE_NAME}\ndelete table {family} {TABLE_NAME}\n")
-        if self._original_nf_log_backend:
-            self._set_nf_log_backend(self._original_nf_log_backend)
-            self._original_nf_log_backend = ""
+        if self._original_nf_logger:
+            self._set_nf_logger(self._original_nf_logger)
+            self._original_nf_logger = ""
 
     def _parse_trace_event(self, message_type: int, body: bytes) -> Event | None:
         """Parse an nftables trace event that reports a matching rule or a chain policy.

@@ -93,7 +93,7 @@ def measurements():
 def test_findings_match_measurements(param) -> None:
     """A measured "loop" is reported as a loop and a "reset" as a lost reply. Working cases have no findings."""
     case, measured = param
-    behaviour = replace(case.behaviour, uid=measured.proxy_uid)
+    behaviour = replace(case.sidecar, uid=measured.proxy_uid)
     loopback, eth0 = case.network.links
     links = (loopback, replace(eth0, route_localnet=bool(measured.route_localnet)))
     network = replace(case.network, links=links, assume_listeners=True)

@@ -48,13 +48,13 @@ def test_complete_case():
     (measured,), (lookup,) = case.measured, case.network.policy_rules
     assert (case.client, case.network.links[1].addresses[0].prefix) == (parse_address("10.0.0.2")[1], 24)
     assert (lookup.mark, lookup.table) == (Mark(0x539, 0xFFF), 77)
-    assert (case.behaviour.gid, case.behaviour.uses_client_address, case.behaviour.mark, case.behaviour.connect_to) == (
+    assert (case.sidecar.gid, case.sidecar.uses_client_address, case.sidecar.mark, case.sidecar.connect_to) == (
         9,
         True,
         1337,
         None,
     )
-    assert case.behaviour.bind == parse_address("127.0.0.6")[1]
+    assert case.sidecar.bind == parse_address("127.0.0.6")[1]
     assert (measured.proxy_uid, measured.route_localnet, measured.outcome) == (7, 1, "loop")
 
 
@@ -64,7 +64,7 @@ def test_defaults():
     ]
     assert parse_case({"policy_routing": False}).network.policy_rules == ()
     plain = PROXY | {"bind": None, "original_src_mark": None, "dials": "127.0.0.1:8080"}
-    behaviour = parse_case({"proxy": plain}).behaviour
+    behaviour = parse_case({"proxy": plain}).sidecar
     assert (behaviour.bind, behaviour.mark, behaviour.connect_to) == (None, 0, (0x7F000001, 8080))
 
 
