@@ -97,7 +97,7 @@ def remove_entry(text: str) -> str:
     meshnet_indexes = [index for index, plugin in enumerate(plugins) if plugin.data["type"] == PLUGIN_TYPE]
     if len(meshnet_indexes) == len(plugins):
         raise NotReady(
-            f"{PLUGIN_TYPE} is the only plugin in the list: it must follow a plugin that creates the interface"
+            f"{PLUGIN_TYPE} is the only plugin in this CNI network, but another plugin must first create the interface"
         )
     first_other_plugin = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
     # Cut the entries that follow another plugin. Start at the end, so that the earlier offsets stay valid.

@@ -144,5 +144,7 @@ def _parse_member(body: bytes) -> tuple[int, int]:
 def _check_restore(result: CommandResult) -> None:
     if not result.ok:
         raise ToolError(
-            "ipset restore failed", hint="check that the kernel has the ip_set_hash_net module", detail=result.err
+            "ipset restore failed",
+            hint="the kernel may lack ipset support; try `modprobe ip_set_hash_net`",
+            detail=result.err,
         )

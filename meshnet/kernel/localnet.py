@@ -11,7 +11,7 @@ PATH = f"/proc/sys/{NAME.replace('.', '/')}"
 
 HINT = (
     f"add the sysctl to the pod's spec.securityContext.sysctls: [{{name: {NAME}, value: '1'}}]\n"
-    f"start the kubelet with --allowed-unsafe-sysctls={NAME}"
+    f"also allow that sysctl on the node: start the kubelet with --allowed-unsafe-sysctls={NAME}"
 )
 
 

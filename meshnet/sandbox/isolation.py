@@ -67,7 +67,7 @@ def namespace_error(error: OSError | MeshnetError) -> UnsupportedError:
             if _read(f"/proc/sys/{name.replace('.', '/')}").strip() == blocking_value:
                 blocking_sysctls.append((name, blocking_value, suggested_value))
     user = os.environ.get("USER") or os.getuid()
-    sudo_hint = f"run it as root: sudo meshnet run --user {user} -- COMMAND"
+    sudo_hint = f"run meshnet as root: sudo meshnet run --user {user} -- COMMAND"
     if not blocking_sysctls:
         reason = error.strerror if isinstance(error, OSError) else error.message
         return UnsupportedError(

@@ -97,7 +97,7 @@ class ClientAddressReader:
                     if len(peeked) == len(data):  # the application sent data, or one side closed
                         if _has_data(connection.upstream):
                             return
-                        raise NotAllowed("connection closed before the client address header was complete")
+                        raise NotAllowed("connection closed in the middle of the PROXY or HTTP header")
                     data = peeked
 
     async def _read_proxy_header(self, client: socket.socket) -> Endpoint | None:
@@ -154,7 +154,7 @@ async def _peek_and_parse(
             peeked = await _peek_more(client, previous_size=len(data))
             if len(peeked) == len(data):
                 if data:
-                    raise NotAllowed("connection closed before the client address header was complete")
+                    raise NotAllowed("connection closed in the middle of the PROXY or HTTP header")
                 return None
             data = peeked
     return result

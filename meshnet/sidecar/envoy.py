@@ -96,7 +96,7 @@ class EnvoyOptions:
             missing = next((port for port in range(ports.first, ports.last + 1) if port not in declared_ports), None)
             if missing is not None:
                 raise InvalidValue(
-                    f"port {missing} is missing from --http and --tcp, but the spec forwards it to localhost "
+                    f"port {missing} must be declared as HTTP or TCP, because the spec forwards it to localhost "
                     "(inbound.connectTo: loopback)",
                     f"add --tcp {missing} or --http {missing}, and do the same for every port in inbound.ports",
                 )

@@ -139,7 +139,7 @@ def test_tcp_health_check_has_no_client_address() -> None:
     exchange = Exchange("proxy-protocol", BALANCER, [], closed=True)
     assert exchange.run() == (None, b"")
     assert (exchange.ledger.headers_refused, exchange.ledger.without_client_address) == (0, 1)
-    with pytest.raises(NotAllowed, match="closed before the client address header was complete"):
+    with pytest.raises(NotAllowed, match="closed in the middle of the PROXY or HTTP header"):
         Exchange("proxy-protocol", BALANCER, [HEADER[:9]], closed=True).run()
 
 
