@@ -565,9 +565,9 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
             hint="use `meshnet explain` to simulate the packet instead",
         )
     notes = (*active_rules.notes, *active_rules.order_warnings)
-    return LoadedRules(
-        str(namespace.ref), active_rules.rules, notes=notes, network=read_network_config(namespace)
-    ), active_rules
+    network = read_network_config(namespace)
+    loaded_rules = LoadedRules(str(namespace.ref), active_rules.rules, notes=notes, network=network)
+    return loaded_rules, active_rules
 
 
 def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:

@@ -32,12 +32,12 @@ def run_in_child(description: str, action: Callable[[], list[str]], memory_bytes
     The child inherits the current deadline. The parent's deadline is extended, to give the child time to roll back.
     ``description`` names the action in error messages. Raises CniError if the action fails or exceeds a limit.
     """
-    seconds_before_extension = extend_deadline()
-    seconds = seconds_before_extension or DEFAULT_TIMEOUT_SECONDS
+    seconds_left = extend_deadline()  # the time left before the extension, or 0 if there is no deadline
+    child_timeout = seconds_left or DEFAULT_TIMEOUT_SECONDS
 
     def child_main(stdout_fd: int, _stderr_fd: int) -> NoReturn:
         """Run the action in the child, write its outcome to ``stdout_fd`` as JSON, and exit."""
-        unwritten = memoryview(encode(_run_with_limits(description, action, seconds, memory_bytes)).encode())
+        unwritten = memoryview(encode(_run_with_limits(description, action, child_timeout, memory_bytes)).encode())
         while unwritten:
             unwritten = unwritten[os.write(stdout_fd, unwritten) :]
         os._exit(0)

@@ -124,7 +124,7 @@ class Plan:
     def steps(self) -> tuple[StepPreview, ...]:
         """A preview of each step that would be executed."""
         if self.blocker and not self.entry_steps:
-            return ()
+            return ()  # a blocked plan leaves the support files unchanged
         steps = (*self.support_steps, *self.entry_steps)
         return tuple(StepPreview(step.path, step.description, format_diff(step)) for step in steps)
 

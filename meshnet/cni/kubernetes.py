@@ -237,7 +237,8 @@ class Api:
                 except ApiError as error:
                     problem = f"{error.status} {error}"
                     # Retry 401 because the token may just have been rotated, and 404 because the API's cache may lag.
-                    if error.status not in (401, 404, 408, 429) and error.status < 500:
+                    should_retry = error.status in (401, 404, 408, 429) or error.status >= 500
+                    if not should_retry:
                         raise CniError(
                             TRY_LATER, f"the Kubernetes API rejected the request for {subject}", problem
                         ) from None

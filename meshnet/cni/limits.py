@@ -33,8 +33,8 @@ class Deadline:
     It uses up to three SIGALRM signals, ``grace_seconds`` apart. The first interrupts the body, which then rolls back
     its changes. The second interrupts the rollback. The third calls ``give_up``, which should exit the process.
 
-    Deadlines can be nested. An outer deadline cannot fire until the inner one has ended. ``description`` names the
-    operation in the error message.
+    ``description`` names the operation in the error message. A process has only one such timer, so a nested Deadline
+    takes over the timer and restores the outer deadline on exit.
     """
 
     def __init__(

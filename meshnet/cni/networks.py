@@ -117,7 +117,7 @@ def _container_depends_on_plugin(root: str, cached: CachedResult) -> bool:
     paths = [root + path.removeprefix("/var") for path in cached.netns_paths]
     has_containerd_netns = any(os.path.basename(path).startswith("cni-") for path in paths)
     if has_containerd_netns and "K8S_POD_NAMESPACE" in cached.cni_args:
-        return False  # containerd ignores the cached configuration
+        return False  # containerd calls only the plugins that are still configured when the container stops
     try:
         uses_plugin = f'"{PLUGIN_TYPE}"'.encode() in base64.b64decode(cached.config_base64)
     except ValueError:

@@ -141,9 +141,9 @@ def _expected_spec(request: Request, config: Config, record: Attachment | None) 
 def _reject_namespace_of_other_container(
     request: Request, config: Config, store: AttachmentStore, namespace: Namespace
 ) -> None:
-    """Raise CniError if the network namespace is recorded for a different container.
+    """Raise CniError if the plugin has already set up this network namespace for a different container.
 
-    The kernel reuses inode numbers, so both the inode and the path have to match.
+    Namespaces are compared by both inode and path, because the kernel reuses inode numbers.
     """
     key = (config.network, request.container, request.interface)
     for other in store.others_in_namespace(namespace.device, namespace.inode, exclude=key):

@@ -184,8 +184,8 @@ class Watcher:
         self._last_problem = ""
         if wrote_config:
             self._record_write(now)
-        # After a write, check again at the next poll. Taking a new fingerprint here instead could hide a change that
-        # another program has just made.
+        # After a write, clear the fingerprint to force a full check at the next poll. Another program may already
+        # have changed the files again.
         self._last_fingerprint = None if wrote_config else fingerprint
         return True
 

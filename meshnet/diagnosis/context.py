@@ -23,8 +23,7 @@ class CheckContext:
     """Everything a check needs to simulate traffic through one family's rules.
 
     ``networks``: the network configurations to simulate, as (label, configuration) pairs. A running pod has one, with
-    an
-    empty label. Rules from a file usually have two, labelled "route_localnet=0" and "route_localnet=1".
+    an empty label. Rules from a file usually have two, labelled "route_localnet=0" and "route_localnet=1".
     ``sidecars``: one entry for each uid and gid that the sidecar may run as.
     ``has_made_up_addresses``: true for rules from a file, where the pod's real addresses are unknown.
     ``loaded_rules``: the spec, file or namespace that the rules came from.

@@ -160,7 +160,7 @@ def sidecar_behaviour(
             )
         case "loopback":
             sidecar = replace(sidecar, connect_to=loopback_endpoint)
-    # On an inbound packet, --uid and --gid describe the sidecar.
+    # An inbound packet has no socket owner, so a uid or gid given for the packet is used for the sidecar instead.
     inbound_packet = packet if packet.direction == "in" else Packet()
     overrides = {
         "uid": inbound_packet.uid if settings.sidecar_uid is None else settings.sidecar_uid,

@@ -142,8 +142,8 @@ def _change_error(change: RoutingChange, code: int) -> ToolError:
 def _parse_deleted(family: Family, entry_type: int, body: bytes) -> PolicyRule | Route | None:
     """Parse the copy of a policy rule or route that the kernel sends back after deleting it.
 
-    ``entry_type`` is the netlink message type that creates such an entry, such as NEW_RULE. Returns None for an address
-    or an empty ``body``.
+    ``entry_type`` is NEW_RULE for a policy rule, NEW_ROUTE for a route and NEW_ADDRESS for an address. Returns None for
+    an address, or if ``body`` is empty.
     """
     if not body or entry_type == NEW_ADDRESS:
         return None

@@ -198,7 +198,7 @@ class Tracer:
     def _count_legacy_rules(self) -> dict[tuple[str, str], int]:
         """Return the number of rules in each legacy chain, keyed by (table, chain).
 
-        For a chain with N rules, the netfilter log reports the chain's policy as rule N + 1.
+        The counts are needed to recognise a chain's policy in the log: after N rules, it appears as rule N + 1.
         """
         counts: dict[tuple[str, str], int] = {}
         table = ""

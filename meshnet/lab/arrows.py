@@ -195,14 +195,13 @@ class _ArrowBuilder:
             return SIDECAR if self._intercepts_outbound else APPLICATION
         if syn.destination_port == OUTBOUND_PORT or not self._traits.has_sidecar:
             return APPLICATION
+        # Both the sidecar and the application send on lo, so tell them apart by source address.
         application_addresses = list(ADDRESSES["pod"].values())
         if not self._traits.connects_to_loopback:
             application_addresses += ADDRESSES["loopback"].values()
-        return (
-            APPLICATION
-            if syn.source in application_addresses and not self._is_proxied_for_local_client(syn)
-            else SIDECAR
-        )
+        if syn.source not in application_addresses:
+            return SIDECAR
+        return SIDECAR if self._is_proxied_for_local_client(syn) else APPLICATION
 
     def _is_proxied_for_local_client(self, syn: Segment) -> bool:
         """Return whether the sidecar sent ``syn`` on behalf of a client inside the pod, using that client's address.

@@ -45,8 +45,8 @@ class Frame:
 class Capture:
     """Captures packets on a namespace's interfaces from the moment it is created. Requires CAP_NET_RAW.
 
-    Create it well before the first packet of interest. The kernel enables timestamps asynchronously (netstamp_work in
-    net/core/dev.c), and until then packets are stamped when they are read.
+    Create it well before the first packet of interest. The kernel takes a moment to turn on timestamping (netstamp_work
+    in net/core/dev.c), so the earliest packets may get inaccurate timestamps.
     """
 
     def __init__(self, namespace: Namespace, interfaces: tuple[str, ...]) -> None:

@@ -86,9 +86,10 @@ class MeshnetError(Exception):
 
     def lines(self, *, with_detail: bool = True) -> list[str]:
         """Return the lines to print: the problems, the tool's output (if ``with_detail``) and the next steps."""
-        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable  # tool output can echo untrusted names
+        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 
         output = self.detail.strip().expandtabs().splitlines()[:MAX_TOOL_OUTPUT_LINES] if with_detail else []
+        # Escape control characters, because the tool's output can contain untrusted text.
         output_lines = [f"  output: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
         steps = [f"  next: {step}" for step in self.hint.splitlines()]
         return [*self.problems[:-1], self.problems[-1] + self.outcome, *output_lines, *steps]

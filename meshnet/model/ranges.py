@@ -21,8 +21,8 @@ NAME_BYTES = 16
 def merge_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Sort ranges and merge those that overlap or are adjacent.
 
-    For example, 1-5 and 6-9 become 1-9. The kernel rejects overlapping ranges, and merging adjacent ones gives equal
-    sets the same representation.
+    For example, 1-5 and 6-9 become 1-9. Overlaps must be merged because the kernel rejects them. Adjacent ranges are
+    merged so that results can be compared with ``==``.
     """
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):

@@ -218,7 +218,7 @@ class _RedirectCheck:
                 if error_code := client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     raise ToolError(f"cannot connect to {self._endpoint(port)}: {os.strerror(error_code)}")
         try:
-            client.getpeername()
+            client.getpeername()  # succeeds only if the client is connected
         except OSError:
             return None
         return client

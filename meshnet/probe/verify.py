@@ -377,12 +377,12 @@ class ProbeRun:
         outcome = self._outcomes.get(index, "direct" if self._may_get_no_reply(index) else "dropped")
         transport = self._probes[index].flow.transport
         port = self._probes[index].flow.port
-        is_listening_port = {
+        proxy_listens_on_port = {
             "inbound-proxy": self._spec.inbound.port.covers(port),
             "outbound-proxy": (transport, port) in self._spec.outbound.listeners,
             "dns-proxy": port == self._spec.dns.port,
         }
-        was_sent_to_proxy_port = is_listening_port.get(outcome, False)
+        was_sent_to_proxy_port = proxy_listens_on_port.get(outcome, False)
         return "direct" if was_sent_to_proxy_port else outcome
 
     def close(self) -> None:

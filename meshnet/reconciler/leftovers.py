@@ -116,8 +116,10 @@ def _find_policy_rules(
 ) -> list[PolicyRule]:
     """Return the fwmark policy rules that istio-iptables added, including duplicates from repeated runs.
 
-    A rule is recognised by a mark that Istio's chains use. If Istio's routing table still contains its local route
-    (``has_istio_route``), rules that point to that table count too. This works even after the chains were deleted.
+    A rule counts as Istio's in either of these cases:
+
+    - It matches one of Istio's inbound marks.
+    - It points to Istio's routing table, and that table still contains Istio's local route (``has_istio_route``).
     """
     fwmark_rules = [
         (rule, rule.mark.number)

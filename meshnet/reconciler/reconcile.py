@@ -209,7 +209,7 @@ def _table_order(planned_nat: TableText | None = None, *, plan_has_filter: bool 
     # Write the table that will intercept inbound traffic first, before the old interception rules are removed.
     nat_intercepts = planned_nat is not None and _intercepts_inbound(planned_nat)
     tables: tuple[TableName, ...] = ("nat", "raw", "mangle") if nat_intercepts else ("mangle", "raw", "nat")
-    # The nat rules rely on the filter rules to reject connections, so add filter rules first and remove them last.
+    # The filter rules reject forbidden connections, so they must be the first to be added and the last to be removed.
     return ("filter", *tables) if plan_has_filter else (*tables, "filter")
 
 

@@ -215,7 +215,7 @@ class _Parser:
                     raise RuleSyntaxError(f"duplicate chain {chain.name}")
                 chains[chain.name] = chain
             elif keyword == "set":
-                set_or_name = self._parse_set()
+                set_or_name = self._parse_set()  # only the name if the set is unsupported
                 if isinstance(set_or_name, NftSet):
                     sets.append(set_or_name)
                 else:

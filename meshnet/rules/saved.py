@@ -182,8 +182,8 @@ def _parse_rule(line: str) -> SavedRule | None:
     counters, _, rest = line.partition(" -A ")
     if not _is_counter_pair(counters):
         return None
-    # An attacker could hide a line break and a fake rule in a chain's name. iptables-save prints counters after each
-    # chain name, so reject any line that ends with counters.
+    # A chain is declared as ":NAME - [0:0]". A malicious NAME could contain a line break followed by a fake rule.
+    # Such a line still ends with the declaration's "[0:0]", so reject lines that end with counters.
     if line.endswith("]") and _is_counter_pair(line.rsplit(" ", 1)[-1]):
         return None
     chain, _, rule_text = rest.partition(" ")

@@ -86,7 +86,7 @@ class AccessRules:
         return Decision("allowed", allow_rule.label if allow_rule else "")
 
     def may_allow(self, name: str) -> bool:
-        """Return whether ``name`` might be allowed on at least one port. If not, it must not be looked up in DNS."""
+        """Return whether host ``name`` might be allowed on at least one port. Only such names may be sent to DNS."""
         if self.deny.match_name(name, port=None):  # denied on all ports
             return False
         # If any CIDR is allowed, the name might resolve to an address in that CIDR.

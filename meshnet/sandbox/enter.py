@@ -111,7 +111,8 @@ class SandboxNetwork:
     def _open_egress_sockets(self) -> None:
         """Open the TCP, DNS and UDP listeners through which traffic leaves the sandbox.
 
-        Also open netlink sockets for finding a connection's process and a datagram's original destination.
+        Also open two netlink sockets. "sock_diag" helps to find the process that opened a connection, and "conntrack"
+        finds the original destination of a UDP datagram.
         """
         self.sockets.append(("sock_diag", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)))
         if self._sandbox.udp:
@@ -143,7 +144,7 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
     isolation.unshare_namespaces()
     try:
         _map_ids(sandbox, channel)
-        # The nft subprocess needs CAP_NET_ADMIN. Unless it runs as root, it inherits only ambient capabilities.
+        # Make CAP_NET_ADMIN ambient, so that the nft subprocess inherits it even as a non-root user.
         set_ambient_capabilities((CAP_NET_ADMIN,), keep_until_exec=ALL_CAPABILITIES)
         network = SandboxNetwork(sandbox)
         network.set_up()

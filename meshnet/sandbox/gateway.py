@@ -156,11 +156,12 @@ class Gateway:
         rules = self._get_rules()
         port = connection.destination.port
         try:
-            connection.server_name = name = parse_server_name(first_bytes)
+            name = parse_server_name(first_bytes)
         except (IncompleteHello, AmbiguousHello):
             if rules.allow.is_empty() and rules.deny.is_empty():
                 return
             raise NotAllowed("cannot check the TLS server name: incomplete or malformed ClientHello") from None
+        connection.server_name = name
         if name is None or name == connection.host:
             return
         decision = rules.check_host(name, port)

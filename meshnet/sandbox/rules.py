@@ -52,7 +52,7 @@ def choose_backend() -> Backend:
 def apply_rules(spec: Spec, backend: Backend) -> None:
     """Load a spec's rules into the current network namespace. Raises MeshnetError on failure.
 
-    The namespace is new and unused, so there are no connections to protect and nothing to roll back.
+    Changes are not rolled back on failure, because the sandbox's namespace is then discarded.
     """
     from meshnet.compiler.pipeline import compile_spec
     from meshnet.reconciler.host import KernelAccess

@@ -48,7 +48,7 @@ def open_listeners(settings: Settings) -> list[Listener]:
         for family in settings.families:
             for direction, port in ports:
                 host = LOOPBACK[family] if direction == "outbound" and not settings.guests else ""
-                # In TPROXY mode the outbound listener is transparent too, because guest traffic arrives via TPROXY.
+                # In TPROXY mode, all listeners get IP_TRANSPARENT. The outbound one needs it to accept guest traffic.
                 sock = create_listener(
                     family, port, host, transparent=settings.transparent, mss=mss_by_direction.get(direction)
                 )

@@ -79,7 +79,7 @@ class DirectConnector:
     async def connect(self, connection: Connection) -> socket.socket:
         """Return the upstream socket once it is connected. Raises OSError on failure."""
         connected = False
-        if connection.upstream is None:  # the proxy may already have called start_connect
+        if connection.upstream is None:  # start_connect has not been called yet
             connected = self.start_connect(connection)
         assert connection.upstream is not None and connection.upstream_flow is not None
         if not connected:

@@ -294,7 +294,7 @@ class Exploration:
         has_assumption = (
             sample["socket"] != space.NO_SOCKET
             or not sample.get("listener", True)
-            or any(sample[name] for name in self._opaque_matches)  # such as "-m limit matches"
+            or any(sample[name] for name in self._opaque_matches)  # assumes that a match such as -m limit succeeds
         )
         return list(self._watched_pods) if has_assumption else self._original_pods
 
@@ -304,7 +304,7 @@ class Exploration:
         region = {name: 1 << dimension.values.index(sample[name]) for name, dimension in self._dimensions.items()}
         self._tracker.start_region(region)
         outcomes = [_outcome(self._simulate(pod, sample)) for pod in self._watched_pods]
-        self._tracker.pending = []
+        self._tracker.pending = []  # discard any regions that are waiting to be explored
         return outcomes[LEFT] != outcomes[RIGHT]
 
     def _to_flow(self, sample: dict[str, Any]) -> Flow:
@@ -410,8 +410,8 @@ def _with_interfaces(network: NetworkConfig, left: Side, right: Side, egress_int
 def _spare_addresses(family: Family, rule_values: MatchedValues) -> Iterator[Address]:
     """Yield addresses for the simulated pod's extra interfaces, each in a separate subnet.
 
-    Skip any subnet that contains the start or end of a rule's CIDR. Otherwise, packets to that CIDR would always be
-    routed to one interface, and the rule would never be tested on other interfaces.
+    Subnets that contain the start or end of a rule's CIDR are skipped. An interface in such a subnet would attract the
+    rule's sample packets, so the rule would be tested on that interface only.
     """
     first_subnet = FIRST_SPARE_SUBNET[family]
     subnet_size = 1 << (ADDRESS_BITS[family] - first_subnet.prefix)

@@ -210,7 +210,7 @@ class _Conversation:
         client = leg.client
         protocol, source, source_port, destination, port = client.five_tuple
         packet = Packet(self._family, protocol, source, source_port, destination, port, ACK)
-        if client.sock is None:
+        if client.sock is None:  # the client is outside the pod
             result = self._pod.receive(packet, client.interface)
         else:
             packet.mark = client.sock.mark

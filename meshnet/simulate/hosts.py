@@ -21,10 +21,10 @@ MAX_EXTRA_ADDRESSES = 16
 
 
 def with_matching_addresses(rule_set: RuleSet, network: NetworkConfig) -> NetworkConfig:
-    """Return a copy of the network with extra addresses: one in the first CIDR of each address match in the rules.
+    """Return a copy of the network in which the pod also has addresses that the rules match.
 
-    Use this if the pod's real addresses are unknown. Otherwise a rule could look unreachable just because the assumed
-    pod address is outside its CIDR.
+    For example, a rule with ``-d 10.0.0.0/8`` gives the pod the address 10.0.0.1. This keeps the rule from looking
+    unreachable when the pod's real address is unknown. Only the first CIDR of each match is used.
     """
     family = rule_set.family
     all_addresses = (0, (1 << ADDRESS_BITS[family]) - 1)

@@ -38,8 +38,9 @@ def merge_similar_rules(rule_set: RuleSet, min_length: int = MIN_RUN_LENGTH) -> 
 def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port | None]:
     """Return (other matches, mergeable match), or (all matches, None) if the rule cannot be merged.
 
-    The mergeable match is the rule's last address or port match that isn't negated. Only ACCEPT, DROP, REJECT and
-    RETURN rules are merged. Any other target might run several times for one packet, and merging would change that.
+    The mergeable match is the rule's last non-negated address or port match. Only ACCEPT, DROP, REJECT and RETURN rules
+    are merged. With a target such as LOG, a packet can match two rules in a row, but would match the merged rule only
+    once.
     """
     if isinstance(rule.target, (Accept, Drop, Reject, Return)):
         for index in reversed(range(len(rule.matches))):

@@ -259,8 +259,8 @@ class _Search:
     ) -> RulePosition | None:
         """Return the first rule in ``earlier_hops`` that blocks the unreachable rule at ``position``, or None.
 
-        Only the ``disabled`` rules are considered. If the packet jumped from the unreachable rule's chain to the
-        blocker's chain, return the jump rule instead.
+        Only the ``disabled`` rules can be blockers. A rule in the same chain as ``position`` is preferred: if the
+        packet left that chain through ``-j OTHER`` and was blocked in OTHER, the result is the ``-j OTHER`` rule.
         """
         for index, (earlier_hook, table, chain, number, *_) in enumerate(earlier_hops):
             candidate = RulePosition(table, chain, number)
@@ -347,8 +347,8 @@ def _split_range_from_rule(rule: Rule) -> tuple[tuple[int, int], object]:
 def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
     """Give every rule a unique serial number, and return (numbered rule set, position of each rule).
 
-    The serial number is stored in ``Rule.line``. Even after rules are merged, a rule's original position is
-    ``positions[rule.line - 1]``.
+    The serial number is stored in ``Rule.line``, so ``positions[rule.line - 1]`` gives a rule's original position even
+    if the rule is moved later.
     """
     positions: list[RulePosition] = []
     tables = []

@@ -269,16 +269,16 @@ def equivalence_classes(
             toggles[low] = toggles.get(low, 0) ^ (1 << index)
             toggles[high + 1] = toggles.get(high + 1, 0) ^ (1 << index)
             candidates |= set(_boundary_values(low, high))
-    points = sorted(toggles)
-    memberships = []
+    boundaries = sorted(toggles)
+    memberships = []  # memberships[k] applies from boundaries[k] up to the next boundary
     membership = 0
-    for point in points:
-        membership ^= toggles[point]
+    for boundary in boundaries:
+        membership ^= toggles[boundary]
         memberships.append(membership)
     # Keep the first number found for each distinct membership.
     representatives: dict[int, int] = {}
     for number in (*preferred, *sorted(number for number in candidates if 0 <= number <= maximum)):
-        representatives.setdefault(memberships[bisect_right(points, number) - 1], number)
+        representatives.setdefault(memberships[bisect_right(boundaries, number) - 1], number)
     # Transpose "the range sets of each class" into "the classes of each range set".
     masks = [0] * len(range_sets)
     for index, membership in enumerate(representatives):

@@ -88,8 +88,8 @@ class WatchedRouting(Routing):
     def martian_reason(self, source: int, destination: int) -> str:
         """Return why the kernel would reject these addresses, or "". Also split the region on both addresses."""
         check = super().martian_reason
-        # Whether a source is valid depends on the type of destination, and vice versa. The cache keys record only
-        # those types, not the addresses, to keep the cache small.
+        # _split_on_address caches its work under a key. Whether one address is valid depends on the type of the
+        # other address, so each key includes that type.
         source_key = ("martian source", destination == 0, allows_zero_source(destination))
         destination_key = ("martian destination", source == 0, super().address_type(source))
         self._split_on_address(source, source_key, lambda address: check(address, destination))

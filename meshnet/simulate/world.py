@@ -108,7 +108,7 @@ class SimulatedKernel:
         return test
 
     def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
-        """Return a test function for an opaque match, such as ``-m limit``, whose result no packet field determines.
+        """Return a test function for a match that is more than a simple field comparison, such as ``-m limit``.
 
         Returns ``test`` if given, and otherwise a function that always returns UNSURE.
         """

@@ -93,7 +93,7 @@ def add_mark_rules(draft: Draft) -> None:
 
 
 def add_routes(draft: Draft) -> None:
-    """Deliver packets with the inbound mark locally. No routes are needed if no inbound port is intercepted."""
+    """If inbound traffic is intercepted, add the policy routing that delivers marked packets locally."""
     spec = draft.spec
     if not spec.inbound.active:
         return

@@ -192,7 +192,8 @@ def saves_mark(rule: Rule) -> bool:
 def restores_mark(rule: Rule) -> bool:
     """Return whether a rule copies the connection mark to the packet.
 
-    This includes the nftables form, such as ``ct mark 0x539 meta mark set 0x539``.
+    A rule that matches a connection mark and then sets the packet mark also counts, such as the nftables rule
+    ``ct mark 0x539 meta mark set 0x539``.
     """
     if isinstance(rule.target, SetMark):
         return any(isinstance(match, HasConnectionMark) for match in rule.matches)

@@ -44,9 +44,9 @@ class Port(Match):
     def to_iptables(self, context: IptablesContext) -> list[str]:
         """Return the iptables options, one string per rule.
 
-        A long list uses an ipset, and a single range uses ``--sport`` or ``--dport``. Anything else uses multiport,
-        which holds 15 ports per clause. Each clause gets a separate rule. For a negated match, all clauses go into one
-        rule, because the port must be in none of them.
+        A long list uses an ipset, and a single range uses ``--sport`` or ``--dport``. Anything else uses ``-m
+        multiport``, which is limited to 15 ports, so the ports are split into groups with one rule each. A negated
+        match puts all groups in one rule, because the port must be outside every group.
         """
         option = OPTIONS[self.side]
         negation = iptables_negation(self.negated)
@@ -57,7 +57,7 @@ class Port(Match):
         groups: list[list[str]] = [[]]
         used_slots = 0
         for first, last in self.ranges:
-            slots = 1 if first == last else 2
+            slots = 1 if first == last else 2  # multiport counts a range as two ports
             if used_slots + slots > MULTIPORT_SLOTS:
                 groups.append([])
                 used_slots = 0
