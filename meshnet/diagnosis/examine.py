@@ -107,14 +107,17 @@ def _build_diagnosis(
 def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family) -> PodSettings:
     """Return ``settings`` with unset fields filled in from the running proxy: its ports, uid, gid and mark."""
     ports = {interception.direction: interception.port for interception in pod.interceptions(family)}
-    proxy = next((socket.process for socket in pod.sockets if socket.port in ports.values() and socket.process), None)
+    proxy_process = next(
+        (socket.process for socket in pod.sockets if socket.port in ports.values() and socket.process), None
+    )
+    # Envoy's original_src filter makes the proxy connect from the client's address, with a packet mark.
     original_src_listener = next((listener for listener in pod.envoy_listeners if listener.original_source), None)
     return replace(
         settings,
         inbound_port=ports.get("inbound") if settings.inbound_port is None else settings.inbound_port,
         outbound_port=ports.get("outbound") if settings.outbound_port is None else settings.outbound_port,
-        sidecar_uid=proxy.uid if proxy and settings.sidecar_uid is None else settings.sidecar_uid,
-        sidecar_gid=proxy.gid if proxy and settings.sidecar_gid is None else settings.sidecar_gid,
+        sidecar_uid=proxy_process.uid if proxy_process and settings.sidecar_uid is None else settings.sidecar_uid,
+        sidecar_gid=proxy_process.gid if proxy_process and settings.sidecar_gid is None else settings.sidecar_gid,
         sidecar="original-source" if original_src_listener and settings.sidecar is None else settings.sidecar,
         sidecar_mark=original_src_listener.mark
         if original_src_listener and settings.sidecar_mark is None

@@ -218,14 +218,14 @@ class ObservedPod:
             outbound = self.trace_outbound(family)
             if outbound is not None and is_intercepted(outbound):
                 interceptions.append(Interception(interface="", inbound=False, trace=outbound))
-            # Keep the first connection for each interface and port.
+            # Keep the first connection for each interface and port. A dict keeps the last, hence reversed().
             unique = {(sample.interface, sample.port): sample for sample in reversed(interceptions)}
             by_family[family] = tuple(reversed(unique.values()))
         return by_family
 
     @cached_property
     def proxies(self) -> tuple[Process, ...]:
-        """The processes that listen on a port that traffic is redirected to, or have a name such as "envoy"."""
+        """The pod's proxy processes. A proxy listens on a redirect's target port, or has a name such as "envoy"."""
         ports = {interception.port for family in self.families for interception in self.interceptions(family)}
         sockets = [socket for socket in self.sockets if socket.process is not None]
         processes = [socket.process for socket in sockets if socket.port in ports]

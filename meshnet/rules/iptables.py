@@ -140,7 +140,7 @@ class _Parser:
 
     def _apply_command(self, table: _TableBuilder, line: str) -> None:
         """Apply one ``-A``, ``-I``, ``-N``, ``-P`` or ``-F`` command to the table."""
-        command, chain, rest = [*line.split(None, 2), "", ""][:3]
+        command, chain, rest = [*line.split(maxsplit=2), "", ""][:3]  # missing parts become ""
         command = SHORT_COMMANDS.get(command, command)
         if command not in ("-A", "-I", "-N", "-P", "-F"):
             raise RuleSyntaxError(UNKNOWN_LINE_MESSAGE)

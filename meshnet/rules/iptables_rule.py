@@ -237,7 +237,9 @@ def _parse_target(clause: Clause, family: Family) -> Target:
             return IPTABLES_TARGETS[name](_options_by_name(clause.options), family)
         except UnknownSyntax:
             return UnknownTarget(clause.tokens())
-    return UnknownTarget(clause.tokens()) if name in UNSUPPORTED_TARGETS or clause.options else Jump(name)
+    if name in UNSUPPORTED_TARGETS or clause.options:
+        return UnknownTarget(clause.tokens())
+    return Jump(name)  # any other name is a user-defined chain
 
 
 def _options_by_name(options: list[Option]) -> dict[str, str]:

@@ -90,7 +90,9 @@ def _parse_tables(text: str) -> Iterator[SavedTable]:
             previous_line = stray_lines[-1] if stray_lines else ""
             if previous_line.startswith("*") and previous_line[1:].isalpha():
                 yield from _finish_table(table_name, policies, rules, stray_lines)
-                table_name, policies, rules = previous_line[1:], {}, []
+                table_name = previous_line[1:]
+                policies = {}
+                rules = []
             policies[chain.name] = chain.policy
         else:
             stray_lines.append(line)

@@ -28,9 +28,9 @@ def terminating_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, Saved
     for rule in table.rules:
         if rule.chain == hook:
             position += 1
-            goto, target = _parse_target(rule)
+            is_goto, target = _parse_target(rule)
             # Both RETURN and a goto skip the rest of a built-in chain.
-            if rule.is_multiline or goto or target == "RETURN" or _may_terminate(target, chain_terminates):
+            if rule.is_multiline or is_goto or target == "RETURN" or _may_terminate(target, chain_terminates):
                 yield position, rule
 
 

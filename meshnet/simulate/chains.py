@@ -251,10 +251,11 @@ def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
             name = f"{chain.name} of {table.name}"
             # The kernel orders nat chains separately, so they can only tie with other nat chains.
             slot = (base.kind == "nat", base.hook, base.priority)
-            tied_chain = base.tied_with or chain_by_slot.get(slot, "")
-            if tied_chain:
+            tied_kernel_step = base.tied_with  # "NAT" or "conntrack", if the chain has the same priority as that step
+            tied_with = tied_kernel_step or chain_by_slot.get(slot, "")
+            if tied_with:
                 yield (
-                    f"ambiguous chain order: {name} and {tied_chain} "
+                    f"ambiguous chain order: {name} and {tied_with} "
                     f"have the same hook and priority ({base.hook}, priority {base.priority})"
                 )
             chain_by_slot[slot] = name

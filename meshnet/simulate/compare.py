@@ -370,13 +370,15 @@ def _collect_rule_values(rule_sets: list[RuleSet], networks: list[NetworkConfig]
     left_network, right_network = networks
     ipsets = tuple(dict.fromkeys((*left_network.sets, *right_network.sets)))
     rule_values = MatchedValues(rule_sets, replace(left_network, sets=ipsets), family)
-    # MatchedValues takes only one network, so record the remaining values by calling field_test.
-    for ranges in MatchedValues(rule_sets=(), network=right_network, family=family).range_sets("source"):
-        rule_values.field_test("source", ranges)
-        rule_values.field_test("destination", ranges)
+    # That covers only the left network's addresses and routes. Add the right network's too.
+    right_values = MatchedValues(rule_sets=(), network=right_network, family=family)
+    record_values = rule_values.field_test
+    for ranges in right_values.range_sets("source"):
+        record_values("source", ranges)
+        record_values("destination", ranges)
     for policy_rule in (*left_network.policy_rules, *right_network.policy_rules):
         if policy_rule.mark is not None:
-            rule_values.field_test("mark", MaskedValues((policy_rule.mark.number,), policy_rule.mark.mask))
+            record_values("mark", MaskedValues((policy_rule.mark.number,), policy_rule.mark.mask))
     return rule_values
 
 

@@ -85,7 +85,7 @@ class Connections:
         elif (
             packet.forced_state != NEW
             and packet.protocol == ICMP[packet.family]
-            and (state := _non_request_icmp_state(packet))
+            and (state := _connectionless_icmp_state(packet))
         ):
             packet.state = state
             return
@@ -129,8 +129,11 @@ class Connections:
         packet.connection, packet.state = connection, state
 
 
-def _non_request_icmp_state(packet: Packet) -> str:
-    """Return INVALID or UNTRACKED for an ICMP packet that cannot start a connection, or "" for an ICMP request."""
+def _connectionless_icmp_state(packet: Packet) -> str:
+    """Return the state (INVALID or UNTRACKED) of an ICMP packet that belongs to no connection.
+
+    Returns "" for a request such as a ping, because a request starts a new connection.
+    """
     icmp_type = packet.port  # ICMP packets store their type in the port field
     if icmp_type in ICMP_REQUEST_TYPES[packet.protocol]:
         return ""

@@ -91,8 +91,8 @@ def _reassign_source_port(connection: Connection, connections: Connections) -> N
 def translate(packet: Packet, target: Translate, routing: Routing, connections: Connections) -> str:
     """Set up the translation for a NAT target (DNAT, REDIRECT, SNAT or MASQUERADE).
 
-    Returns "" on success and NO_INTERFACE_ADDRESS if the kernel would drop the packet. Any other message explains why
-    the result cannot be predicted.
+    Returns "" on success, otherwise a message. The message NO_INTERFACE_ADDRESS means that the kernel drops the packet.
+    The other messages explain why the new address or port cannot be predicted.
     """
     connection = packet.connection
     if connection is None:

@@ -249,7 +249,8 @@ class _Search:
         """Yield every path that a packet can take through the rules, on any of the networks."""
         directions: tuple[Direction, ...] = ("in", "out")
         for network in self._networks:
-            side = Side(rules, network)  # the search is built for comparisons, so compare the rules with themselves
+            # This reuses the code that compares two rule sets ("sides"), with the same rules on both sides.
+            side = Side(rules, network)
             for direction in directions:
                 for interface in egress_interfaces(side, side):
                     yield from _PathExploration(side, direction, interface).paths()
@@ -325,10 +326,10 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
             pending = [base.name]
             while pending:
                 name = pending.pop()
-                current = table.chain(name)
-                if current is not None and base.name not in base_chains[table.name, name]:
+                reached_chain = table.chain(name)
+                if reached_chain is not None and base.name not in base_chains[table.name, name]:
                     base_chains[table.name, name].add(base.name)
-                    pending += [rule.target.chain for rule in current.rules if isinstance(rule.target, Jump)]
+                    pending += [rule.target.chain for rule in reached_chain.rules if isinstance(rule.target, Jump)]
     return base_chains
 
 

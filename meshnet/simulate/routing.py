@@ -212,8 +212,8 @@ class Routing:
     def default_source(self, destination: int, mark: int, uid: int) -> int | None:
         """Return the source address that the kernel picks for an unbound socket, or None if there is none.
 
-        The route's ``src`` is used if set. For example, a connection to 127.0.0.11 comes from 127.0.0.1. See
-        ip_route_output_key_hash_rcu and ipv6_dev_get_saddr in the kernel.
+        If the route has a ``src`` address, that address is used. See ip_route_output_key_hash_rcu and
+        ipv6_dev_get_saddr in the kernel.
         """
         route = self.find(destination, source=0, mark=mark, in_interface="lo", uid=uid)
         if route is None:
@@ -252,7 +252,7 @@ class Routing:
         return ranked[0].number if ranked else None
 
     def _source_candidates(self, link: str) -> list[Address]:
-        """Return an interface's addresses in this family, or an empty list for ``lo``."""
+        """Return the addresses of an interface that can be chosen as a packet's source. ``lo`` offers none."""
         interface = self.links.get(link)
         if interface is None or link == "lo":
             return []

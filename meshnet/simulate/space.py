@@ -102,7 +102,7 @@ class MatchedValues:
         """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
         del negated, if_missing
         self.by_field.setdefault("port" if field == "icmp" else field, {})[values] = None  # a dict as ordered set
-        if field == "icmp":
+        if field == "icmp":  # matching an ICMP type implies matching the ICMP protocol
             protocol = ICMP[self.family]
             self.field_test("protocol", RangeSet(((protocol, protocol),)))
         return _placeholder_test
@@ -200,13 +200,14 @@ class MatchedValues:
 
 
 def _initial_mark_comparisons(rule_marks: set[tuple[int, int]], masks: set[int]) -> set[tuple[int, int]]:
-    """Convert the rules' (mark, mask) pairs into comparisons with the mark that a packet has before any rule runs.
+    """Return the (value, mask) tests that the rules may in effect apply to a packet's initial mark.
 
-    Suppose one rule overwrites the low byte and a later rule tests for 0x1234. In effect, that tests the initial mark
-    for 0x1200/0xffffff00. Rules can also flip bits with ``--xor-mark``.
+    Suppose one rule overwrites the mark's low byte and a later rule tests for 0x1234. In effect, that tests the initial
+    mark for 0x1200/0xffffff00. ``rule_marks`` and ``masks`` are the (value, mask) pairs and masks found in the rules.
     """
+    # With --set-xmark VALUE/MASK, the bits of VALUE that lie outside MASK are flipped.
     flipped_bits = {0, *(mark & ~mask & FULL_MASK for mark, mask in rule_marks)}
-    # Each of ``masks`` is a set of bits that a rule may overwrite or keep. Allow for any two such rules in a row.
+    # A rule preserves the bits either inside or outside its mask. Work out which bits can survive two rules.
     masks_and_inverses = masks | {~mask & FULL_MASK for mask in masks}
     preserved_masks = {first & second for first in masks_and_inverses for second in masks_and_inverses}
     return {

@@ -109,7 +109,7 @@ class Pod:
 
     def build_packet(self, flow: Flow) -> tuple[Packet, Sock | None]:
         """Return the flow's packet and its sending socket. The socket is None for an inbound flow."""
-        protocol = PROTOCOL_NUMBERS.get(flow.transport) or ICMP[flow.family]
+        protocol = ICMP[flow.family] if flow.transport == "icmp" else PROTOCOL_NUMBERS[flow.transport]
         has_ports = flow.transport != "icmp"
         flags = 0
         if protocol == TCP:
@@ -296,17 +296,17 @@ class Pod:
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
             packet.note("no route")  # the route to ::1 applies only on lo (route.c, rt6_need_strict)
             return f"there is no route to ::1 from {link}"
-        route = routing.multicast_route(packet.destination, link, assume_joined=self.network.assume_listeners)
-        if route is not None and route.kind == "unreachable":
+        multicast_route = routing.multicast_route(packet.destination, link, assume_joined=self.network.assume_listeners)
+        if multicast_route is not None and multicast_route.kind == "unreachable":
             return "the pod hasn't joined this multicast group"
-        route = route or routing.find(packet.destination, packet.source, packet.mark, link)
+        route = multicast_route or routing.find(packet.destination, packet.source, packet.mark, link)
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return "there is no route to the destination"
         packet.note(str(route))
         if route.kind == "unicast" and not routing.forwarding_enabled:
             return "the destination isn't local and IP forwarding is disabled"
-        if packet.family == 4 and packet.source:
+        if packet.family == 4 and packet.source != 0:  # 0.0.0.0 is exempt from the reverse path check
             error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, interface)
             if error:
                 return error
@@ -391,7 +391,7 @@ class Pod:
                 return "dropped"
             case "delivered":
                 return self.proxies.classify(port) if result.packet.redirected else "direct"
-            case _:
+            case _:  # the packet left the pod
                 return "redirected" if result.packet.redirected else "direct"
 
 

@@ -175,7 +175,7 @@ class WatchedKernel(SimulatedKernel):
         connections: Connections,
         tracker: RegionTracker,
     ) -> None:
-        self._stateful_match_counts: dict[str, int] = {}  # how often each match such as "-m limit" has occurred
+        self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         super().__init__(network, family, routing, sockets, connections)
         self._tracker = tracker
 
@@ -240,9 +240,13 @@ class WatchedKernel(SimulatedKernel):
         A value written by NAT is the same for the whole region, so there is nothing to split.
         """
         tracker = self._tracker
-        return lambda packet: (
-            tracker.split(field, values, predicate) if getattr(packet, field) == tracker.sample.get(field) else None
-        )
+
+        def split(packet: Packet) -> None:
+            has_original_value = getattr(packet, field) == tracker.sample.get(field)
+            if has_original_value:
+                tracker.split(field, values, predicate)
+
+        return split
 
     def _only_for_protocols(
         self, protocol_numbers: Iterable[int], split_field: Callable[[Packet], object]
@@ -294,7 +298,8 @@ class WatchedKernel(SimulatedKernel):
         If the target has a port range, ports inside it stay unchanged while others are rewritten. Split the region
         between those two cases.
         """
-        if target.ports is not None and packet.port == self._tracker.sample["port"]:
+        has_original_port = packet.port == self._tracker.sample["port"]
+        if target.ports is not None and has_original_port:
             first, last = target.ports
             if first != last:
                 cache_key = ("range", first, last)

@@ -101,7 +101,8 @@ def _wrong_address_finding(
     pod: ObservedPod, family: Family, redirect: Interception, socket: ListeningSocket
 ) -> Finding:
     """Build the finding for a listener that has the right port but is bound to the wrong address."""
-    bound_to = "loopback" if socket.address in (0x7F000001, 1) else socket  # 127.0.0.1 or ::1
+    is_loopback = socket.address in (0x7F000001, 1)  # 127.0.0.1 or ::1
+    bound_to = "loopback" if is_loopback else str(socket)
     destination = "the address of the incoming interface" if redirect.inbound else "localhost"
     return Finding(
         kind="listener-address",

@@ -47,7 +47,7 @@ def _find_connection_loop(context: CheckContext, connection: SimulatedConnection
 
 
 def _find_packet_loop(context: CheckContext, packet: SidecarPacket) -> FailureGroup | None:
-    """Return a group with a single failure if the packet is redirected back to the sidecar, otherwise None."""
+    """Return the details of the loop if the sidecar's packet is redirected back to the sidecar, otherwise None."""
     trace = packet.trace
     if trace.disposition not in PROXY_DISPOSITIONS:
         return None

@@ -126,8 +126,11 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
                     family=family,
                     summary=f"{direction} traffic isn't redirected: "
                     f"nothing jumps to chain {chain.name} in table {table.name}",
-                    details=(f"the chain has {len(chain.rules)} rules", f"{direction} traffic bypasses the proxy"),
-                    fix="delete the pod so that it is recreated",
+                    details=(
+                        f"the chain's {len(chain.rules)} rules are never used",
+                        f"{direction} traffic bypasses the proxy",
+                    ),
+                    fix="delete the pod so that it is recreated with a complete set of rules",
                 )
                 return
 

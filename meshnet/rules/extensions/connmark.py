@@ -96,7 +96,7 @@ class SaveMark(Target):
     connection_mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Return the masks that this target uses. ``numbers`` is empty because no particular mark is tested for."""
+        """Return the two masks, so that the simulator knows which bits of each mark matter."""
         return [
             ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
             ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),
@@ -182,7 +182,8 @@ def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConne
 def saves_mark(rule: Rule) -> bool:
     """Return whether a rule copies the packet mark to the connection.
 
-    This includes the nftables form, such as ``meta mark 0x539 ct mark set 0x539``.
+    A rule that tests the packet mark and then sets the connection mark also counts: ``meta mark 0x539 ct mark set
+    0x539``.
     """
     if isinstance(rule.target, SetConnectionMark):
         return any(isinstance(match, HasMark) for match in rule.matches)

@@ -153,12 +153,13 @@ def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
     requires_all_states = False
     if tokens.consume("&"):  # ct state & (new | related) == 0
         bits = tokens.parse_bits(state_bits)
-        negated = tokens.consume("==")
+        negated = tokens.consume("==")  # "== 0" means none of these states
         if not negated:
             tokens.expect("!=")
         tokens.expect("0")
     elif tokens.consume("!"):  # ct state ! new,related
-        bits, negated = tokens.parse_bits(state_bits), True
+        bits = tokens.parse_bits(state_bits)
+        negated = True
     else:
         has_operator = tokens.peek() in ("==", "!=")
         negated = tokens.parse_negation()
@@ -169,7 +170,8 @@ def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
             bits = sum(state_bits[state] for state in set(states))
         else:  # ct state new,related
             start = tokens.position
-            bits, requires_all_states = tokens.parse_bits(state_bits), has_operator
+            bits = tokens.parse_bits(state_bits)
+            requires_all_states = has_operator
             if not has_operator and "|" in tokens.items[start : tokens.position]:
                 raise UnknownSyntax  # ambiguous: "a | b" can mean either state, or both at once
     if requires_all_states and bits.bit_count() > 1:

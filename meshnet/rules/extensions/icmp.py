@@ -56,7 +56,7 @@ class IcmpType(Match):
         return f"{'icmpv6' if context.family == 6 else 'icmp'} type {nft_negation(self.negated)}{operand}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        """Return a packet test. Simulated messages always have code 0, so other codes never match."""
+        """Return a packet test. Simulated ICMP messages have code 0, so they match only if ``codes`` includes 0."""
         type_ranges = tuple((icmp_type, icmp_type) for icmp_type in self.types) or ((0, 255),)
         lowest_code, _ = self.codes
         return simulator.field_test("icmp", RangeSet(type_ranges if lowest_code == 0 else ()), self.negated)

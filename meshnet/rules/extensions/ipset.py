@@ -44,7 +44,7 @@ class InSet(Match):
             or not set(ipset.dimensions) <= {"ip", "net", "port"}
             or len(self.sides) < len(ipset.dimensions)
         ):
-            return simulator.custom_test(match_id, self.negated, test=None)
+            return simulator.custom_test(match_id, self.negated)  # always undecided
         is_source = self.sides[0] == "src"
         if ipset.dimensions in (("net",), ("ip",)):
             return simulator.field_test(

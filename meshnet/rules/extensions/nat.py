@@ -56,7 +56,10 @@ class Translate(Target):
         return self.kind in ("SNAT", "MASQUERADE")
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
-        """Yield the addresses and ports that NAT may write, so that the simulator tries packets with these values."""
+        """Yield the addresses and ports that NAT may write, so that the simulator tries packets with these values.
+
+        Each value is tried as both source and destination.
+        """
         for address in self.addresses or ():
             values = RangeSet(((address, address),))
             yield "source", values

@@ -107,7 +107,8 @@ def not_owned_by(owner: Owner) -> Owner:
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     """Parse ``-m owner``, yielding a separate match for each condition.
 
-    In iptables, a negated condition also matches packets that have no socket owner (``ownerless``).
+    In iptables, ``! --uid-owner`` and ``! --gid-owner`` also match packets that have no socket owner (``ownerless``).
+    The exception is ``! --gid-owner`` with ``--suppl-groups``, which requires an owner.
     """
     del family
     suppl_groups = any(option.name == "--suppl-groups" for option in options)

@@ -34,7 +34,8 @@ class TcpFlags(Match):
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
-        mask, flags = (",".join(_flag_names(bits)) or "NONE" for bits in (self.mask, self.expected))
+        mask = ",".join(_flag_names(self.mask)) or "NONE"
+        flags = ",".join(_flag_names(self.expected)) or "NONE"
         return [f"-m tcp {iptables_negation(self.negated)}--tcp-flags {mask} {flags}"]
 
     def to_nft(self, context: NftContext) -> str:

@@ -123,6 +123,7 @@ def zone_from_nft(tokens: NftTokens) -> Target:
 
 @parses_nft_statement("ct original zone", "ct reply zone")
 def directional_zone_from_nft(tokens: NftTokens) -> Target:
+    """Parse ``ct original zone set N`` or ``ct reply zone set N``. Either one cancels an earlier ``notrack``."""
     tokens.expect("set")
     zone_id = parse_number(tokens.next(), MAX_ZONE)
     if "original" in tokens.keywords:
