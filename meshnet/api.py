@@ -215,7 +215,8 @@ def explain(
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.kernel.sockets import listening_sockets
 
-    packet, pod = packet or Packet(), pod or PodSettings()
+    packet = packet or Packet()
+    pod = pod or PodSettings()
     simulate = explanation.explain_connection if conversation else explanation.explain
     if rules is not None:
         _require_no_namespace(netns, pid)
@@ -224,6 +225,7 @@ def explain(
         loaded_rules, _ = _read_namespace(namespace)
         sockets = listening_sockets(namespace)
     result = simulate(loaded_rules, packet, pod)
+    # The simulator assumes that every port has a listener. Add a note if the real namespace has none.
     first_step = result.steps[0]
     if first_step.end != "delivered":
         return result
@@ -337,7 +339,7 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
     if packet.proto == "icmp" or packet.state != "NEW":
         raise UsageError(
             "`meshnet trace` can only send the first packet of a TCP or UDP connection",
-            hint="use `meshnet explain` to simulate ICMP, or a conntrack state other than NEW",
+            hint="for ICMP, or for later packets of a connection, use `meshnet explain`",
         )
     # Default to a random source port. With a fixed port, a second trace would reuse the first one's conntrack entry
     # and skip the nat table.

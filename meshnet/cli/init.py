@@ -177,7 +177,7 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
         _log("note: cannot read the current rules without CAP_NET_ADMIN; showing the changes for an empty namespace")
         changes = _changes_for_empty_namespace(request)
         return {"profile": request.spec.profile} | _report_dry_run("iptables", changes, output_format)
-    with _open_session(settings, namespace_ref, request) as session:
+    with _open_session(settings, namespace_ref, request) as session:  # also sets request.spec
         request.print_warnings()
         if dry_run:
             changes = session.changes(request.spec)

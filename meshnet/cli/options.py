@@ -29,7 +29,8 @@ class Seconds(click.FloatRange):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         seconds = super().convert(value, param, ctx)
-        if seconds != seconds:  # NaN, which passes the range check and would never time out
+        is_nan = seconds != seconds
+        if is_nan:  # click's range check lets "nan" through
             self.fail(f"{value} is not a valid number of seconds.", param, ctx)
         return seconds
 

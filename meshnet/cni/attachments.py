@@ -167,7 +167,7 @@ class AttachmentStore:
             raise CniError(IO_FAILURE, f"cannot read attachment record {path}: {error.strerror}") from error
         if not isinstance(fields, dict) or fields.pop(FORMAT_VERSION_KEY, None) != FORMAT_VERSION:
             return None
-        fields = {"uid": "", **fields}  # earlier versions did not record the uid
+        fields = {"uid": "", **fields}  # the pod's uid is optional
         return Attachment(**fields) if set(fields) == set(_FIELD_NAMES) else None
 
 

@@ -64,7 +64,7 @@ def remove_rules(
     try:
         namespace = open_pod_netns(path)
     except HostNamespaceError:
-        raise  # unlike a namespace that is gone, this must be reported
+        raise  # the path leads to the node's own namespace, which is always an error
     except CniError as error:
         if error.code not in (UNKNOWN_CONTAINER, BAD_NAMESPACE):
             raise

@@ -86,7 +86,8 @@ def add_entry(text: str, entry: dict[str, Any]) -> str:
     # Follow the file's layout: if the last plugin starts a line, put the entry on a new line with the same indent.
     line_start = base_text.rfind("\n", 0, last.start) + 1
     indent = base_text[line_start : last.start]
-    separator = f",\n{indent}" if line_start and not indent.strip(WHITESPACE) else ", "
+    starts_a_line = line_start > 0 and not indent.strip(WHITESPACE)
+    separator = f",\n{indent}" if starts_a_line else ", "
     new_text = f"{base_text[: last.end]}{separator}{json.dumps(entry)}{base_text[last.end :]}"
     return new_text if "cniVersion" in parse_members(new_text) else _insert_version(new_text)
 

@@ -349,13 +349,14 @@ class Installer:
         siblings = [_with_extension(path, extension) for extension in CONFIG_EXTENSIONS]  # x.conf, x.conflist, ...
         original = next((sibling for sibling in siblings if os.path.lexists(sibling + BACKUP_SUFFIX)), "")
         if not original:
-            # No backup. An interrupted install may have left the generated .conflist next to the .conf file.
+            # There is no backup, usually because nothing was converted. But if a conversion was interrupted, the .conf
+            # file is still in place, and the .conflist generated from it must be deleted.
             is_generated = any(_is_generated_from(text, sibling) for sibling in siblings if sibling != path)
             return (delete_conflist,) if is_generated else (rewrite_conflist,)
         backup = original + BACKUP_SUFFIX
-        if not _is_generated_from(text, backup):
+        if not _is_generated_from(text, backup):  # the .conflist has been edited
             return (rewrite_conflist, Remove(backup, f"remove {backup}"))
-        if os.path.lexists(original):  # the network provider has recreated it
+        if os.path.lexists(original):  # the network provider has recreated the .conf file
             return (delete_conflist, Remove(backup, f"remove {backup}"))
         return (Rename(backup, original, f"restore {original}"), delete_conflist)
 
@@ -412,7 +413,9 @@ def build_kubeconfig(service_account_dir: str) -> str:
     """
     server = in_cluster_server()
     if not server:
-        raise NotReady("KUBERNETES_SERVICE_HOST isn't set", "run this command in a Kubernetes pod")
+        raise NotReady(
+            "cannot find the API server: KUBERNETES_SERVICE_HOST isn't set", "run this command in a Kubernetes pod"
+        )
     from base64 import b64encode
 
     try:

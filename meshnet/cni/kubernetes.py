@@ -168,7 +168,11 @@ class Api:
             # For a static pod, the API has a mirror pod, which stores the original uid in an annotation.
             static_uid = (metadata.get("annotations") or {}).get(MIRROR_ANNOTATION)
             if uid and api_uid and uid not in (api_uid, static_uid):
-                raise ApiError(404, f"pod {namespace}/{name} has uid {api_uid} in the API, but uid {uid} on this node")
+                raise ApiError(
+                    404,
+                    f"pod {namespace}/{name} has uid {api_uid} in the API, "
+                    f"but uid {uid} on this node (it was probably recreated)",
+                )
             return pod
 
         return self._retry(fetch_pod, f"pod {namespace}/{name}")

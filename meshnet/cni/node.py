@@ -85,7 +85,7 @@ def credentials_path(config: Config, root: str) -> str:
 def why_not_ready(paths: NodePaths) -> str:
     """Return the reason why the plugin cannot set up pods on this node, or "" if it can.
 
-    Runs the installed plugin with CNI_COMMAND=STATUS. It runs in a chroot, so that it uses the node's iptables or nft.
+    Calls the installed plugin with CNI_COMMAND=STATUS. A chroot makes the plugin use the node's own iptables or nft.
     """
     try:
         config = {**installed_config(paths).raw, "cniVersion": STATUS_VERSION}

@@ -152,7 +152,7 @@ class Draft:
         """
         chains = dict(self._chains)
         while True:
-            trimmed = {
+            without_dead_jumps = {
                 (table, name): [
                     rule for rule in rules if not isinstance(rule.target, Jump) or (table, rule.target.chain) in chains
                 ]
@@ -160,18 +160,18 @@ class Draft:
             }
             jump_targets = {
                 (table, rule.target.chain)
-                for (table, _), rules in trimmed.items()
+                for (table, _), rules in without_dead_jumps.items()
                 for rule in rules
                 if isinstance(rule.target, Jump)
             }
-            trimmed = {
+            useful_chains = {
                 (table, name): rules
-                for (table, name), rules in trimmed.items()
+                for (table, name), rules in without_dead_jumps.items()
                 if (name in (PREROUTING_CHAIN, OUTPUT_CHAIN) or (table, name) in jump_targets) and _has_effect(rules)
             }
-            if trimmed == chains:
+            if useful_chains == chains:
                 return _sort_chains(chains)
-            chains = trimmed
+            chains = useful_chains
 
 
 def _has_effect(rules: list[SpecRule]) -> bool:

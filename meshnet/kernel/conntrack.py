@@ -155,14 +155,14 @@ def _parse_entry(family: Family, body: bytes) -> Entry | None:
     return Entry(
         family,
         protocol,
-        _decode_int(original.get(PROTO_DESTINATION)),
-        _decode_int(reply.get(PROTO_SOURCE)),
-        _decode_int(attrs.get(STATUS)),
-        _decode_int(attrs.get(MARK)),
-        _decode_int(attrs.get(ZONE)),
-        _decode_int(tcp_info.get(TCP_STATE)),
-        attrs[TUPLE_ORIG],
-        attrs.get(ID, bytes(4)),
+        port=_decode_int(original.get(PROTO_DESTINATION)),
+        reply_port=_decode_int(reply.get(PROTO_SOURCE)),
+        status=_decode_int(attrs.get(STATUS)),
+        mark=_decode_int(attrs.get(MARK)),
+        zone=_decode_int(attrs.get(ZONE)),
+        tcp_state=_decode_int(tcp_info.get(TCP_STATE)),
+        raw_tuple=attrs[TUPLE_ORIG],
+        raw_id=attrs.get(ID, bytes(4)),
     )
 
 

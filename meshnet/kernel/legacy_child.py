@@ -179,10 +179,10 @@ class _RuleStub:
     def __init__(self, rule: Any) -> None:
         self.nfproto = rule.nfproto
         self.entry = rule.entry
-        self._real_rule = rule
+        self._wrapped_rule = rule
 
     def get_ip(self) -> Any:
-        return self._real_rule.get_ip()
+        return self._wrapped_rule.get_ip()
 
 
 class Table:
@@ -399,7 +399,8 @@ def _pop_argument(remaining: list[str], option: str) -> str:
 
 def numbered_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield (line number, line), counting from 1 and skipping blank lines and comments."""
-    for number, line in enumerate(text.split("\n"), 1):  # splitlines() would also split at U+2028 in a comment
+    # Avoid splitlines(): it also splits at Unicode line separators, which a rule's --comment may contain.
+    for number, line in enumerate(text.split("\n"), 1):
         stripped = line.strip()
         if stripped and not stripped.startswith("#"):
             yield number, stripped

@@ -116,15 +116,15 @@ def read_routing(family: Family, protocol: int = 0) -> RoutingState:
     """
     try:
         with Netlink(ROUTE, f"IPv{family} rules and routes") as netlink:
-            # Dump the addresses first. The kernel uses larger datagrams after a socket's first dump. All rules then
-            # usually fit in one datagram, which gives a consistent snapshot.
+            # The policy rules are only a consistent snapshot if they all arrive in one datagram. A socket's first dump
+            # uses smaller datagrams, so dump the addresses before the rules.
             all_addresses = _dump_addresses(netlink, family)
             rules = [parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE))]
             # Let the kernel filter by protocol, because a router may have a million routes.
             route_messages = _dump_family(netlink, GET_ROUTE, family, header=struct.pack("=5xB6x", protocol))
     except OSError as error:
         raise ToolError(f"cannot read IPv{family} rules and routes: {error.strerror}") from error
-    if protocol:
+    if protocol:  # the kernel never filters policy rules, and older kernels don't filter routes either
         rules = [rule for rule in rules if rule.protocol == protocol]
         route_messages = [body for body in route_messages if body[RTM_PROTOCOL_OFFSET] == protocol]
     return RoutingState(

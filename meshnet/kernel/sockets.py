@@ -87,10 +87,10 @@ class ClientProcesses:
     """
 
     def __init__(self, diag: socket.socket) -> None:
-        self._netlink = Netlink(SOCK_DIAG, "sockets", diag)
+        self._netlink = Netlink(SOCK_DIAG, subject="sockets", sock=diag)
         self._namespace = socket_namespace(diag)
         self._recent_pids: list[int] = []
-        self._earliest_search_time = 0.0
+        self._next_search_allowed_at = 0.0  # searching /proc is slow, so searches are rate-limited
 
     def find_process(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
         """Return the process that connected from ``source`` to ``destination``, each (address, port, scope id).
@@ -99,7 +99,7 @@ class ClientProcesses:
         that exceeds the limit also returns None.
         """
         start = time.monotonic()
-        if start < self._earliest_search_time:
+        if start < self._next_search_allowed_at:
             return None
         inode = self._find_inode(source, destination)
         if not inode:
@@ -111,7 +111,7 @@ class ClientProcesses:
         end = time.monotonic()
         # The longer this search took, the later the next one may start. Recent idle time shortens the delay.
         delay = (end - start) / SEARCH_TIME_FRACTION
-        self._earliest_search_time = max(self._earliest_search_time, end - SEARCH_BURST_SECONDS) + delay
+        self._next_search_allowed_at = max(self._next_search_allowed_at, end - SEARCH_BURST_SECONDS) + delay
         process = owners.get(inode)
         if process is not None:
             other_pids = [pid for pid in self._recent_pids if pid != process.pid]

@@ -95,6 +95,7 @@ class _Task:
 
 
 def _result_or_error(task: Task[T] | MeshnetError) -> T | MeshnetError:
+    """Wait for a task and return its result or error. If the task failed to start, ``task`` is that error."""
     if isinstance(task, MeshnetError):
         return task
     try:

@@ -37,10 +37,10 @@ def certificate() -> str:
 
 def require_mutual_tls(bootstrap: dict[str, Any]) -> None:
     """Modify an Envoy bootstrap configuration so that its inbound listener requires the lab's client certificate."""
-    pem = {"inline_string": certificate()}
+    key_and_certificate = {"inline_string": certificate()}
     common = {
-        "tls_certificates": [{"certificate_chain": pem, "private_key": pem}],
-        "validation_context": {"trusted_ca": pem},
+        "tls_certificates": [{"certificate_chain": key_and_certificate, "private_key": key_and_certificate}],
+        "validation_context": {"trusted_ca": key_and_certificate},
     }
     config = {"@type": TLS_CONTEXT_TYPE, "require_client_certificate": True, "common_tls_context": common}
     for listener in bootstrap["static_resources"]["listeners"]:

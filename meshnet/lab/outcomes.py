@@ -76,10 +76,10 @@ def rate(step: Step, outcome: str) -> Rating:
     """
     if outcome in FAILURES or outcome.startswith("status "):  # an HTTP error, such as "status 503"
         return "bad"
-    if outcome == "each other":  # ZooKeeper's members see their real peers
+    if outcome == "each other":  # in the ZooKeeper scenario, the servers see each other's real addresses
         return "good"
     apparent_client = address_name(outcome)
-    # "client-second" is the client's second interface.
+    # A name that ends in "-second" is the address of that host's second interface.
     is_outbound_or_loopback = step.target in ("remote", "client-second", "loopback")
     if apparent_client not in ADDRESSES or is_outbound_or_loopback:
         return "neutral"

@@ -116,10 +116,10 @@ def _simulated_pod(run: Run) -> Pod:
     if spec is None:
         return Pod([], _simulated_host(run, mark_routes=[], localnet=False))
     node_addresses = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
-    subject = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
+    compiled = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
     mark_route = (spec.marks.inbound_mark, spec.routing.table, MESHNET_PRIORITY)
-    localnet = subject.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
-    return Pod(subject.rules, _simulated_host(run, [mark_route], localnet), subject.proxies)
+    route_localnet = compiled.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
+    return Pod(compiled.rules, _simulated_host(run, [mark_route], route_localnet), compiled.proxies)
 
 
 def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> NetworkConfig:

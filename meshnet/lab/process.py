@@ -69,7 +69,7 @@ class Child:
         except subprocess.TimeoutExpired:
             self._process.kill()
         code = self._process.wait()
-        if self._final_stderr is None:
+        if self._final_stderr is None:  # on the first call, save the error output before closing its file
             self._final_stderr = self.stderr
             self._stderr_file.close()
             if self._process.stdout is not None:

@@ -41,7 +41,7 @@ def run_step(testbed: Testbed, step: Step) -> str:
     proxy_detected_loop = testbed.variant.sidecar.kind == "embedded" and counts.loops > 0
     if has_too_many_connections or proxy_detected_loop:
         return LOOP
-    if step.through:  # the step also checks which proxy listeners handled the connection
+    if step.through:  # the step expects the connection to pass through specific proxy listeners
         return f"{outcome}, {listeners_used(counts)}"
     return outcome
 
@@ -166,7 +166,7 @@ def _query_dns(testbed: Testbed, step: Step) -> str:
 def _share_source_port(testbed: Testbed, step: Step) -> str:
     """Open several connections from the same source port. Report how many still have that source port after NAT."""
     proxy_ports = testbed.settings().inbound_ports
-    local_ports = {*range(proxy_ports.first, proxy_ports.last + 1), *step.ports}
+    listening_ports = {*range(proxy_ports.first, proxy_ports.last + 1), *step.ports}
     client = address(step.origin, testbed.family)
     with contextlib.ExitStack() as stack:
         for port in step.ports:
@@ -177,9 +177,9 @@ def _share_source_port(testbed: Testbed, step: Step) -> str:
                 sock.connect((endpoints.host, port))
             except OSError as error:
                 return f"port {port}: {error}"
-        wait_until(lambda: len(_peer_ports(testbed, local_ports, client)) >= len(step.ports), seconds=2.0)
+        wait_until(lambda: len(_peer_ports(testbed, listening_ports, client)) >= len(step.ports), seconds=2.0)
         unchanged_count = sum(
-            1 for peer_port in _peer_ports(testbed, local_ports, client) if peer_port == step.source_port
+            1 for peer_port in _peer_ports(testbed, listening_ports, client) if peer_port == step.source_port
         )
     return f"{unchanged_count} of {len(step.ports)} keep the source port"
 

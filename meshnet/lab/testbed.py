@@ -121,7 +121,7 @@ class Testbed:
     def apply(self, pod: str = "pod") -> None:
         """Install the variant's spec or ready-made iptables rules in a pod."""
         if self.variant.spec is not None:
-            # If the spec excludes the node, meshnet looks up its addresses in the current namespace.
+            # Run from the node's namespace, as the CNI plugin does, so that meshnet can find the node's addresses.
             node = self.topology.namespaces.get("node")
             with node.entered() if node else contextlib.nullcontext(), self._session(pod) as session:
                 session.apply(self.variant.spec)

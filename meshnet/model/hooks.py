@@ -61,7 +61,7 @@ class BaseChain:
             return "nat"
         if self.hook in ("PREROUTING", "OUTPUT") and self.priority < CONNTRACK_PRIORITY:
             return "before_conntrack"
-        nat_priority = NAT_PRIORITIES.get(self.hook)
+        nat_priority = NAT_PRIORITIES.get(self.hook)  # None for FORWARD, which has no NAT step
         return "before_nat" if nat_priority is None or self.priority < nat_priority else "after_nat"
 
     @property

@@ -73,7 +73,7 @@ def generate_probes(spec: Spec, layout: NetworkLayout) -> tuple[Probe, ...]:
 
 
 def _named_flows(spec: Spec, layout: NetworkLayout) -> Iterator[tuple[str, Flow, int]]:
-    """Yield (name, flow, link index) for every test flow, in every IP family."""
+    """Yield (name, flow, index into ``layout.links``) for every test flow, in every IP family."""
     for family in layout.families:
         generator = FlowGenerator(spec, layout, family)
         for name, flow in generator.inbound():
@@ -303,7 +303,10 @@ class FlowGenerator:
         return 127 << 24 | 1 if self.family == 4 else 1
 
     def _resolvers(self) -> list[int]:
-        """Return the addresses of DNS resolvers for which queries are intercepted."""
+        """Return a few resolver addresses whose DNS traffic is intercepted.
+
+        Addresses that are already assigned to an interface in the test network are skipped.
+        """
         if self.spec.dns.capture == "all":
             return [self.layout.main.remote_address[self.family]]
         return [

@@ -198,14 +198,17 @@ class ProbeRun:
     """
 
     def __init__(self, testbed: ProbeTestbed, listeners: Listeners, probes: tuple[Probe, ...], spec: Spec) -> None:
-        self._testbed, self._listeners, self._probes, self._spec = testbed, listeners, probes, spec
+        self._testbed = testbed
+        self._listeners = listeners
+        self._probes = probes
+        self._spec = spec
         self._outcomes: dict[int, str] = {}
         self._clients: dict[int, ProbeClient] = {}
         self._index_by_port: dict[tuple[str, int, int], int] = {}  # keyed by (transport, family, source port)
         self._selector = selectors.DefaultSelector()
         self._veth_by_socket: dict[socket.socket, VethPair] = {}
         self._frames: dict[int, tuple[socket.socket, bytes]] = {}  # index -> (raw socket, frame), for resending
-        self._ports = source_ports(time.time(), {config.port for config in listeners.servers.values()})
+        self._ports = source_ports(now=time.time(), used_ports={config.port for config in listeners.servers.values()})
 
     def send(self) -> None:
         """Start capturing frames in the peer namespace, then send every probe."""

@@ -129,7 +129,8 @@ def _rewrite_rule_for_drain(rule: str) -> str:
     could not parse. All other rules are returned unchanged.
     """
     diverts_or_rejects = not {"tproxy", "TPROXY", "reject", "REJECT"}.isdisjoint(rule.split())
-    if diverts_or_rejects or NO_LISTENER_COMMENT_SUFFIX in rule or UNRECOGNISED_MARKER in rule:
+    is_drop_after_tproxy = NO_LISTENER_COMMENT_SUFFIX in rule  # drops new connections if the proxy isn't listening
+    if diverts_or_rejects or is_drop_after_tproxy or UNRECOGNISED_MARKER in rule:
         return ""
     ports = _redirect_ports(rule)
     is_meshnet_redirect = bool(ports) and COMMENT_PREFIX in rule
@@ -169,7 +170,10 @@ def _parse_port_range(text: str) -> range:
 
 
 def _restored_mark(rule: str) -> tuple[int, int] | None:
-    """If a rule copies the connection mark to the packet, return the (mark, mask) it matches on. Otherwise None."""
+    """Return the (mark, mask) that a restore-mark rule tests for, or None for any other rule.
+
+    A restore-mark rule copies the connection mark to the packet.
+    """
     tokens = rule.split()
     try:
         if "--restore-mark" in tokens and "connmark" in tokens:

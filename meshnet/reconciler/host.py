@@ -122,6 +122,7 @@ class KernelAccess:
         return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
 
     def delete_connections(self, entries: Iterable[Entry]) -> None:
+        """Delete entries from the conntrack table."""
         from meshnet.kernel import conntrack
 
         conntrack.delete_entries(entries)
@@ -181,7 +182,10 @@ class RestoreJob:
     """
 
     def __init__(self, tool: Xtables, step: Step, notices: list[str]) -> None:
-        self._tool, self._family, self._text, self._notices = tool, step.single_family, step.text, notices
+        self._tool = tool
+        self._family = step.single_family
+        self._text = step.text
+        self._notices = notices
         self._job = tool.begin_restore(self._family, self._text)
 
     def finish(self) -> None:

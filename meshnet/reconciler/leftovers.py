@@ -103,12 +103,12 @@ def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[Save
         and route.destination.covers_all
     ]
     has_istio_route = any(route.table == ROUTE_TABLE for route in catch_all_routes)
-    rules = _find_policy_rules(family, routing, tables, has_istio_route=has_istio_route)
-    table_ids = {ROUTE_TABLE, *(rule.table for rule in rules)}
+    policy_rules = _find_policy_rules(family, routing, tables, has_istio_route=has_istio_route)
+    table_ids = {ROUTE_TABLE, *(rule.table for rule in policy_rules)}
     routes = [route for route in catch_all_routes if route.table in table_ids]
     has_istio_chains = any(chain.name.startswith(ISTIO_PREFIX) for table in tables for chain in table.chains)
-    addresses = _find_loopback_address(routing) if family == 6 and (rules or has_istio_chains) else []
-    return [*routes, *addresses, *rules]
+    addresses = _find_loopback_address(routing) if family == 6 and (policy_rules or has_istio_chains) else []
+    return [*routes, *addresses, *policy_rules]
 
 
 def _find_policy_rules(
@@ -163,16 +163,16 @@ def _matched_marks(match: Match) -> tuple[int, ...]:
 def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
     """Return whether a rule is one of the four TCP mark rules that istio-iptables adds in TPROXY mode.
 
-    ``marks`` holds the accepted values for MARK in the rules quoted below.
+    The comments below quote the four rules. ``N`` stands for any value in ``marks``.
     """
     if TCP not in rule.matches:
         return False
     matches = {match for match in rule.matches if match != TCP}
     mark_matches = {match for match in matches if marks.intersection(_matched_marks(match))}
     mark_type = type(next(iter(mark_matches), None))  # HasMark (-m mark) or HasConnectionMark (-m connmark)
-    if hook == "PREROUTING":  # -m mark --mark MARK -j CONNMARK --save-mark
+    if hook == "PREROUTING":  # -m mark --mark N -j CONNMARK --save-mark
         return isinstance(rule.target, SaveMark) and mark_type is HasMark and matches == mark_matches
-    if isinstance(rule.target, SetMark):  # -o lo ! -d LOCALHOST -m owner ... -j MARK --set-mark MARK
+    if isinstance(rule.target, SetMark):  # -o lo ! -d LOCALHOST -m owner ... -j MARK --set-mark N
         other_types = {type(match) for match in matches - {TO_LOOPBACK}}
         return (
             rule.target.number in marks
@@ -180,9 +180,9 @@ def _is_mark_rule(hook: str, rule: Rule, marks: frozenset[int]) -> bool:
             and len(matches) == 3
             and other_types == {Address, Owner}
         )
-    if isinstance(rule.target, RestoreMark):  # -m connmark --mark MARK -j CONNMARK --restore-mark
+    if isinstance(rule.target, RestoreMark):  # -m connmark --mark N -j CONNMARK --restore-mark
         return mark_type is HasConnectionMark and matches == mark_matches
-    # -o lo -m mark --mark MARK -j RETURN
+    # -o lo -m mark --mark N -j RETURN
     return rule.target == Return() and mark_type is HasMark and matches == {*mark_matches, TO_LOOPBACK}
 
 

@@ -50,7 +50,7 @@ def find_managed_rules(
         earlier_rules += _earlier_rules(managed, table)
         if backend == "iptables-nft" and _has_only_meshnet_content(managed, table):
             meshnet_only_tables.add((family, table.name))
-        if lookalikes:
+        if lookalikes:  # foreign rules that use meshnet's comment or jump to its chains
             rule = printable(f"-A {lookalikes[0].chain} {lookalikes[0].text}", MAX_DISPLAY_LENGTH)
             suffix = f" and {len(lookalikes) - 1} more" if len(lookalikes) > 1 else ""
             notices.append(

@@ -112,5 +112,6 @@ def _diff_chain(name: str, new: NftChain | None, old: NftChain | None) -> list[s
             for sign, chain in (("-", old), ("+", new))
             if chain
         ]
+    # Reuse the iptables diff, then reword each "-A CHAIN ..." as "rule CHAIN ...".
     iptables_style_lines = chain_differences(name, new.rules if new else (), old.rules if old else ())
     return lines + [line.replace("-A ", "rule ", 1) for line in iptables_style_lines]

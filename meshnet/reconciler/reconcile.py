@@ -116,9 +116,9 @@ def _routing_steps(changes: list[RoutingChange]) -> list[Step]:
 
 
 def _routing_order(entry: RoutingEntry) -> int:
-    """Return the sort key for adding a routing entry: routes, then addresses, then policy rules.
+    """Return a sort key that puts routes first, then addresses, then policy rules.
 
-    Entries are deleted in reverse order, so a policy rule never points to an empty table.
+    They are added in this order and deleted in reverse, so a policy rule never points to an empty table.
     """
     return ("route", "addr", "rule").index(entry.ip_object)
 
@@ -126,8 +126,8 @@ def _routing_order(entry: RoutingEntry) -> int:
 def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
     """Return whether ``entry`` is for a loopback address or sysctl that another program has already set up.
 
-    meshnet must not record such a setting as its own (with a marker route), because ``meshnet remove`` would then undo
-    it. ``managed`` holds the routing entries that meshnet added earlier.
+    meshnet skips such entries, so that ``meshnet remove`` won't undo the other program's setting. ``managed`` holds the
+    routing entries that meshnet added earlier.
     """
     if isinstance(entry, PolicyRule) or entry in managed:
         return False
@@ -158,7 +158,7 @@ def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], 
             scripts.append(render_create(ipset))
             differences.append(f"+ ipset {ipset.name} {ipset.type}, {len(ipset.members)} members")
         elif (old.type, old.family) != (ipset.type, ipset.family):
-            # A set's type cannot be changed, so destroy the set and create it again. No meshnet rule uses it yet.
+            # A set's type cannot be changed, so destroy the set and create it again.
             scripts.append(f"destroy {ipset.name}\n{render_create(ipset)}")
             differences.append(f"+ ipset {ipset.name} {ipset.type}, replacing a set of another type")
         elif old != ipset:
@@ -178,10 +178,8 @@ def _reconcile_iptables(
     With ``rewrite``, unchanged tables are written too. With ``show_variant``, the diff shows "iptables-nft" or
     "iptables-legacy" instead of "iptables".
     """
-    planned, current = (
-        {(table.family, table.table): table for table in state.tables if table.backend == backend}
-        for state in (plan, observed.managed)
-    )
+    planned = {(table.family, table.table): table for table in plan.tables if table.backend == backend}
+    current = {(table.family, table.table): table for table in observed.managed.tables if table.backend == backend}
     variant = ("-nft" if backend == "iptables-nft" else "-legacy") if show_variant else ""
     steps: list[Step] = []
     differences: list[str] = []
@@ -191,7 +189,7 @@ def _reconcile_iptables(
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
             lines = table_differences(new, old, observed.earlier_rules)
-            if lines or (rewrite and new is not empty):
+            if lines or (rewrite and (family, name) in planned):
                 text += _restore_input(new, old)
                 differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []

@@ -227,7 +227,7 @@ class Session:
     def _create_kernel_access(self, family_states: tuple[FamilyState, ...]) -> KernelAccess:
         """Create the object that reads and writes the namespace's rules.
 
-        Give it both iptables-nft and iptables-legacy where they work, because either may contain meshnet rules.
+        It covers every usable iptables variant (nft and legacy), because an earlier run may have left rules in either.
         """
         from meshnet.reconciler.host import KernelAccess
 

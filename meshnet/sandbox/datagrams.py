@@ -72,7 +72,7 @@ class DatagramForwarder:
         self, gateway: Gateway, conntrack_socket: socket.socket, report: Callable[[ConnectionRecord], None]
     ) -> None:
         self._gateway = gateway
-        self._netlink = Netlink(NETFILTER, "the sandbox's conntrack table", conntrack_socket)
+        self._netlink = Netlink(NETFILTER, subject="the sandbox's conntrack table", sock=conntrack_socket)
         self._report = report
         # Keyed by (listener fd, client address), least recently used first.
         self._flows: OrderedDict[tuple[int, Any], Flow] = OrderedDict()

@@ -79,7 +79,8 @@ class SandboxNetwork:
             apply_rules(self._spec, self._backend)
         else:
             self._families = create_interface_to_proxy(self._proxy_namespace)
-            dns_only_spec = transparent.command_spec(self._spec)  # other TCP traffic is routed to the third-party proxy
+            # Only DNS needs a redirect here. Connections reach the third-party proxy by ordinary routing.
+            dns_only_spec = transparent.command_spec(self._spec)
             apply_rules(dns_only_spec, self._backend)
             with self._proxy_namespace.entered():
                 apply_rules(self._spec, self._backend)

@@ -57,8 +57,8 @@ def parse_proxy_url(text: str) -> ProxyAddress:
     host, port_text = _split_host_port(address.partition("/")[0])
     try:
         valid_host = normalise_host_name(host)
-        if valid_host is None:
-            parse_address(host)  # raises unless it is an IP address
+        if valid_host is None:  # not a host name, so it must be a valid IP address
+            parse_address(host)
             valid_host = host
     except InvalidValue:
         raise InvalidValue("missing or invalid host in the --proxy URL", f"use a URL {EXAMPLES}") from None

@@ -46,7 +46,7 @@ def parse_server_name(data: bytes) -> str | None:
         return None
     text = names[0].decode("ascii", "replace")
     try:
-        name = normalise_host_name(text) or format_address(*parse_address(text))
+        name = normalise_host_name(text) or format_address(*parse_address(text))  # an IP address is also accepted
     except InvalidValue:
         name = ""
     if not name or len(names) > 1:

@@ -76,7 +76,7 @@ class EnvoyOptions:
             raise InvalidValue(f"port {duplicate} is declared twice", "pass each port to --http or --tcp only once")
         if self.address_header == "x-forwarded-for" and any(declared.protocol != "http" for declared in self.declared):
             raise InvalidValue(
-                "--address-header x-forwarded-for works only with HTTP ports",
+                "--address-header x-forwarded-for works only with HTTP ports, but --tcp declares a plain TCP port",
                 "remove --tcp, or use --address-header proxy-protocol",
             )
         if self.address_header != "nothing" and not self.declared:

@@ -189,6 +189,7 @@ class Proxy:
                     self._set_real_client(connection, client)
                 async with asyncio.timeout(self.settings.connect_seconds):
                     connection.upstream = await self._connector.connect(connection)
+                # A client could send a PROXY header of its own to fake its address.
                 await self._address_reader.reject_forged_header(connection)
             finally:
                 connection.connect_task = None

@@ -89,8 +89,10 @@ class Relay:
         """Start relaying between the connection's two sockets. Raises OSError if they cannot be set up."""
         assert connection.upstream is not None
         configure_socket(connection.upstream)
-        client, upstream = Side(connection, connection.client_socket), Side(connection, connection.upstream)
-        client.other, upstream.other = upstream, client
+        client = Side(connection, connection.client_socket)
+        upstream = Side(connection, connection.upstream)
+        client.other = upstream
+        upstream.other = client
         self._sides |= {client.fd: client, upstream.fd: upstream}
         for side in (client, upstream):
             self._epoll.register(side.fd, READ_EVENTS)

@@ -304,7 +304,7 @@ def _check_networks(spec: Spec) -> Iterator[Conflict]:
         for cidr_index, cidr in enumerate(network.cidrs):
             path = f"interfaces.networks[{index}].cidrs[{cidr_index}]"
             if cidr.covers_all:
-                message = f"{cidr} covers every address, so no traffic would count as outbound"
+                message = f"{cidr} covers every address, so all traffic from this interface would be treated as inbound"
                 yield Conflict(
                     path, message, "use the CIDR of the interface's subnet", involved=("interfaces.networks",)
                 )

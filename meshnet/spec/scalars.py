@@ -130,7 +130,7 @@ def parse_interface(text: str) -> str:
     if len(text) > MAX_INTERFACE_LENGTH:
         raise InvalidValue(f"interface name is too long ({text})", f"use at most {MAX_INTERFACE_LENGTH} bytes")
     forbidden_chars = [char for char in text if char in FORBIDDEN_INTERFACE_CHARS]
-    if text.endswith("*") and forbidden_chars == ["*"] and text != "*":
+    if text.endswith("*") and forbidden_chars == ["*"] and text != "*":  # a shell-style pattern such as eth*
         raise InvalidValue(
             f"invalid wildcard in interface name ({text})",
             f"use {text[:-1]}+ to match names that start with {text[:-1]}",

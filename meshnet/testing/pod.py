@@ -182,10 +182,8 @@ class Pod:
             packets = sum_by_rule_id(session.counters())
         redirect_ids = {rule.id for rule in rules if isinstance(rule.target, Translate | Tproxy)}
         # Rule ids have the form TABLE.DIRECTION.NAME, such as "nat.out.entry".
-        inbound, outbound = (
-            sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.split(".")[1] == direction)
-            for direction in ("in", "out")
-        )
+        inbound = sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.split(".")[1] == "in")
+        outbound = sum(packets.get(rule_id, 0) for rule_id in redirect_ids if rule_id.split(".")[1] == "out")
         return servers.Counts(inbound, outbound)
 
     def who_answers(self, flow: tuple[Family, Step]) -> Responder:
@@ -276,8 +274,8 @@ class Pod:
                 else f"; the application sees {format_address(family, prediction.app_sees)}"
             )
             lines = [f"  {prediction.summary}{source_note}"]
-            for packet in prediction.steps:
-                lines += [f"  {packet.title}", *_format_hops(packet.trace)]
+            for predicted_step in prediction.steps:
+                lines += [f"  {predicted_step.title}", *_format_hops(predicted_step.trace)]
             return lines
         # The whole connection cannot be simulated, so show only its first packet.
         trace = predict.trace_first_packet(lab_run, scenario_step)

@@ -44,7 +44,7 @@ def intercept_guests(draft: Draft) -> None:
     id_suffix, spec_field = interface_rule_labels(names, "interfaces.guest")
     from_guest = Interface("in", names[::-1])
     outbound = draft.spec.outbound
-    destinations: list[tuple[Family | None, list[Match]]]
+    destinations: list[tuple[Family | None, list[Match]]]  # one redirect rule is added for each
     if outbound.mode == "none":
         destinations = []
     elif outbound.cidrs == "*":

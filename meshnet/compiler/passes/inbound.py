@@ -46,10 +46,12 @@ def redirect_own_pod(draft: Draft) -> None:
     """
     if draft.spec.inbound.mode != "redirect" or not _intercepts_own_pod(draft):
         return
-    for suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
+    for id_suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
         for family in draft.families:
             matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, from_sidecar]
-            draft.add(("nat", OUTPUT_CHAIN), f"out.own-pod.{suffix}", matches, Jump(INBOUND_CHAIN), spec_field, family)
+            draft.add(
+                ("nat", OUTPUT_CHAIN), f"out.own-pod.{id_suffix}", matches, Jump(INBOUND_CHAIN), spec_field, family
+            )
 
 
 def intercept_with_tproxy(draft: Draft) -> None:

@@ -56,21 +56,21 @@ def add_loopback_rules(draft: Draft) -> None:
     chain: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
     if outbound.loopback_ports:
         for family, localhost in draft.group_by_family(LOCALHOST.values()):
-            for suffix, transport, redirect in _redirect_targets(draft):
+            for id_suffix, transport, redirect in _redirect_targets(draft):
                 ports = destination_ports(outbound.loopback_ports)
                 to_listed_port: list[Match] = [destination(localhost), TO_LOOPBACK_INTERFACE, transport, ports]
                 draft.add(
-                    chain, f"out.loopback.ports{suffix}", to_listed_port, redirect, "outbound.loopbackPorts", family
+                    chain, f"out.loopback.ports{id_suffix}", to_listed_port, redirect, "outbound.loopbackPorts", family
                 )
     cidrs_by_family = draft.group_by_family(intercepted_loopback_cidrs(draft.spec))
     if any(family == 4 for family, _ in cidrs_by_family):
         # Exclude outbound.loopbackCidr (127.0.0.1 by default), even if outbound.cidrs covers it.
-        to_application: list[Match] = [destination((outbound.loopback_cidr,))]
-        draft.add(chain, "out.loopback.application", to_application, Return(), "outbound.loopbackCidr", family=4)
+        to_loopback_cidr: list[Match] = [destination((outbound.loopback_cidr,))]
+        draft.add(chain, "out.loopback.application", to_loopback_cidr, Return(), "outbound.loopbackCidr", family=4)
     for family, cidrs in cidrs_by_family:
-        for suffix, transport, redirect in _redirect_targets(draft):
+        for id_suffix, transport, redirect in _redirect_targets(draft):
             matches: list[Match] = [destination(cidrs), TO_LOOPBACK_INTERFACE, transport]
-            draft.add(chain, f"out.loopback.capture{suffix}", matches, redirect, "outbound.cidrs", family)
+            draft.add(chain, f"out.loopback.capture{id_suffix}", matches, redirect, "outbound.cidrs", family)
     draft.add(chain, "out.loopback.direct", [TO_LOOPBACK_INTERFACE], Return(), "outbound.loopbackCidr")
 
 

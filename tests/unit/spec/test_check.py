@@ -168,7 +168,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "interfaces: {networks: [{interface: br0, cidrs: ['::/0']}]}\n",
-            "3: interfaces.networks[0].cidrs[0]: ::/0 covers every address, so no traffic would count as outbound: "
+            "3: interfaces.networks[0].cidrs[0]: ::/0 covers every address, "
+            "so all traffic from this interface would be treated as inbound: "
             "use the CIDR of the interface's subnet",
         ),
         (
