@@ -185,7 +185,8 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
         raise CniError(
             BAD_CONFIG,
             "the plugin's configuration doesn't say which pods to intercept",
-            f'set "interception" or "kubernetes.kubeconfig", or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
+            'to intercept all pods, set "interception"; to select pods by annotation, '
+            f'set "kubernetes.kubeconfig" or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
         )
     return config
 

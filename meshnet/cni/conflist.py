@@ -125,7 +125,10 @@ def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
     if "type" not in fields or not isinstance(fields["type"].data, str):
         raise NotReady('the network configuration has neither "type" nor "plugins"')
     if fields["type"].data in CONFLICTING_PLUGINS or fields["type"].data == PLUGIN_TYPE:
-        raise NotReady(f"the network's only plugin, {fields['type'].data}, does not create an interface")
+        raise NotReady(
+            f"{PLUGIN_TYPE} must follow a plugin that creates the pod's interface, "
+            f"but this network has only {fields['type'].data}"
+        )
     _validate_name_and_version(fields)
     version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]
     head = f'"cniVersion": {json.dumps(version)}, "name": {json.dumps(fields["name"].data)}'

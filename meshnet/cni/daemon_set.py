@@ -74,7 +74,8 @@ class DaemonSetWatch:
                 problem = str(error) or type(error).__name__
             if problem != last_problem and not self.is_deleted():
                 self._log(
-                    f"cannot watch DaemonSet {self._full_name} ({problem}); deleting it won't uninstall the plugin"
+                    f"cannot watch DaemonSet {self._full_name} ({problem}), "
+                    "so the plugin will stay installed if the DaemonSet is deleted"
                 )
                 last_problem = problem
             time.sleep(RETRY_SECONDS)

@@ -87,7 +87,7 @@ class DesiredState:
         if self.build_dir and not os.path.isfile(f"{self.build_dir}/{BINARY_NAME}"):
             raise InvalidValue(
                 f"{BINARY_NAME} not found in {self.build_dir}",
-                "run `make cni-binary`, then pass --packed dist/meshnet-cni",
+                "build it with `make cni-binary`, then install it with --packed dist/meshnet-cni",
             )
 
 
@@ -391,7 +391,7 @@ class Installer:
             return None
         return NotReady(
             f"plugin binary {self._mounted_bin_dir}/{BINARY_NAME} not found",
-            "run `make cni-binary`, then pass --packed dist/meshnet-cni",
+            "build it with `make cni-binary`, then install it with --packed dist/meshnet-cni",
         )
 
     def _notices(self, network: Network) -> tuple[str, ...]:

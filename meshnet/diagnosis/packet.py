@@ -59,7 +59,7 @@ class Packet:
                 hint="use two IPv4 or two IPv6 addresses",
             )
         if self.proto == "icmp" and (self.dport or 0) > 255:
-            raise InvalidValue(f"invalid ICMP type {self.dport}", "set --dport to an ICMP type from 0 to 255")
+            raise InvalidValue(f"invalid ICMP type {self.dport}", "for ICMP, --dport is the message type; use 0 to 255")
         if not 0 < len(self.iface.encode()) <= 15:
             raise InvalidValue(f"invalid interface name {self.iface!r}", "use a name of 1 to 15 bytes, such as eth0")
 

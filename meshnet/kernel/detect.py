@@ -175,7 +175,7 @@ def choose_backend(
         return BackendChoice(choice.backend, "; ".join((choice.reason, *unreadable_warnings)))
     if unusable_variant_errors or unreadable_warnings:
         # Don't fall back to nftables: the iptables rules would stay active, so traffic could be intercepted twice.
-        hint = f"{install_hint('iptables')}\nor, if no iptables rule intercepts traffic, use the nftables backend"
+        hint = f"{install_hint('iptables')}\nor use the nftables backend, at the risk of intercepting traffic twice"
         raise UnsupportedError((*unusable_variant_errors, *_describe_unusable(states)), hint=hint)
     if not nft:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))

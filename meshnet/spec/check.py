@@ -107,8 +107,8 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
         reason = " and ".join(f"{path} is {setting}" for path, setting in enabled_fields.items())
         yield Conflict(
             "sidecar",
-            f"a uid, gid or mark is required to prevent a redirect loop when {reason}",
-            "identify the proxy, for example with uids: [1337]",
+            f"a uid, gid or mark is required when {reason}",
+            "to prevent a redirect loop, identify the proxy, for example with uids: [1337]",
             involved=("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
 
@@ -365,7 +365,9 @@ def _check_families(spec: Spec) -> Iterator[Conflict]:
     }
     for path, cidrs in cidrs_by_path.items():
         for index, cidr in enumerate(cidrs):
-            if not isinstance(cidr, str) and cidr.family not in spec.families:
+            if isinstance(cidr, str):  # the keyword "node", which has no family
+                continue
+            if cidr.family not in spec.families:
                 entry = cidr.address if path == "dns.resolvers" else cidr
                 message = f'{entry} is IPv{cidr.family}, but the "families" field does not include ipv{cidr.family}'
                 hint = f'remove the entry, or add ipv{cidr.family} to "families"'

@@ -176,7 +176,10 @@ def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConne
             and match.mask & mask == mask
         ):
             return match.numbers[0] & mask
-    raise UnsupportedError("the nftables backend can save or restore a mark only in a rule that matches one mark value")
+    raise UnsupportedError(
+        "cannot convert --save-mark or --restore-mark to nftables: "
+        "the rule must also match one specific mark, such as --mark 0x539"
+    )
 
 
 def saves_mark(rule: Rule) -> bool:

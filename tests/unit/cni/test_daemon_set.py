@@ -95,4 +95,7 @@ def test_deletion_is_remembered_after_the_token_is_revoked(monkeypatch: pytest.M
     assert watch.is_deleted(20)
     eventually(lambda: not api.lists and len(api.paths) > 5)
     assert watch.is_deleted()
-    assert logged == ["cannot watch DaemonSet kube-system/agent (refused); deleting it won't uninstall the plugin"]
+    assert logged == [
+        "cannot watch DaemonSet kube-system/agent (refused), "
+        "so the plugin will stay installed if the DaemonSet is deleted"
+    ]

@@ -207,7 +207,9 @@ def test_unreadable_tables_prevent_fallback_to_nftables(monkeypatch):
         detect.choose_backend(
             [family_state("tables exist, but iptables-nft-save is not installed", None, "")], nft=True
         )
-    assert caught.value.hint == "install iptables\nor, if no iptables rule intercepts traffic, use the nftables backend"
+    assert (
+        caught.value.hint == "install iptables\nor use the nftables backend, at the risk of intercepting traffic twice"
+    )
 
 
 @pytest.fixture
