@@ -459,7 +459,7 @@ def load_rules(
 
 
 def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules:
-    """Load an iptables-save file and an ip6tables-save file as one subject for analysis. Either may be None."""
+    """Load and merge an iptables-save file and an ip6tables-save file. Either may be None."""
     from meshnet.diagnosis.subject import merge_loaded_rules, rules_from_text
 
     _reject_double_stdin(ipv4_file, ipv6_file)
@@ -534,7 +534,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
         "addresses": pod.addresses,
         "route_localnet": pod.route_localnet is not None,
         "src_valid_mark": pod.src_valid_mark,
-        "policy_route": not pod.policy_route,  # the default is True
+        "policy_route": not pod.policy_route,  # on by default, so turning it off is an override
     }
     conflicts = [name for name, is_set in overrides.items() if is_set]
     if conflicts:

@@ -116,7 +116,8 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
 
 def validate_choices(settings: Settings) -> None:
     """Raise SpecError if any option with a fixed set of choices has an invalid value."""
-    output_format, profile = settings.text("output", "text"), settings.text("profile", "istio")
+    output_format = settings.text("output", "text")
+    profile = settings.text("profile", "istio")
     problems = []
     if output_format not in ("text", "json"):
         problems.append(f"--output: invalid format ({output_format}): use text or json")

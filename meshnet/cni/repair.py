@@ -132,15 +132,16 @@ def _enforce_policy(
 ) -> PodReport | None:
     """Apply the "label" or "delete" policy to a pod, and return the updated report.
 
-    A pod is evicted only if it has drifted, meaning that its rules differ from its spec. ``report`` is None for a pod
-    that should not be intercepted.
+    The "delete" policy evicts pods whose rules have drifted from their spec. ``report`` is None for a pod outside the
+    mesh.
     """
     try:
         if policy == "label":
             return _update_label(api, pod, report)
         if policy != "delete" or report is None or report.state != "drifted":
             return report
-        if refusal_reason := evictor.evict(api, pod):
+        refusal_reason = evictor.evict(api, pod)  # empty if the pod was evicted
+        if refusal_reason:
             return replace(report, details=f"{report.details}; not deleted because {refusal_reason}")
         return replace(report, state="deleted")
     except CniError as error:

@@ -63,7 +63,7 @@ class SandboxIndex:
             by_path[_normalise_path(attachment.netns)] = Sandbox(attachment.netns, attachment.device, attachment.inode)
 
     def find(self, pod: str, uid: str) -> list[Sandbox]:
-        """Return a pod's existing sandboxes. Look up ``uid`` first, then ``pod``, which is ``namespace/name``."""
+        """Return a pod's existing sandboxes, by its Kubernetes UID or else by ``pod`` ("namespace/name")."""
         by_path = self._by_pod.get(uid) or self._by_pod.get(pod, {})
         return [sandbox for path, sandbox in sorted(by_path.items()) if os.path.lexists(self._root + path)]
 

@@ -67,7 +67,7 @@ def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
     if excluded := _predict_exclusion(spec, flow):
         return excluded
     sidecar_field = _matching_sidecar_field(spec, flow)
-    if sidecar_field:
+    if sidecar_field:  # a spec field such as sidecar.uids identifies the sender as the sidecar
         is_to_own_pod = flow.interface == "lo" and not LOOPBACK[flow.family].contains(flow.family, flow.destination)
         if is_to_own_pod and intercepts_inbound and spec.inbound.own_pod:
             return _predict_inbound_proxy(spec, flow)

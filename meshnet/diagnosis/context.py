@@ -41,7 +41,8 @@ class CheckContext:
         table = self.rules.table(table_name)
         chain = table.chain(chain_name) if table is not None else None
         assert chain is not None
-        rule, family = chain.rules[number - 1], self.rules.family
+        rule = chain.rules[number - 1]
+        family = self.rules.family
         spec_field, spec_location = self.loaded_rules.origin(rule)
         return RuleLocation(
             family,

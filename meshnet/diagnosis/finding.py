@@ -83,10 +83,10 @@ class Finding:
         return "\n".join(printable(line, MAX_LINE_LENGTH) for line in [*lines, f"   fix: {self.fix}"])
 
 
-def _format_rule(rule: RuleLocation) -> str:
+def _format_rule(located_rule: RuleLocation) -> str:
     """Return a line such as ``nat OUTPUT:2  -p tcp -j RETURN  (pod.yaml:7)``."""
-    spec_location = f"  ({rule.location})" if rule.location else ""
-    return f"{rule.table} {rule.chain}:{rule.number}  {rule.rule}{spec_location}"
+    spec_location = f"  ({located_rule.location})" if located_rule.location else ""
+    return f"{located_rule.table} {located_rule.chain}:{located_rule.number}  {located_rule.rule}{spec_location}"
 
 
 MAX_LINE_LENGTH = 2000

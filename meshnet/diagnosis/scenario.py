@@ -166,7 +166,8 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
     ``outcome`` is "loop", "reset" or the client address that the application sees. ``initiator`` is "client" or "pod",
     depending on whose connection produced that outcome.
     """
-    sidecar, pod = replace(case.sidecar, uid=measurement.proxy_uid), case.pod(rules, measurement)
+    sidecar = replace(case.sidecar, uid=measurement.proxy_uid)
+    pod = case.pod(rules, measurement)
     _, eth0 = case.network.links
     pod_address = eth0.addresses[0].number
     from_client = simulate_connection(

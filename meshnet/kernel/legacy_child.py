@@ -338,7 +338,8 @@ def _parse_rule(
             matches.append((_pop_argument(remaining, arg), []))
             in_target = False
         elif arg in ("-j", "-g"):
-            target, in_target = (_pop_argument(remaining, arg), []), True
+            target = (_pop_argument(remaining, arg), [])
+            in_target = True
             header.goto = arg == "-g"
         elif arg.startswith("--"):
             current_target = target if in_target else None

@@ -227,7 +227,8 @@ def strip_attributes(body: bytes, offset: int, types: Container[int]) -> bytes:
 def parse_attribute_list(body: bytes) -> list[bytes]:
     """Return the payloads of consecutive attributes in order, ignoring their types."""
     payloads = []
-    offset, end = 0, len(body)
+    offset = 0
+    end = len(body)
     while offset + ATTRIBUTE_HEADER_SIZE <= end:
         length = struct.unpack_from("=H", body, offset)[0]
         if not ATTRIBUTE_HEADER_SIZE <= length <= end - offset:

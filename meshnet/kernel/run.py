@@ -317,7 +317,8 @@ def _create_memfd(name: str) -> int:
 
 
 def _write_text(fd: int, text: str) -> None:
-    body, written = memoryview(text.encode("utf-8", "surrogateescape")), 0
+    body = memoryview(text.encode("utf-8", "surrogateescape"))
+    written = 0
     while written < len(body):
         written += posix.pwrite(fd, body[written:], written)  # pwrite leaves the file offset at 0 for the child
 

@@ -119,7 +119,7 @@ class ClientProcesses:
         return process
 
     def _find_inode(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> int:
-        """Return the inode of the TCP socket with these endpoints, or 0 if there is none."""
+        """Return the inode of a TCP socket, or 0 if it isn't found. Each endpoint is (address, port, IPv6 scope id)."""
         source_address, _, scope_id = source
         family = socket.AF_INET6 if ":" in source_address else socket.AF_INET
         ports = (port.to_bytes(2, "big") for _, port, _ in (source, destination))

@@ -211,10 +211,10 @@ class Tracer:
         return counts
 
     def _read_original_nf_logger(self) -> str:
-        """Return the netfilter logger to restore after tracing, or "" if the setting is unavailable.
+        """Return the netfilter logger to restore after tracing, or "" if the nf_log sysctl is unavailable.
 
-        An earlier trace may have been killed before restoring the logger. Each trace therefore saves the logger's name
-        as a chain name in the trace table, from where it can be recovered.
+        Normally this is the current logger. If an earlier trace was killed, however, the sysctl still has the value set
+        by that trace. The original value is then read from the leftover trace table, which stores it in a chain name.
         """
         try:
             with open(self._logger_path, encoding="ascii") as file:

@@ -107,7 +107,7 @@ class _ArrowBuilder:
                 self._syns.setdefault((segment.source, segment.source_port), segment)
             if segment.kind == "SYN-ACK":
                 self._syn_acks.setdefault((segment.destination, segment.destination_port), []).append(segment)
-        self._answered = {
+        self._answered_connections = {
             (reply.destination, reply.destination_port) for reply in segments if reply.kind in ("SYN-ACK", "RST")
         }
         self._intercepts_outbound = any(segment.destination_port in (OUTBOUND_PORT, DNS_PORT) for segment in segments)
@@ -166,7 +166,9 @@ class _ArrowBuilder:
                 return "the client never opened this connection and resets it"
         if segment.kind == "SYN" and segment.frame.interface == "lo":
             loop = ["the sidecar connects to itself"] if initiator == responder == SIDECAR else []
-            unanswered = ["there is no reply"] if (segment.source, segment.source_port) not in self._answered else []
+            unanswered = (
+                ["there is no reply"] if (segment.source, segment.source_port) not in self._answered_connections else []
+            )
             return ", and ".join((*loop, *unanswered))
         # The lab closes some of its own outbound connections with a reset, which is not a problem.
         is_outbound_connection = syn.kind == "SYN" and responder == CLIENT

@@ -167,7 +167,7 @@ def _annotate_arrows(record: dict[str, Any], steps: Sequence[Step]) -> list[dict
     step = steps[0]
     arrows = [dict(arrow) for arrow in record["arrows"]]
     for arrow in arrows:
-        if arrow["kind"] == STEP:
+        if arrow["kind"] == STEP:  # a heading that marks the start of the next step
             step = steps_by_name[arrow["text"]]
         outcome, _ = split_outcome(record, step)
         if arrow["kind"] != "SYN" or arrow["problem"] or rate(step, outcome) != "bad":

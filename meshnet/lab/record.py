@@ -36,10 +36,13 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
     Errors are stored in the record instead of raised, so that other runs can continue. If ``pcap_directory`` is
     given, the captured packets are saved there.
     """
-    started_at, testbed = time.monotonic(), Testbed(run)
+    started_at = time.monotonic()
+    testbed = Testbed(run)
     measured: dict[str, str] = {}
     rule_counters: tuple[str, ...] = ()
-    connection_counts, error_text, exit_code = Counts(), "", 0
+    connection_counts = Counts()
+    error_text = ""
+    exit_code = 0
     signal.signal(signal.SIGALRM, _raise_timeout)
     signal.alarm(RUN_TIMEOUT_SECONDS)
     try:
@@ -48,17 +51,20 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
                 testbed.step_starts.append((time.time_ns(), step.name))
                 measured[step.name] = run_step(testbed, step)
             testbed.collect_frames()
-            connection_counts, rule_counters = testbed.counts(), testbed.rule_counters()
+            connection_counts = testbed.counts()
+            rule_counters = testbed.rule_counters()
     except MeshnetError as error:
-        error_text, exit_code = "\n".join(error.lines()), error.exit_code
+        error_text = "\n".join(error.lines())
+        exit_code = error.exit_code
     except Exception:  # a bug in the lab itself
-        error_text, exit_code = traceback.format_exc(limit=6), EXIT_FAILED
+        error_text = traceback.format_exc(limit=6)
+        exit_code = EXIT_FAILED
     finally:
         signal.alarm(0)
     if pcap_directory is not None:
         _write_pcaps(testbed, pcap_directory / run.scenario.name)
-    # A variant with ready-made iptables rules has a single outcome, stored under the client's step. A loop on the
-    # pod's connection to itself is reported there too.
+    # A variant that loads saved iptables rules makes two connections: client to pod, and pod to itself. Only the
+    # client's outcome is reported, so set it to LOOP if either connection loops.
     if run.variant.rules is not None and measured.get(OWN_POD_STEP) == LOOP:
         measured[CLIENT_STEP] = LOOP
     measured = {name: outcome for name, outcome in measured.items() if name in run.expected}

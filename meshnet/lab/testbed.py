@@ -115,7 +115,7 @@ class Testbed:
         self._stack.close()
 
     def namespace(self, name: str) -> Namespace:
-        """Return the namespace that has the named address. "pod" and "pod-second" (eth1) are both in the pod."""
+        """Return the namespace for a name such as "client" or "pod". "pod-second", the pod's eth1, maps to the pod."""
         return self.topology[name.removesuffix("-second")]
 
     def apply(self, pod: str = "pod") -> None:

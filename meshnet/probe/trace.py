@@ -245,7 +245,7 @@ def send_and_trace(
             return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
         from meshnet.probe.client import ProbeClient
 
-        client = ProbeClient(flow, flow.source_port)
+        client = ProbeClient(flow, flow.source_port)  # sends the packet
         try:
             if client.error:
                 raise UsageError(

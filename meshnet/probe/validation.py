@@ -134,7 +134,10 @@ class _RedirectCheck:
     """Makes test connections to one of the namespace's addresses. Its sockets are closed when ``stack`` exits."""
 
     def __init__(self, spec: Spec, family: Family, address: str, stack: contextlib.ExitStack) -> None:
-        self._spec, self._family, self._address, self._stack = spec, family, address, stack
+        self._spec = spec
+        self._family = family
+        self._address = address
+        self._stack = stack
         self._has_net_admin = not missing_capabilities(("CAP_NET_ADMIN",))
 
     def run(self, port: int, deadline: float) -> str:

@@ -82,7 +82,8 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
     ]
     foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
     notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
-    # Count meshnet's rules in each iptables variant. If there are none, count other programs' redirects.
+    # Record which backends intercept traffic. For iptables, count meshnet's rules, or else any redirect rules.
+    # For nftables, count tables.
     interception_counts: dict[Family, dict[str, int]] = {
         state.family: {
             f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in state.variants

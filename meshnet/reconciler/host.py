@@ -220,7 +220,10 @@ def _retry_input(text: str, failed_line: int) -> str:
 
 
 def parallel_groups(steps: Iterable[Step]) -> list[list[Step]]:
-    """Split steps into groups that can run in parallel: consecutive steps of one tool for different families."""
+    """Group the steps that can run at the same time, such as an iptables-restore for IPv4 and one for IPv6.
+
+    Steps share a group if they are consecutive, use the same tool and have different families.
+    """
     groups: list[list[Step]] = []
     for step in steps:
         if groups and groups[-1][0].tool == step.tool and all(other.family != step.family for other in groups[-1]):

@@ -138,6 +138,7 @@ def _find_policy_rules(
 def _find_loopback_address(routing: RoutingState) -> list[LocalAddress]:
     """Find the address ::6, which Istio adds to ``lo``. Return [] if the address is missing or belongs to meshnet."""
     address = parse_cidr(PASSTHROUGH6)
+    # When meshnet adds this address, it also adds a route to it, tagged with ROUTE_PROTOCOL.
     added_by_meshnet = any(route.destination == address for route in routing.routes if route.protocol == ROUTE_PROTOCOL)
     return [LocalAddress(address)] if str(address) in routing.loopback and not added_by_meshnet else []
 

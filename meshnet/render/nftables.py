@@ -245,7 +245,7 @@ def _is_negated_owner_rule(rule: SpecRule) -> bool:
     matches: tuple[Match, ...] = rule.matches
     target: Target = rule.target
     leaves_chain = isinstance(target, Return) or (isinstance(target, Jump) and target.goto)
-    # Like "! --uid-owner", the match must include packets that have no socket owner.
+    # ``ownerless`` means that packets without a socket owner match too, as they do with "! --uid-owner".
     return leaves_chain and len(matches) == 1 and isinstance(matches[0], Owner) and matches[0].ownerless
 
 

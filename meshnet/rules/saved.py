@@ -109,7 +109,8 @@ def _finish_table(
     Stray lines before COMMIT are appended to the table's last rule.
     """
     if name:
-        _extend_last_rule(rules, stray_lines[: stray_lines.index("COMMIT")] if "COMMIT" in stray_lines else stray_lines)
+        table_end = stray_lines.index("COMMIT") if "COMMIT" in stray_lines else len(stray_lines)
+        _extend_last_rule(rules, stray_lines[:table_end])
         yield SavedTable(name, tuple(SavedChain(*chain) for chain in policies.items()), tuple(rules))
 
 

@@ -142,7 +142,7 @@ class RuleIndex:
             by_network = self._cidrs.setdefault((cidr.family, cidr.prefix), {})
             by_network.setdefault(cidr.network, []).append(rule)
             ports.append((rule.ports.first, rule.ports.last) if rule.ports else (0, 65535))
-        self._cidr_ports = merge_ranges(ports)
+        self._cidr_ports = merge_ranges(ports)  # the ports covered by at least one CIDR rule
 
     def has_cidr_rule(self, port: int | None = None) -> bool:
         """Return whether a CIDR rule applies to ``port``. Without a port, return whether there are any CIDR rules."""
@@ -196,8 +196,8 @@ def build_access_rules(
 def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
     """Parse a list of hosts separated by commas or spaces. ``origin``, such as "--allow", is a prefix for messages.
 
-    Raises UsageError listing every invalid entry. An empty list is also an error, because ``--allow ""`` would
-    otherwise allow everything.
+    Raises UsageError listing every invalid entry. An empty list is also an error: ``--allow ""`` would create no
+    allow rules, and a sandbox without allow rules can reach every host.
     """
     rules, problems = [], []
     for entry in text.replace(",", " ").split():

@@ -128,7 +128,7 @@ class SandboxNetwork:
         """Open the listeners in the network namespace where the command runs."""
         if self._proxy_namespace is None:
             self._open_egress_sockets()
-        else:  # only DNS is served here; the egress listeners are in the transparent proxy's namespace
+        else:  # only DNS is served here, because connections go to the third-party proxy's namespace
             for family in self._families:
                 self.sockets += _dns_sockets(family)
         for family in self._families:
@@ -164,7 +164,7 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
 
 
 def finish_setup(sandbox: Sandbox, network: SandboxNetwork, parent_pid: int) -> None:
-    """Prepare to run the command: wait for the transparent proxy, install CA certificates and drop privileges."""
+    """Prepare to run the command: redirect its traffic to the --with proxy, install CAs and drop privileges."""
     network.redirect_to_proxy()
     if sandbox.ca_file is not None:
         timeout = transparent.CA_TIMEOUT_SECONDS if sandbox.transparent_proxy else 0

@@ -140,7 +140,7 @@ class Gateway:
             raise NotAllowed(decision.reason)
         if decision.addresses:  # the host is already an IP address
             return decision.addresses
-        if self._proxy is not None and decision.verdict == "allowed":
+        if self._proxy is not None and decision.verdict == "allowed":  # allowed by name, so no lookup is needed
             return ()
         # Resolve the name, and check its addresses against the CIDR rules.
         decision = rules.check_addresses(await self._resolver.resolve(host), port, host)

@@ -89,8 +89,12 @@ def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tup
 def _add_address_and_route(
     netlink: Netlink, family: Family, addresses: dict[Family, str], gateways: dict[Family, str]
 ) -> bool:
-    """Add the address and default route for one family. Return False if IPv6 is unavailable."""
-    protocol_family, index = PROTOCOL_FAMILY[family], if_nametoindex(INTERFACE_NAME)
+    """Add the address and default route for one family. Return False if IPv6 is unavailable.
+
+    If ``gateways`` is empty, the route points directly at the interface.
+    """
+    protocol_family = PROTOCOL_FAMILY[family]
+    index = if_nametoindex(INTERFACE_NAME)
     address = _pack_address(addresses[family])
     address_flags = IFA_F_NODAD if family == 6 else 0
     ifaddrmsg = struct.pack("=4BI", protocol_family, PREFIX_LENGTHS[family], address_flags, SCOPE_GLOBAL, index)

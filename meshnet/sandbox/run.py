@@ -79,7 +79,7 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
         show_summary=options.summary,
         ignored_proxy_variable=proxy_variables[0] if proxy_variables and not upstream_proxy else "",
     )
-    has_transparent_proxy = bool(sandbox.transparent_proxy)
+    has_transparent_proxy = bool(sandbox.transparent_proxy)  # a third-party proxy, from the --with option
     try:
         exit_code = run_command(
             sandbox,

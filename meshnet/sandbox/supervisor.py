@@ -84,7 +84,8 @@ def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: 
     """
     parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     parent_pid = os.getpid()
-    set_subreaper(enabled=bool(sandbox.transparent_proxy))  # adopt the transparent proxy, which the child starts
+    # The child may start a third-party proxy (--with) as a daemon. As a subreaper, this process becomes its parent.
+    set_subreaper(enabled=bool(sandbox.transparent_proxy))
     with SignalsBlocked():
         child_pid = os.fork()
         if child_pid:
@@ -97,7 +98,7 @@ def supervise(sandbox: Sandbox, child_main: Callable[[], NoReturn], load_proxy: 
     child_end.close()
     try:
         with parent_end:
-            if sandbox.privileged:
+            if sandbox.privileged:  # the child waits for this process to write its uid_map and gid_map
                 _receive(parent_end, MSG_MAP_IDS)
                 isolation.map_all_ids(child_pid)
                 parent_end.send(MSG_CONTINUE)

@@ -91,7 +91,7 @@ async def _connect_to(address: str, port: int) -> socket.socket:
 
 
 async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> socket.socket:
-    """Open a tunnel through the proxy. Fall back to a plain HTTP request if it forbids CONNECT to port 80."""
+    """Open a tunnel through the proxy. If the proxy forbids CONNECT to port 80, fall back to plain HTTP."""
     tunnel = await _connect_to_proxy(proxy)
     open_tunnel = open_socks_tunnel if proxy.scheme == "socks5" else open_http_tunnel
     try:

@@ -138,7 +138,8 @@ class ConnectionPool:
             eviction_candidates = NO_CONNECTIONS
         if eviction_candidates:
             oldest = next(iter(eviction_candidates))
-            # Evict an active connection only if its client has at least two more connections than the new client.
+            # An idle connection can always be evicted. A busy one is evicted only for fairness: its client must have
+            # at least two more connections than the client that is connecting now.
             has_larger_share = len(eviction_candidates) > len(client_connections) + 1
             is_idle = time.monotonic() - oldest.last_used >= EVICTION_IDLE_SECONDS
             if not (is_idle or has_larger_share):

@@ -106,7 +106,7 @@ def options_from_spec(
     spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **other_options: Any
 ) -> EnvoyOptions:
     """Return the Envoy options for a spec. ``http`` and ``tcp`` list the application's ports."""
-    declared = (*map(DeclaredPort, http), *(DeclaredPort(port, "tcp") for port in tcp))
+    declared = (*(DeclaredPort(port, "http") for port in http), *(DeclaredPort(port, "tcp") for port in tcp))
     return EnvoyOptions(settings_from_spec(spec), declared, **other_options)
 
 

@@ -103,7 +103,7 @@ class DirectConnector:
             connection.upstream = upstream = _create_socket(params, self._ledger)
             code = upstream.connect_ex(address)
         if code in (0, errno.EINPROGRESS):
-            # The source port is now known. Register the flow before the next accept, so that a loop is detected.
+            # Register the connection right away, so that the proxy recognises it if the rules redirect it back.
             connection.upstream_flow = (endpoint_from_sockaddr(upstream.getsockname()), params.destination)
             self._ledger.add_upstream(params.direction, connection.upstream_flow)
             if code == errno.EINPROGRESS:

@@ -131,7 +131,8 @@ class Exploration:
             Pod([side.rules], network) for side, network in zip((left, right), self._networks, strict=True)
         ]
         rule_values = _collect_rule_values(simplified, self._networks, self.family)
-        self._opaque_matches = rule_values.opaque_matches  # such as "-m limit", tried as true and as false
+        # An opaque match, such as "-m limit", has an unpredictable result, so both results are tried.
+        self._opaque_matches = rule_values.opaque_matches
         self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
         self._watched_pods = [

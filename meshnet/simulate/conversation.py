@@ -248,7 +248,7 @@ class _Conversation:
         upstream = sidecar.connect_to if is_inbound and sidecar.connect_to is not None else leg.original_destination
         uses_client_address = is_inbound and sidecar.uses_client_address
         bind_address = sidecar.bind if is_inbound else None
-        # Connections made from the client's address carry a special mark.
+        # Connections made from the client's address are marked, so that the replies can be routed back to the sidecar.
         mark = sidecar.mark if uses_client_address else sidecar.default_mark
         assert leg.server_sock is not None and leg.server_sock.peer is not None
         protocol = leg.server_sock.protocol

@@ -193,9 +193,10 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
 def _set_up_snat(
     packet: Packet, connection: Connection, target: Translate, routing: Routing, connections: Connections
 ) -> str:
-    """Set up source NAT for the connection. Return an error message, or "" on success.
+    """Set up source NAT for the connection. Return "" on success, or the reason why no address can be chosen.
 
-    The kernel picks a random port from a range, but the simulator always uses the lowest.
+    If the source port is outside the target's port range, it becomes the first port of that range. (The real kernel
+    picks one at random.)
     """
     address = target.addresses[0] if target.addresses else None
     if target.kind == "MASQUERADE":

@@ -31,7 +31,8 @@ class RouteResult:
     """The result of a route lookup.
 
     ``kind`` is the route type, such as local, unicast or blackhole. ``source`` is the preferred source address.
-    ``selected_by`` names the policy rule, such as "fwmark 0x539", if that rule matched a mark or blocked the packet.
+    ``selected_by`` describes the deciding policy rule, as in "fwmark 0x539". It is set only for fwmark rules and for
+    rules that block the packet.
     """
 
     kind: str
@@ -102,6 +103,7 @@ class Routing:
         ]
         custom_rules = [rule for rule in network.policy_rules if rule.family == family]
         self._policy_rules = sorted([*default_rules, *custom_rules], key=lambda rule: rule.priority)
+        # (destination, source, mark, input interface, output interface, uid) -> route
         self._cache: dict[tuple[int, int, int, str, str, int], RouteResult | None] = {}
 
     def _table(self, number: int) -> _Table:
@@ -183,8 +185,10 @@ class Routing:
     def has_address_type6(self, address: int, types: tuple[str, ...], link: str) -> bool:
         """Evaluate ``-m addrtype`` for an IPv6 address (match_type6 in xt_addrtype.c).
 
-        If ``types`` includes MULTICAST, UNICAST or UNSPEC, the address must have every one that is included.
-        If it includes LOCAL, ANYCAST or UNREACHABLE, the route to the address must also match one of those.
+        The kernel checks the requested ``types`` in two groups:
+
+        - MULTICAST, UNICAST and UNSPEC depend on the address alone. All requested types must match.
+        - LOCAL, ANYCAST and UNREACHABLE depend on the route to the address. One match is enough.
         """
         multicast = MULTICAST[6].contains(6, address)
         if ("MULTICAST" in types and not multicast) or ("UNICAST" in types and (multicast or address == 0)):

@@ -53,13 +53,15 @@ class Sockets:
 
         A specific address beats the wildcard address. After that, a single-family socket beats a dual-stack one.
         """
-        best, best_score = None, -1
+        best = None
+        best_score = -1
         for sock in self._listening.get((protocol, port), ()):
             if sock.family not in (family, None) or sock.address not in (address, None):
                 continue
             score = (2 if sock.address is not None else 0) + (1 if sock.family is not None else 0)
             if score > best_score:
-                best, best_score = sock, score
+                best = sock
+                best_score = score
         return best
 
     def find(self, family: Family, protocol: int, peer: int, peer_port: int, address: int, port: int) -> Sock | None:

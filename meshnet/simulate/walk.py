@@ -145,7 +145,8 @@ class Pod:
 
     def send(self, packet: Packet, sock: Sock) -> PacketResult:
         """Simulate sending a packet from a local socket."""
-        packet.hook, packet.sender = "OUTPUT", sock
+        packet.hook = "OUTPUT"
+        packet.sender = sock
         routing = self._routing[packet.family]
         if not sock.transparent and packet.source and not routing.is_local(packet.source):
             return _unsent(packet, "the source address isn't local and the socket isn't transparent")
@@ -334,7 +335,7 @@ class Pod:
             return PacketResult(packet, "delivered", "reaches the pod", sock)
         if sock is None:
             return PacketResult(packet, "delivered", f"reaches port {port}, where nothing is listening")
-        # Name the listener only if it is known. "application" is a placeholder.
+        # Show the listener's name, but omit the generic name "application".
         receiver = "" if sock.name in ("", "application") else f" ({sock.name})"
         return PacketResult(packet, "delivered", f"reaches port {port}{receiver}", sock)
 

@@ -272,7 +272,8 @@ class WatchedKernel(SimulatedKernel):
                 return
             state, is_reply, _ = conntrack_state(packet)
             sample_state = tracker.sample["state"]
-            # Before conntrack runs, or after NOTRACK, all packets have the same state and there is nothing to split.
+            # Split only once conntrack has given the packet the sample's state. Before that, or after NOTRACK, the
+            # match has the same result for the whole region.
             if state == sample_state.name and is_reply == sample_state.is_reply:
                 tracker.split("state", values, predicate)
 

@@ -55,15 +55,16 @@ def _matching_exemption(pod: ObservedPod, family: Family, process: Process) -> s
 
 
 def _loop_finding(pod: ObservedPod, family: Family, process: Process) -> Finding:
-    """Build the finding for a proxy whose user and group are not exempt from interception."""
+    """Build the finding for a redirect loop caused by rules that exempt neither the proxy's uid nor its gid."""
     exempt = exempt_ids(pod, family)
     exempt_labels = [f"{field} {number}" for field, number in exempt]
     evidence = f"the rules exempt {' and '.join(exempt_labels)}" if exempt_labels else "no rule exempts the proxy"
-    exempt_groups = [
+    exempt_supplementary_gids = [
         number for field, number in exempt if field == "gid" and number in process.groups and number != process.gid
     ]
-    if exempt_groups:
-        evidence += f"; gid {exempt_groups[0]} is a supplementary group of the proxy, and only the primary group counts"
+    if exempt_supplementary_gids:
+        gid = exempt_supplementary_gids[0]
+        evidence += f"; gid {gid} is a supplementary group of the proxy, and only the primary group counts"
     rule = pod.rule_context(family).choose_syntax(
         f"-t nat -I OUTPUT -m owner --uid-owner {process.uid} -j RETURN (in both iptables and ip6tables)",
         f"meta skuid {process.uid} return (before the redirect rules)",

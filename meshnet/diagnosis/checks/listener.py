@@ -84,12 +84,15 @@ def _missing_listener_finding(pod: ObservedPod, family: Family, redirect: Interc
         evidence = f"{process_name} listens on that port for IPv{wrong_family_socket.family} only"
         fix = f"bind the listener to {_wildcard_address(family)}:{redirect.port}"
     elif unused_listener is not None:
-        kind, evidence = "wrong-port", f"{unused_listener.process} listens on {unused_listener}"
+        kind = "wrong-port"
+        evidence = f"{unused_listener.process} listens on {unused_listener}"
         fix = f"make the proxy listen on port {redirect.port}, or change the rules to port {unused_listener.port}"
     else:
-        kind, evidence = "no-proxy", "no proxy is running in this namespace"
+        kind = "no-proxy"
+        evidence = "no proxy is running in this namespace"
         if pod.proxies:
-            kind, evidence = "no-listener", f"{pod.proxies[0]} is running but does not listen on that port"
+            kind = "no-listener"
+            evidence = f"{pod.proxies[0]} is running but does not listen on that port"
         fix = (
             f"start the proxy with a listener on port {redirect.port}, or check its log if it should already be running"
         )

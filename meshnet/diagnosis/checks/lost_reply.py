@@ -59,18 +59,23 @@ def is_undecided(conversation: ConversationTrace) -> bool:
     return conversation.steps[-1].trace.end == "undecided"
 
 
-def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
+def _suggest_fix(context: CheckContext, failures: FailureGroup) -> str:
     """Suggest a fix for a lost reply.
 
-    If the sidecar connects from the client's address, replies need four things to reach it: a socket mark, a rule that
-    saves the mark, a rule that restores the mark, and policy routing. These are checked in order.
+    First check whether a rule redirects the sidecar's packets or drops the reply. Then, if the sidecar connects from
+    the client's address, find the first missing part of the return path:
+
+    1. A mark on the sidecar's socket.
+    2. A rule that saves the mark on the connection.
+    3. A rule that restores the mark on replies.
+    4. A policy rule that routes marked replies to ``lo``.
     """
-    sidecar = group.sidecar
-    if any(step.trace.redirected and step.by_sidecar for step in group.steps):
-        return suggest_exemption(context, sidecar, group.culprit)
-    if group.culprit is not None and group.steps[-1].trace.end in ("dropped", "rejected"):
+    sidecar = failures.sidecar
+    if any(step.trace.redirected and step.by_sidecar for step in failures.steps):
+        return suggest_exemption(context, sidecar, failures.culprit)
+    if failures.culprit is not None and failures.steps[-1].trace.end in ("dropped", "rejected"):
         rule_text = context.choose_syntax("-p tcp -m conntrack --ctdir REPLY -j RETURN", "ct direction reply return")
-        return f"exempt replies: insert '{rule_text}' before {group.culprit}"
+        return f"exempt replies: insert '{rule_text}' before {failures.culprit}"
     if not sidecar.uses_client_address:
         return "run with -v to see why the reply's addresses are not translated back after NAT"
     mark = f"{sidecar.mark:#x}"
@@ -88,7 +93,7 @@ def _suggest_fix(context: CheckContext, group: FailureGroup) -> str:
             f"in an output chain of type route, add ct mark {mark} meta mark set ct mark",
         )
         return f"restore the connection's mark on the application's replies: {rule_text}"
-    reply_mark = group.steps[-1].trace.mark
+    reply_mark = failures.steps[-1].trace.mark
     family = context.rules.family
     policy_rules = [
         rule for _, network in context.networks for rule in network.policy_rules if rule.family == family and rule.mark

@@ -36,10 +36,12 @@ def check_marks(pod: ObservedPod) -> Iterator[Finding]:
 
 def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     """Yield a finding for each mark that is restored on replies but not matched by any policy rule."""
-    matches = [
+    restore_conditions = [
         match for rule in pod.loaded_rules.ruleset(family).rules() if restores_mark(rule) for match in rule.matches
     ]
-    mark_matches = [match for match in matches if isinstance(match, HasConnectionMark) and not match.negated]
+    connmark_matches = [
+        match for match in restore_conditions if isinstance(match, HasConnectionMark) and not match.negated
+    ]
     policy_rules = [
         policy_rule for policy_rule in pod.network.policy_rules if policy_rule.family == family and policy_rule.mark
     ]
@@ -47,7 +49,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     reapply_hint = (
         "run meshnet apply again, or add the routing manually: " if mesh is not None and mesh.name == "meshnet" else ""
     )
-    restored_marks = dict.fromkeys((mark, match.mask) for match in mark_matches for mark in match.numbers)
+    restored_marks = dict.fromkeys((mark, match.mask) for match in connmark_matches for mark in match.numbers)
     for mark, mask in restored_marks:
         if not any(policy_rule.mark and policy_rule.mark.matches(mark) for policy_rule in policy_rules):
             ip_command = f"ip -{family}"

@@ -80,7 +80,8 @@ def _hop_to_blame(rules: RuleSet, hops: list[Hop]) -> Hop:
     table = rules.table(redirect.table)
     chain = table.chain(redirect.chain) if table is not None else None
     assert chain is not None
-    if all(isinstance(match, Protocol) for rule in chain.rules for match in rule.matches):
+    checks_only_protocol = all(isinstance(match, Protocol) for rule in chain.rules for match in rule.matches)
+    if checks_only_protocol:
         jump_verdicts = (f"to {redirect.chain}", f"goto {redirect.chain}")
         jumps = [
             hop

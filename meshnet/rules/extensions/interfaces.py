@@ -45,8 +45,8 @@ class Interface(Match):
     def to_nft(self, context: NftContext) -> str:
         """Return one comparison for all exact names, plus one per wildcard.
 
-        nft combines the comparisons with AND. Unless the match is negated, the caller must therefore put each wildcard
-        in a separate rule.
+        nft combines the comparisons with AND, which is correct for a negated match. A positive match needs OR, so the
+        caller must first move each wildcard to a separate rule.
         """
         from meshnet.model.ranges import ifname_to_int
 

@@ -72,7 +72,8 @@ class SetMark(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        keep_mask, xor_bits = ~self.mask & FULL_MASK, self.number
+        keep_mask = ~self.mask & FULL_MASK
+        xor_bits = self.number
 
         def act(packet: Packet) -> tuple[None, str]:
             packet.mark = (packet.mark & keep_mask) ^ xor_bits

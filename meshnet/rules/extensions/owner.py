@@ -78,10 +78,7 @@ class SocketExists(Match):
         return [f"-m owner {iptables_negation(self.negated)}--socket-exists"]
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        """Return a test for whether the packet has a uid, which means that a local socket sent it.
-
-        A packet without a uid matches only if the match is negated.
-        """
+        """Return a test for whether the packet has a uid, which means that a local socket sent it."""
         return simulator.field_test("uid", ANY_ID, self.negated, if_missing=self.negated)
 
     def unsimulated_feature(self) -> str:
