@@ -174,7 +174,7 @@ def verify(
         with _open_peer(peer) as peer_namespace:
             try:
                 result = send_probes(session.namespace, resolved_spec, families, peer=peer_namespace, progress=progress)
-            except BusyError:  # a port is in use, so the proxy is running
+            except BusyError:  # the running proxy occupies the ports that the test needs, so use tracing instead
                 loaded_rules, active_rules = _read_namespace(session.namespace, for_tracing=True)
                 rules = [rule_set for rule_set in loaded_rules.rules if rule_set.family in families]
                 sockets = listening_sockets(session.namespace)

@@ -108,7 +108,7 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     metavar="NAMESPACE/NAME",
     default="",
     help="The DaemonSet that runs this command. Deleting the DaemonSet uninstalls the plugin. "
-    "The plugin's service account must have the same name.",
+    "NAME must also be the name of the plugin's service account.",
 )
 @click.option(
     "--remove-taint",

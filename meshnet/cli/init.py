@@ -61,6 +61,7 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
     except MeshnetError as error:
         for line in error.lines():
             _log(line)
+        # Check the raw arguments for "--output json", because parsing them may have failed.
         if "json" in arguments or "--output=json" in arguments:
             _print_json({"error": {"kind": error.kind, "lines": error.lines()}})
         return error.exit_code
@@ -280,7 +281,8 @@ def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str
     from meshnet.model.ports import parse_port
     from meshnet.probe.validation import validate
 
-    settings, spec = request.settings, request.spec
+    settings = request.settings
+    spec = request.spec
     families = request.facts.families if spec.families == "auto" else spec.families
     port = settings.parse("iptables-probe-port", parse_port, DEFAULT_PROBE_PORT)
     timeout = settings.parse("probe-timeout", parse_duration, DEFAULT_PROBE_TIMEOUT_SECONDS)

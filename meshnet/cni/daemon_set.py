@@ -51,8 +51,9 @@ class DaemonSetWatch:
             if event.get("type") == "ERROR":
                 return  # the resourceVersion has expired; the caller starts a new watch
             metadata = (event.get("object") or {}).get("metadata") or {}
-            # With --cascade=foreground, a deleted DaemonSet exists until its pods have stopped.
-            self._update_state(exists=event.get("type") != "DELETED" and not metadata.get("deletionTimestamp"))
+            # With --cascade=foreground, DELETED arrives only after the pods stop, so check deletionTimestamp too.
+            is_deleted = event.get("type") == "DELETED" or metadata.get("deletionTimestamp")
+            self._update_state(exists=not is_deleted)
 
     def _update_state(self, *, exists: bool) -> None:
         """Record whether the DaemonSet currently exists."""

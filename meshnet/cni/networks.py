@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 """File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""
 
-SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or pass the CNI config directory with --networks"
+SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or use --networks DIR to search another directory"
 DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
 
 

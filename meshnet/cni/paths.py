@@ -50,8 +50,14 @@ def resolve_paths(
 ) -> NodePaths:
     """Return the CNI directories of the Kubernetes distribution named by ``profile``, such as "k3s".
 
-    ``binaries`` and ``networks`` override the plugin and configuration directories. Raises UsageError if either is a
-    relative path. ``network`` is the name of the CNI network to use.
+    The other arguments are the command-line options of the same name:
+
+    ``binaries``: overrides the directory of plugin binaries.
+    ``networks``: overrides the directory of network configuration files.
+    ``root``: where the node's file system is mounted, such as /host.
+    ``network``: selects one of the configured networks by name.
+
+    Raises UsageError if ``binaries`` or ``networks`` is a relative path.
     """
     for option, directory in (("--binaries", binaries), ("--networks", networks)):
         if directory and not directory.startswith("/"):

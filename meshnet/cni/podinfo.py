@@ -33,8 +33,9 @@ class PodIdentity:
 def parse_pod_identity(request: Request) -> PodIdentity | None:
     """Return the pod named in CNI_ARGS, or None if the container is not a Kubernetes pod.
 
-    Both K8S_POD_NAMESPACE and K8S_POD_NAME must be set: podman sets the name for ordinary containers too. Raises
-    CniError if either value is not a valid Kubernetes name, which would be unsafe in an API URL.
+    A pod has both K8S_POD_NAMESPACE and K8S_POD_NAME, whereas a podman container has only K8S_POD_NAME.
+
+    Raises CniError if either value is not a valid Kubernetes name. This makes them safe to use in API URLs.
     """
     cni_args = request.arguments
     namespace, name = cni_args.get("K8S_POD_NAMESPACE", ""), cni_args.get("K8S_POD_NAME", "")

@@ -1,7 +1,7 @@
 """Decides whether a pod is intercepted, and with which spec.
 
-The criteria match those of Istio's CNI plugin (see ``spec/dialects/istio_annotations``). Local information is checked
-first, so that pods outside the mesh do not wait for the Kubernetes API.
+The criteria match those of Istio's CNI plugin (see ``spec/dialects/istio_annotations``). The Kubernetes API is queried
+only when necessary, so that pods outside the mesh start without delay.
 """
 
 from __future__ import annotations
@@ -70,9 +70,10 @@ def decide(config: Config, request: Request) -> Decision:
 
 
 def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
-    """Decide from the pod's manifest in the API, falling back to the runtime's annotations if the API fails.
+    """Fetch the pod's manifest from the Kubernetes API, and decide whether to intercept the pod.
 
-    The API is skipped if the annotations show that the pod has no sidecar.
+    Some container runtimes pass the pod's annotations to the plugin. These are used to skip pods without a sidecar
+    early, and as a fallback if the API request fails.
     """
     from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
 
@@ -80,7 +81,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
         return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
-    if not annotations:  # some runtimes don't pass annotations to plugins, so there is no fallback
+    if not annotations:  # there is no fallback, so let API errors propagate
         return decide_from_manifest(config, _fetch_manifest(config, identity), pod, source="the pod's manifest")
     source = "the pod's manifest"
     try:
@@ -139,12 +140,13 @@ def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod:
     from meshnet.spec.fields import FIELDS, Section
 
     for field in FIELDS:
-        pod_value, default_value = getattr(spec, field.attribute), getattr(defaults, field.attribute)
+        pod_value = getattr(spec, field.attribute)
+        default_value = getattr(defaults, field.attribute)
         if isinstance(field.shape, Section):
             subfields = [subfield for subfield in field.shape.fields if f"{field.key}.{subfield.key}" in field_paths]
             changes = {subfield.attribute: getattr(default_value, subfield.attribute) for subfield in subfields}
             spec = replace(spec, **{field.attribute: replace(pod_value, **changes)}) if changes else spec
-        elif field.key in field_paths and field.key != "name":
+        elif field.key in field_paths and field.key != "name":  # the spec always keeps its own name
             spec = replace(spec, **{field.attribute: default_value})
     problems = [f"{conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(spec)]
     if problems:

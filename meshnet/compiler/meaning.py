@@ -34,7 +34,10 @@ def predict(spec: Spec, flow: Flow) -> Prediction:
 
 
 def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
-    """Predict the result for a flow that enters the pod. Traffic from guests (VMs or containers) counts as outbound."""
+    """Predict the result for a flow that enters the pod.
+
+    Guests are VMs or containers behind one of the pod's interfaces. Their traffic usually follows the outbound rules.
+    """
     if any(_interface_matches(name, flow.interface) for name in spec.interfaces.guest):
         return _predict_exclusion(spec, flow) or _predict_dns(spec, flow) or _predict_outbound_proxy(spec, flow)
     for network in spec.interfaces.networks:
@@ -43,7 +46,7 @@ def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:
             continue
         if not _contains_address(cidrs, flow.family, flow.destination):
             return _predict_exclusion(spec, flow) or _predict_dns(spec, flow) or _predict_outbound_proxy(spec, flow)
-        # Traffic that stays inside the guests' network is inbound, except for captured DNS queries.
+        # This guest is connecting to its own subnet. DNS capture still applies, but other traffic counts as inbound.
         is_excluded = _predict_exclusion(spec, flow) is not None
         if flow.transport == "udp" and not is_excluded and (dns_prediction := _predict_dns(spec, flow)):
             return dns_prediction

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 class PacketDifference:
     """A packet that two rule sets treat differently, with its path through each (``a`` and ``b``).
 
-    ``aspect`` names what differs between the two paths. ``assumptions`` lists any conditions for the difference that
-    ``flow`` cannot express.
+    ``aspect`` names what differs between the two paths. ``assumptions`` lists anything else that must be true for
+    the paths to differ, such as a rate limit matching.
     """
 
     flow: Flow

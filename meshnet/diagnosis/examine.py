@@ -43,7 +43,8 @@ def diagnose(loaded_rules: LoadedRules, settings: PodSettings, *, thorough: bool
     With ``thorough``, also search for unreachable rules, which is slow for large rule sets.
     """
     findings: list[Finding] = []
-    notes, assumptions = list(loaded_rules.notes), []
+    notes = list(loaded_rules.notes)
+    assumptions = []
     for rules in loaded_rules.rules:
         context, assumed_sidecar = build_context(loaded_rules, settings, rules.family)
         family_findings, family_notes = examine(context, thorough=thorough)

@@ -246,10 +246,10 @@ class ObservedPod:
 
     def rule_context(self, family: Family) -> CheckContext:
         """Return a minimal CheckContext, which is enough to locate rules but not to simulate the sidecar."""
-        unlabelled_network = ("", self.network)
+        label = ""  # only needed to tell several networks apart
         return CheckContext(
             self.loaded_rules.ruleset(family),
-            networks=(unlabelled_network,),
+            networks=((label, self.network),),
             sidecars=(),
             loaded_rules=self.loaded_rules,
         )

@@ -175,14 +175,13 @@ def sidecar_behaviour(
 
 
 def _describe_sidecar(sidecar: SidecarBehaviour) -> str:
-    """Describe the sidecar's uid and gid, and the source address and mark of its connections.
-
-    By default, the passthrough address is 127.0.0.6 or ::6.
-    """
+    """Describe the sidecar's uid and gid, and the source address and mark of its connections."""
     if sidecar.uses_client_address:
         source = "the client's address"
+    elif sidecar.bind:
+        source = "the passthrough address"  # a fixed source address, usually 127.0.0.6 or ::6
     else:
-        source = "the passthrough address" if sidecar.bind else "the default address"
+        source = "the default address"
     mark = sidecar.mark or sidecar.default_mark
     mark_text = f" with mark {mark:#x}" if mark else ""
     return f"the sidecar runs as uid {sidecar.uid}, gid {sidecar.gid} and connects from {source}{mark_text}"

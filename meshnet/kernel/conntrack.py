@@ -121,7 +121,8 @@ def original_destination(
     if the lookup fails.
     """
     size = ADDRESS_BITS[family] // 8
-    (server_address, server_port), (client_address, client_port) = server, client
+    server_address, server_port = server
+    client_address, client_port = client
     # Look the flow up by its reply direction, from the server to the client.
     addresses = attribute(IP_SOURCE[family], server_address.to_bytes(size, "big"))
     addresses += attribute(IP_DESTINATION[family], client_address.to_bytes(size, "big"))

@@ -120,8 +120,9 @@ def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState
         installed = {key: state for key, state in states.items() if state.variant == variant and state.installed}
         if not installed:
             continue
-        # A state has text or a problem only if the kernel already has tables, so the modules must be loaded.
-        if any(state.text or state.problem for state in installed.values()):
+        # iptables-save only ran, producing text or an error, if the kernel has tables for this variant.
+        kernel_has_tables = any(state.text or state.problem for state in installed.values())
+        if kernel_has_tables:  # so the modules are already loaded
             return
         problem = check_modules()
         if not problem:
@@ -140,12 +141,11 @@ def has_nft() -> bool:
 
 
 def choose_backend(
-    states: Sequence[FamilyState], nft_tables: Sequence[str] = (), *, nft: bool = False
+    states: Sequence[FamilyState], meshnet_tables: Sequence[str] = (), *, nft_installed: bool = False
 ) -> BackendChoice:
     """Choose one backend for all the given address families.
 
-    ``nft_tables`` are meshnet's existing nftables tables. Pass ``nft=True`` if the nft program is installed. The order
-    of preference is:
+    ``meshnet_tables`` names the nftables tables that meshnet has already created. The order of preference is:
 
     1. nftables, if meshnet already has an nftables table.
     2. The iptables variant with the most managed rules or, if there are none, the most foreign rules.
@@ -159,10 +159,10 @@ def choose_backend(
     managed_variants = [
         variant for variant in VARIANTS if any(state.for_variant(variant).managed_rules for state in states)
     ]
-    if nft_tables:
+    if meshnet_tables:
         other_backends = " and ".join(BACKEND[variant] for variant in managed_variants)
         note = f" (it also has active rules in {other_backends})" if other_backends else ""
-        return BackendChoice("nftables", f"meshnet already manages table inet {printable(nft_tables[0])}{note}")
+        return BackendChoice("nftables", f"meshnet already manages table inet {printable(meshnet_tables[0])}{note}")
     usable = tuple(variant for variant in VARIANTS if all(state.for_variant(variant).usable for state in states))
     unusable_variant_errors = [
         f"iptables-{variant} has meshnet rules but cannot be used"
@@ -177,7 +177,7 @@ def choose_backend(
         # Don't fall back to nftables: the iptables rules would stay active, so traffic could be intercepted twice.
         hint = f"{install_hint('iptables')}\nor use the nftables backend, at the risk of intercepting traffic twice"
         raise UnsupportedError((*unusable_variant_errors, *_describe_unusable(states)), hint=hint)
-    if not nft:
+    if not nft_installed:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))
     problems = dict.fromkeys(state.problem for state in states[0].variants if not state.usable)
     return BackendChoice("nftables", f"no rules yet, and iptables cannot be used: {', '.join(problems)}")

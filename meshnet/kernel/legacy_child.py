@@ -275,13 +275,15 @@ class Table:
         family = self.family
         counter_text = "[{}:{}] ".format(*legacy_entry.parse_counters(family, raw)) if counters else ""
         text = f"{counter_text}-A {chain}{legacy_entry.format_header(family, raw)}"
-        offset, end = legacy_entry.HEADER_SIZE[family], legacy_entry.target_offset(family, raw)
-        while offset < end:
+        # A binary rule consists of a header, the matches and the target.
+        offset = legacy_entry.HEADER_SIZE[family]
+        target_offset = legacy_entry.target_offset(family, raw)
+        while offset < target_offset:
             size, _, _ = legacy_entry.parse_extension_header(raw, offset)
             text += self._extensions.format("match", raw[offset : offset + size], raw)
             offset += size
         verdict = self._libiptc.iptc_get_target(pointer, self._handle)
-        target = raw[end:]
+        target = raw[target_offset:]
         _, target_name, _ = legacy_entry.parse_extension_header(target)
         if target_name:  # empty for verdicts and jumps
             return text + self._extensions.format("target", target, raw)

@@ -92,7 +92,8 @@ class RuleHeader:
 
 def standard_target(name: str) -> bytes:
     """Return the binary target for a verdict or jump. An empty name gives a rule that only counts packets."""
-    revision = verdict = 0  # libiptc derives the verdict from the name
+    revision = 0
+    verdict = 0  # a placeholder, which libiptc fills in based on the name
     return STANDARD_TARGET.pack(STANDARD_TARGET.size, name.encode(), revision, verdict)
 
 

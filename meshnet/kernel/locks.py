@@ -102,7 +102,7 @@ def acquire_lock(fd: int, timeout: float, busy_message: str) -> None:
             if remaining <= 0:
                 raise BusyError(
                     f"{busy_message} (timed out after {timeout:.3g} s)",
-                    hint="try again, or run `lslocks` to find the process",
+                    hint="try again, or run `lslocks` to see which process holds the lock",
                 ) from error
             time.sleep(min(pause, remaining))
             pause = min(pause * 2, 0.05)

@@ -34,8 +34,8 @@ LINK_LOCAL = (parse_cidr("169.254.0.0/16"), parse_cidr("fe80::/10"))
 def with_node_addresses(facts: Facts, node_netlink: Netlink | None) -> Facts:
     """Return a copy of ``facts`` that includes the source addresses of the node's connections to this pod.
 
-    The addresses come from the environment variable named by ``NODE_VARIABLE``. Raises SpecError if its value is
-    invalid. If the variable is unset, they come from the node's routes.
+    The addresses come from $MESHNET_NODE_IPS if it is set, and otherwise from the node's routes. Raises SpecError if
+    the variable is invalid.
 
     ``node_netlink`` is a socket in the node's namespace, or None if meshnet runs inside the pod.
     """

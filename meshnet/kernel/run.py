@@ -159,7 +159,8 @@ class ChildProcess:
     __slots__ = ("_deadline", "_pid", "_pidfd", "_streams", "_timeout", "argv")
 
     def __init__(self, argv: Sequence[str], timeout: float) -> None:
-        self._pid, self._pidfd = 0, -1
+        self._pid = 0
+        self._pidfd = -1
         self._streams: list[int] = []
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout
@@ -186,7 +187,7 @@ class ChildProcess:
             self.stop()
             raise ToolError(
                 f"cannot monitor the child process {self.argv[0]}: {error.strerror}",
-                hint="check that the kernel is Linux 5.3 or later",
+                hint="check the kernel version: meshnet uses pidfd_open, which needs Linux 5.3 or later",
             ) from error
         except BaseException:
             self.stop()

@@ -109,7 +109,7 @@ class ClientProcesses:
             if owners:
                 break
         end = time.monotonic()
-        # The longer this search took, the later the next one may start. Recent idle time shortens the delay.
+        # Limit searching to SEARCH_TIME_FRACTION of the elapsed time, but allow short bursts.
         delay = (end - start) / SEARCH_TIME_FRACTION
         self._next_search_allowed_at = max(self._next_search_allowed_at, end - SEARCH_BURST_SECONDS) + delay
         process = owners.get(inode)

@@ -243,7 +243,7 @@ class Tracer:
             if code := parse_errno(body):
                 raise ToolError(
                     f"cannot read the kernel's packet log: {os.strerror(code)}",
-                    hint="stop any other trace that is running in this namespace",
+                    hint="only one process can read the log at a time, so stop any other trace in this namespace",
                 )
         if self._original_nf_logger:  # empty if the nf_log sysctl, which selects the logger, is unavailable
             self._set_nf_logger(NETLINK_LOGGER)

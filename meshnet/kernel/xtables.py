@@ -181,7 +181,7 @@ def _restore_error(result: CommandResult, text: str) -> ToolError:
     if result.code == EXIT_RESOURCE_PROBLEM and "xtables lock" in result.err:
         return BusyError(
             f"{tool}: another process holds the xtables lock",
-            hint="try again, or run `lslocks` to find the process",
+            hint="try again, or run `lslocks` to see which process holds the lock",
             detail=result.err,
         )
     hint = next((hint for fragment, hint in HINTS.items() if fragment in result.err), "")

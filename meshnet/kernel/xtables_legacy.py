@@ -104,7 +104,7 @@ def _parse_child_result(result: CommandResult) -> str:
     if result.ok:
         return result.out
     if result.code == EXIT_BUSY:
-        raise BusyError(result.out, hint="try again, or run `lslocks` to find the process")
+        raise BusyError(result.out, hint="try again, or run `lslocks` to see which process holds the lock")
     if result.code == EXIT_REJECTED:
         line, message, detail = result.out.split("\n", 2)
         raise ToolError(message, detail=detail, line=int(line))

@@ -129,11 +129,13 @@ class _ArrowBuilder:
 
     def _arrow(self, segment: Segment, time_ms: float, is_retransmission: bool) -> Arrow:
         """Build the arrow for one packet. ``time_ms`` is the time since the first packet."""
-        sender, receiver = (segment.source, segment.source_port), (segment.destination, segment.destination_port)
+        sender = (segment.source, segment.source_port)
+        receiver = (segment.destination, segment.destination_port)
         is_reply = receiver in self._syns and (segment.kind == "SYN-ACK" or sender not in self._syns)
-        origin = receiver if is_reply else sender
-        # Two connections can use the same source address and port, so prefer the one on this packet's interface.
-        syn = self._syns_by_interface.get((segment.frame.interface, *origin)) or self._syns.get(origin, segment)
+        # Find the SYN that opened this packet's connection. If there are several, prefer one on the same interface.
+        syn_source = receiver if is_reply else sender
+        syn_on_interface = self._syns_by_interface.get((segment.frame.interface, *syn_source))
+        syn = syn_on_interface or self._syns.get(syn_source, segment)
         initiator, responder = self._initiator(syn), self._responder(syn)
         from_lane, to_lane = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface

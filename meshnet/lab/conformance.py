@@ -59,7 +59,8 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
 
 def _build_variant(case: Case, measurement: Measurement, rules_text: str) -> Variant:
     """Return a scenario variant that reproduces a recorded measurement, with the same rules, sidecar and sysctls."""
-    sidecar_behaviour, route_localnet = case.sidecar, measurement.route_localnet
+    sidecar_behaviour = case.sidecar
+    route_localnet = measurement.route_localnet
     connects_to_loopback = sidecar_behaviour.connect_to is not None
     sidecar = Sidecar(
         declared=(DeclaredPort(80, "tcp"),) if connects_to_loopback else (),

@@ -30,7 +30,7 @@ class Snapshot:
 
 
 def take_snapshot(namespace: Namespace) -> Snapshot:
-    """Return the namespace's current sockets and conntrack entries. If a tool is missing, its part is empty."""
+    """Return the namespace's TCP connections according to ``ss`` and ``conntrack``. A missing tool is skipped."""
     with namespace.entered():
         sockets = _output_lines(["ss", "-H", "-t", "-a", "-n"])
         conntrack = _output_lines(["conntrack", "-L", "-p", "tcp"])

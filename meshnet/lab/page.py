@@ -80,7 +80,7 @@ def _overview_row(result: ScenarioResult, all_variants: list[VariantResult]) -> 
 
 
 def _step_changed_by_fix(broken: VariantResult | None, fixed: VariantResult | None) -> str | None:
-    """Return the name of the first step that differs between a scenario's broken and fixed variants, or None."""
+    """Compare a scenario's broken and fixed variants. Return the name of the first step that differs, or None."""
     if broken is None or fixed is None:
         return None
     return next((step.name for step in broken.checked_steps if step not in fixed.checked_steps), None)

@@ -71,7 +71,10 @@ def trace_first_packet(run: Run, step: Step) -> Trace | None:
 
 
 def simulate_step(run: Run, step: Step) -> ConversationTrace | None:
-    """Simulate a step's connection to the pod, from the pod itself or a neighbouring host. Otherwise return None."""
+    """Simulate a step's connection and return the trace, or None if the step is unsupported.
+
+    The connection must go to the pod, and come from either a neighbouring host or the pod itself.
+    """
     flow = _step_flow(run, step) if step.target == "pod" else None
     return simulate_connection(_simulated_pod(run), flow, _sidecar_behaviour(run)) if flow is not None else None
 

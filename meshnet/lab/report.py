@@ -65,7 +65,7 @@ def format_summary(results: Sequence[ScenarioResult]) -> str:
         )
         for result in results
     ]
-    parts = [table(("scenario", "runs as expected", "seconds"), counts)]
+    parts = [table(("scenario", "passing runs", "seconds"), counts)]
     mismatches = [line for result in results for line in differences(result)]
     if mismatches:
         parts.append(table(("scenario", "run", "step", "expected", "predicted", "measured"), mismatches))

@@ -17,7 +17,7 @@ MeshnetError
     HostNamespaceError
   NotReady
   ApiError
-ConversationEnded (stops a simulated conversation)
+ConversationEnded (the simulator has finished following a connection)
 NotAllowed (the embedded proxy denies a connection)
 IncompleteHello (a TLS ClientHello is truncated)
 AmbiguousHello (servers could parse a ClientHello in different ways)
@@ -214,7 +214,7 @@ class ConversationEnded(Exception):
 
 
 class NotAllowed(Exception):
-    """The proxy denies a connection and resets it. ``rule`` is the policy rule or other reason to log."""
+    """The proxy denies a connection and resets it. ``rule`` is the reason shown in the log, such as a deny rule."""
 
     def __init__(self, rule: str) -> None:
         super().__init__(rule)

@@ -99,6 +99,7 @@ def parse_frame(frame: bytes) -> Segment | None:
     family, source = parse_address(ip_layer.src)
     _, destination = parse_address(ip_layer.dst)
     if transport_layer is None:
+        # ICMP has no ports, so the port fields store the ping's id and type.
         return Segment("icmp", family, source, destination, source_port=ping.id or 0, port=ping.type)
     if not isinstance(transport_layer, inet.TCP):
         return Segment(

@@ -274,7 +274,7 @@ class _RedirectCheck:
                 f"cannot switch to the proxy's user without CAP_SETUID and CAP_SETGID; run the validation as {identity}"
             )
         try:
-            # Switch the group too: the spec may exclude the current group from interception.
+            # Change the gid as well as the uid, in case the current gid bypasses interception.
             os.setegid(gids[0] if gids else original_gid)
             os.seteuid(uids[0] if uids else original_uid)
             return self._new_socket()

@@ -296,7 +296,8 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
 def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
     """Yield (built-in chain, new entries, old entries) for each built-in chain that has entries in either table."""
     for hook in dict.fromkeys(entry.hook for table in (new, old) for entry in table.entries):
-        new_entries, old_entries = ([entry for entry in table.entries if entry.hook == hook] for table in (new, old))
+        new_entries = [entry for entry in new.entries if entry.hook == hook]
+        old_entries = [entry for entry in old.entries if entry.hook == hook]
         yield hook, new_entries, old_entries
 
 

@@ -110,8 +110,8 @@ class Session:
 
         With ``rewrite``, write the tables even if they are already up to date.
 
-        A failed attempt is rolled back. If the namespace doesn't need IPv6, a second attempt uses IPv4 only. Raises
-        MeshnetError if no attempt succeeds.
+        On failure, the changes are rolled back and MeshnetError is raised. If IPv6 was auto-detected but the namespace
+        has no global IPv6 address, meshnet first retries with IPv4 only.
         """
         from meshnet.reconciler.apply import apply
 
@@ -195,7 +195,7 @@ class Session:
             if state.family == 4 or any(dump.installed for dump in state.variants)
         ]
         if self._requested_backend == "auto":
-            choice = detect.choose_backend(supported_states, detect.managed_tables(), nft=detect.has_nft())
+            choice = detect.choose_backend(supported_states, detect.managed_tables(), nft_installed=detect.has_nft())
             self.backend: Backend = choice.backend
             self.reason = choice.reason
         else:

@@ -81,8 +81,9 @@ def chain_name(table: str, name: str) -> str:
 def base_chain_header(table: TableName, hook: Hook) -> str:
     """Return the ``type … hook … priority …`` line that corresponds to a built-in iptables chain.
 
-    mangle OUTPUT needs the ``route`` type, the only one that reroutes a packet when its mark changes. The priority is
-    numeric because nft 1.0.6 accepts the name ``dstnat`` only for prerouting.
+    mangle OUTPUT needs the ``route`` type, the only one that reroutes a packet when its mark changes.
+
+    Priorities are written as numbers, because nft 1.0.6 rejects ``priority dstnat`` in an output chain.
     """
     if table == "nat":
         chain_type, priority = "nat", NAT_PRIORITIES[hook]

@@ -92,9 +92,8 @@ class Connection:
         self.confirmed = False
         self.seen_reply = False
         self.related = False
-        # "done": the nat table has been consulted for this side. "translated": it changed the address or port.
-        self.snat_decided = self.dnat_decided = False
-        self.source_translated = self.destination_translated = False
+        self.snat_decided = self.dnat_decided = False  # true once the nat chains have run, even if no rule matched
+        self.source_translated = self.destination_translated = False  # true if NAT changed the address or port
 
 
 class Packet:

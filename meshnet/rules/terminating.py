@@ -36,7 +36,8 @@ def terminating_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, Saved
 
 def _classify_chains(table: SavedTable) -> dict[str, bool]:
     """Map each user-defined chain to whether it may terminate, directly or through a chain it jumps to."""
-    chain_terminates = {chain.name: False for chain in table.chains if chain.policy == "-"}
+    user_chains = [chain.name for chain in table.chains if chain.policy == "-"]  # only built-in chains have a policy
+    chain_terminates = dict.fromkeys(user_chains, False)
     callers: dict[str, list[str]] = {}
     for rule in table.rules:
         if rule.chain in chain_terminates and not chain_terminates[rule.chain]:

@@ -45,7 +45,8 @@ class Flow:
     """
 
     def __init__(self, client: Endpoint, destination: Endpoint) -> None:
-        self.client, self.destination = client, destination
+        self.client = client
+        self.destination = destination
         self.upstream: socket.socket | None = None
         self.pending: list[bytes] | None = []
         self.started = self.last_used = time.monotonic()

@@ -81,7 +81,8 @@ def _configure(addresses: dict[Family, str], gateways: dict[Family, str]) -> tup
     families: list[Family] = [4]
     with Netlink(ROUTE, f"the interface {INTERFACE_NAME}") as netlink:
         _add_address_and_route(netlink, 4, addresses, gateways)
-        if _add_address_and_route(netlink, 6, addresses, gateways):
+        has_ipv6 = _add_address_and_route(netlink, 6, addresses, gateways)
+        if has_ipv6:
             families.append(6)
     return tuple(families)
 

@@ -136,7 +136,7 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
         return
     if not os.path.isfile(target):
         return
-    # Put the content in a temporary tmpfs. With a memfd, a nested sandbox could not replace this file again.
+    # A bind mount needs a source file, so create one in a temporary tmpfs. (A memfd would break nested sandboxes.)
     target_fd = os.open(target, os.O_PATH | os.O_CLOEXEC)
     try:
         _mount("tmpfs", SCRATCH_DIR, "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=8m")
@@ -156,7 +156,7 @@ def drop_bounding_capabilities() -> None:
 
 
 def set_no_new_privs() -> None:
-    """Stop setuid programs such as sudo from gaining privileges, which would let the command escape the sandbox."""
+    """Set no_new_privs, so that the command cannot escape the sandbox with a setuid program such as sudo."""
     _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
 
 

@@ -152,7 +152,7 @@ def _run_child(
             channel.send(MSG_FAILED + error_to_json(error))
             os._exit(exit_code)
         if channel.recv(1) != MSG_CONTINUE:
-            os._exit(exit_code)  # the parent failed and reports the error
+            os._exit(exit_code)  # setup failed in the parent, which prints its own error
         channel.close()
         finish_setup(sandbox, network, parent_pid)
         child_main()

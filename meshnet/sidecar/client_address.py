@@ -113,7 +113,8 @@ class ClientAddressReader:
 
         The client is the last entry that is not a trusted proxy. Its port is unknown and is set to 0.
         """
-        data = await _peek_more(client)  # no timeout: load balancers open connections in advance
+        # Wait indefinitely for the first byte, because load balancers keep idle connections open for later requests.
+        data = await _peek_more(client)
         entries = await _peek_and_parse(client, parse_forwarded_for, data) if data else None
         if not entries:
             return None

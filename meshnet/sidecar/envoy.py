@@ -194,7 +194,7 @@ def _base_listener(options: EnvoyOptions, name: str, direction: str, ports: list
     if additional:
         listener["additional_addresses"] = [{"address": address} for address in additional]
     listener["transparent"] = settings.transparent
-    if settings.segment_sizes:  # a distinct MSS per listener shows in a packet capture which one replied
+    if settings.segment_sizes:  # give each listener a different MSS, to tell them apart in a packet capture
         inbound_mss, outbound_mss = settings.segment_sizes
         mss = inbound_mss if direction == "inbound" else outbound_mss
         option = {"level": IPPROTO_TCP, "name": TCP_MAXSEG, "int_value": mss}

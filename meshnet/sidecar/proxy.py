@@ -149,7 +149,7 @@ class Proxy:
             original_destination(client_socket), local, listener.port, self._listener_ports, inbound=inbound
         )
         connection = Connection(listener.direction, client, destination or local, client_socket)
-        # ``destination`` is None if the client connected to one of the proxy's own ports.
+        # Refuse connections to the proxy's own ports (``destination`` is None), and from other hosts to localhost.
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
             self.ledger.direct_refused += 1
             connection.refusal_reason = "direct connection to the proxy" if destination is None else "loopback address"

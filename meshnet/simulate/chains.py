@@ -185,6 +185,7 @@ def _compile_rule(
             return verdict
 
     if any(match.may_be_undecided for match in rule.matches):
+        # The simulator cannot evaluate some matches, such as a rate limit. It then reports "undecided".
         action = _guard_undecided(location, action, target.is_passive)
     return compile_matches(rule.matches, kernel), action
 
@@ -233,7 +234,7 @@ def validate_rules(rule_set: RuleSet, file: str = "") -> None:
     if priority_ties:
         raise RulesError(
             priority_ties,
-            hint="inspect one table at a time, or run 'nft list hooks' in the namespace to see the actual order",
+            hint="give the chains different priorities, or run 'nft list hooks' in the namespace to see their order",
         )
 
 

@@ -75,8 +75,8 @@ class Connections:
     def _start_connection(self, packet: Packet, five_tuple: FiveTuple, zones: tuple[int, int]) -> None:
         """Create a connection for the packet, or mark the packet INVALID or UNTRACKED if it cannot start one.
 
-        TCP needs a SYN or a plain ACK (the kernel picks up connections mid-stream with nf_conntrack_tcp_loose=1). ICMP
-        needs a request type, unless the packet's state is forced to NEW.
+        A TCP connection can start with a SYN, or mid-stream with a plain ACK (nf_conntrack_tcp_loose=1). An ICMP
+        connection must start with a request, such as a ping. Setting ``forced_state`` to NEW skips the ICMP check.
         """
         if packet.protocol == TCP:
             if packet.flags & (SYN | ACK | RST | FIN) not in (SYN, ACK):

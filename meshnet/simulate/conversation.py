@@ -77,7 +77,7 @@ class _Conversation:
         """Simulate the conversation from its first packet and return the trace."""
         pod, flow = self._pod, self._flow
         pod.reset()
-        packet, sock = pod.build_packet(flow)
+        packet, sock = pod.build_packet(flow)  # sock is None if the sender is outside the pod
         if sock is not None:
             pod.sockets.connect(sock)
         client_name = "the client" if flow.direction == "in" else APPLICATION

@@ -334,10 +334,10 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
 
 
 def _split_range_from_rule(rule: Rule) -> tuple[tuple[int, int], object]:
-    """Return a rule's (first, last) address or port range, and a value that represents the rest of its matches.
+    """Return the (first, last) range of addresses or ports that a rule matches, and a grouping key.
 
-    The second value is equal for rules that differ only in the range. Returns ((0, 0), rule) unless the rule has
-    exactly one range.
+    Rules whose matches differ only in that range get the same key. For a rule with no range or several ranges, the
+    result is ``((0, 0), rule)``.
     """
     other_matches, range_match = split_mergeable_match(rule)
     if range_match is None or len(range_match.ranges) != 1:

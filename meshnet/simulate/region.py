@@ -66,7 +66,7 @@ class RegionTracker:
         region_mask = self.region[field]
         if region_mask.bit_count() <= 1:
             return
-        matching_mask = dimension.matching_classes(cache_key, predicate)
+        matching_mask = dimension.matching_mask(cache_key, predicate)
         sample_part = region_mask & matching_mask if predicate(self.sample[field]) else region_mask & ~matching_mask
         if sample_part != region_mask:
             self.pending.append({**self.region, field: region_mask & ~sample_part})

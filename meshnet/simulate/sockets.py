@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.model.host import NetworkConfig
 
-NO_SOCKET_NAME = ""
+UNKNOWN_PROCESS = ""
 """The name of a socket whose process is unknown."""
 
 
@@ -90,12 +90,12 @@ class Sockets:
         if sock is None:
             sock = self.find_listener(family, protocol, proxy_address, proxy_port)
         if sock is None and self._assume_listeners:
-            sock = Sock(NO_SOCKET_NAME, family, protocol, address=None, port=proxy_port, transparent=True)
+            sock = Sock(UNKNOWN_PROCESS, family, protocol, address=None, port=proxy_port, transparent=True)
         return sock
 
     def assumed_listener(self, family: Family, protocol: int, port: int) -> Sock | None:
         """Return a placeholder listener for the port, or None if the pod's real listeners are known."""
         if not self._assume_listeners:
             return None
-        name = "application" if protocol == TCP else NO_SOCKET_NAME
+        name = "application" if protocol == TCP else UNKNOWN_PROCESS
         return Sock(name, family, protocol, address=None, port=port)

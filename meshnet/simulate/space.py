@@ -46,7 +46,7 @@ class Dimension:
         self.all_classes_mask = (1 << len(values)) - 1
         self._mask_cache: dict[object, int] = mask_cache if mask_cache is not None else {}
 
-    def matching_classes(self, cache_key: object, predicate: Callable[[Any], bool]) -> int:
+    def matching_mask(self, cache_key: object, predicate: Callable[[Any], bool]) -> int:
         """Return the bit mask of the classes that satisfy ``predicate``."""
         mask = self._mask_cache.get(cache_key)
         if mask is None:
@@ -59,7 +59,7 @@ STATEFUL_MATCHES = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "q
 """Matches that depend on earlier packets, so that two identical rules can give different results."""
 
 
-def opaque_match_name(tokens: Sequence[str], counts: dict[str, int]) -> str:
+def field_name_for_match(tokens: Sequence[str], counts: dict[str, int]) -> str:
     """Return a name for a match that the simulator cannot evaluate, such as "-m limit --limit 5/sec (2)".
 
     Two copies of a stateful match can give different results, so each copy is numbered. ``counts`` holds the number of
@@ -110,7 +110,7 @@ class MatchedValues:
     def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Record an opaque match, meaning one that the simulator cannot evaluate, such as ``-m limit``."""
         del negated, test
-        if (name := opaque_match_name(tokens, self._stateful_match_counts)) not in self.opaque_matches:
+        if (name := field_name_for_match(tokens, self._stateful_match_counts)) not in self.opaque_matches:
             self.opaque_matches.append(name)
         return _placeholder_test
 

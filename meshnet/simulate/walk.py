@@ -67,9 +67,7 @@ class Pod:
         self.connections = Connections()
         self._rules: dict[Family, CompiledRules] = {}
         self._routing: dict[Family, Routing] = {4: self.make_routing(network, 4), 6: self.make_routing(network, 6)}
-        self._kernels: list[
-            SimulatedKernel
-        ] = []  # one per family; gives the rules access to routes, sockets and conntrack
+        self._kernels: list[SimulatedKernel] = []  # one per address family
         for rule_set in rules:
             kernel = self.make_kernel(network, rule_set.family, self._routing[rule_set.family])
             self._kernels.append(kernel)
@@ -206,8 +204,8 @@ class Pod:
             if stopped := self.translate(packet, rules):
                 return stopped
             if packet.destination != old_destination:
-                if packet.sender is None:
-                    packet.route = None  # an incoming packet is routed after this hook
+                if packet.sender is None:  # an incoming packet
+                    packet.route = None  # its new route is looked up after this hook
                 elif error := self._reroute(packet, packet.sender, self._routing[packet.family]):
                     return _dropped(packet, f"rerouting failed after its destination changed: {error}")
         return self._run_stage(packet, rules, "after_nat")

@@ -10,8 +10,8 @@ from __future__ import annotations
 from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Sock
 from meshnet.simulate.region import FIRST_PACKET_STATE, is_new
 from meshnet.simulate.routing import Routing, allows_zero_source
-from meshnet.simulate.sockets import NO_SOCKET_NAME, Sockets
-from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, opaque_match_name
+from meshnet.simulate.sockets import UNKNOWN_PROCESS, Sockets
+from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, field_name_for_match
 from meshnet.simulate.walk import Pod
 from meshnet.simulate.world import SimulatedKernel, conntrack_state
 
@@ -136,7 +136,7 @@ class WatchedSockets(Sockets):
             return None
         transparent = socket_type == TRANSPARENT_SOCKET
         return Sock(
-            NO_SOCKET_NAME, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent
+            UNKNOWN_PROCESS, family, protocol, address, port, peer=peer, peer_port=peer_port, transparent=transparent
         )
 
     def find_receiver(
@@ -156,11 +156,11 @@ class WatchedSockets(Sockets):
         connected = self.find(family, protocol, peer, peer_port, address, port)
         if connected is not None:
             return connected
-        self._tracker.pin("listener")
+        self._tracker.pin("listener")  # the result depends on whether the proxy is listening
         _, proxy_port = proxy
         if not self._tracker.sample.get("listener", True):
             return None
-        return Sock(NO_SOCKET_NAME, family, protocol, address=None, port=proxy_port, transparent=True)
+        return Sock(UNKNOWN_PROCESS, family, protocol, address=None, port=proxy_port, transparent=True)
 
 
 class WatchedKernel(SimulatedKernel):
@@ -285,7 +285,8 @@ class WatchedKernel(SimulatedKernel):
         The sample has a boolean field for each such match, so the match is tried once as true and once as false.
         """
         del test
-        tracker, field = self._tracker, opaque_match_name(tokens, self._stateful_match_counts)
+        tracker = self._tracker
+        field = field_name_for_match(tokens, self._stateful_match_counts)
 
         def test_from_sample(_: Packet) -> bool:
             tracker.pin(field)
@@ -325,8 +326,9 @@ class WatchedPod(Pod):
         return WatchedKernel(network, family, routing, self.sockets, self.connections, self._tracker)
 
     def translate(self, packet: Packet, rules: CompiledRules) -> PacketResult | None:
-        """Apply NAT, after splitting the region into new connections and all others."""
-        self._tracker.split("state", cache_key="new", predicate=is_new)  # only NEW samples go through the nat chains
+        """Apply NAT to the packet."""
+        # Only NEW packets go through the nat chains, so they cannot share a region with packets in other states.
+        self._tracker.split("state", cache_key="new", predicate=is_new)
         return super().translate(packet, rules)
 
 

@@ -174,8 +174,8 @@ def compile_matches(matches: Iterable[Match], kernel: SimulatedKernel) -> Packet
 def _all_of(tests: list[PacketTest]) -> PacketTest | None:
     """Return a test that passes if all of ``tests`` pass, or None if the list is empty.
 
-    A test can return UNSURE as well as True or False. ``and`` preserves the last test's result, whereas ``all()`` would
-    turn UNSURE into True. It is also faster.
+    The last test may return UNSURE, a truthy value that must reach the caller. The tests are therefore joined with
+    ``and``, because ``all()`` would convert UNSURE to True.
     """
     match tests:
         case []:

@@ -63,7 +63,8 @@ def _check_list_lengths(section: Section, instance: object, path_prefix: str) ->
     from meshnet.spec.fields import ScalarList, Section, SectionList
 
     for field in section.fields:
-        path, field_value = f"{path_prefix}{field.key}", getattr(instance, field.attribute)
+        path = f"{path_prefix}{field.key}"
+        field_value = getattr(instance, field.attribute)  # a list field may hold a string instead, such as "*"
         match field.shape:
             case Section():
                 yield from _check_list_lengths(field.shape, field_value, f"{path}.")
@@ -130,7 +131,7 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
     if spec.inbound.connect_to == "loopback" and spec.inbound.active and spec.inbound.ports == "*":
         yield Conflict(
             "inbound.connectTo",
-            '"loopback" requires a list of ports; otherwise clients could reach every localhost-only service',
+            '"loopback" needs an explicit port list, so that it does not expose every localhost-only service',
             "list the application's ports in inbound.ports, such as [8080]",
             involved=("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
     """Yield the passes in order. The interface, TPROXY and DNS passes are imported only if the spec needs them."""
-    uses_tproxy, uses_dns = spec.inbound.mode == "tproxy", redirects_dns(spec)
+    uses_tproxy = spec.inbound.mode == "tproxy"
+    uses_dns = redirects_dns(spec)
     if spec.interfaces.guest or spec.interfaces.exclude:
         from meshnet.compiler.istio import interfaces
 

@@ -72,8 +72,10 @@ def intercept(draft: Draft, matches: list[Match], spec_field: str) -> None:
 def add_mark_rules(draft: Draft) -> None:
     """Add the rules that set, save and restore marks.
 
-    The sidecar's connections to its own pod get the outbound mark. The inbound mark is saved on the connection and
-    restored on the application's replies, so that they are routed back to the sidecar.
+    When the sidecar forwards a client's connection, its packets carry ``marks.inbound``. The rules copy this mark to
+    the application's replies, so that they are routed back to the sidecar.
+
+    Any other connection from the sidecar to its own pod gets ``marks.outbound``.
     """
     spec = draft.spec
     mark = spec.marks.inbound_mark

@@ -40,7 +40,7 @@ def check_listeners(pod: ObservedPod) -> Iterator[Finding]:
                     yield Finding(
                         kind="no-net-admin",
                         family=family,
-                        summary=f"{processes[0]} lacks CAP_NET_ADMIN, which it needs to keep the client's address",
+                        summary=f"{processes[0]} lacks CAP_NET_ADMIN, which it needs to preserve client IP addresses",
                         details=(
                             "the rules expect the proxy to connect from the client's address",
                             "inbound connections fail",

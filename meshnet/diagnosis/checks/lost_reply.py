@@ -23,13 +23,12 @@ if TYPE_CHECKING:
 def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedConnection]) -> Iterator[Finding]:
     """Yield one finding per group of simulated connections whose replies are lost for the same reason."""
     failures = (_find_lost_reply(context, connection) for connection in connections)
-    sysctl_count = len(context.networks)  # one network is simulated for each route_localnet value
-    for group in group_failures(failures, sysctl_count):
+    for group in group_failures(failures, len(context.networks)):
         sidecar = group.sidecar
         yield Finding(
             kind="lost-reply",
             family=group.flow.family,
-            summary=f"reply lost when the sidecar runs as uid {sidecar.uid}, gid {sidecar.gid}",
+            summary=f"a connection fails because its reply is lost (sidecar uid {sidecar.uid}, gid {sidecar.gid})",
             details=(group.summary, *group.details()),
             fix=_suggest_fix(context, group),
             culprit=group.culprit,

@@ -92,9 +92,10 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                 yield Finding(
                     kind="earlier-rule",
                     family=family,
-                    summary=f"a rule before the jump to {later_jumps[0]} stops traffic from reaching the proxy",
+                    summary=f"traffic never reaches chain {later_jumps[0]}, because an earlier rule matches it first",
                     details=(f"this traffic {effect}",),
-                    fix=f"move the rule after the jump, or delete it: {IPTABLES_COMMAND[family]} -t {hop.table} "
+                    fix=f"move the rule below the jump to {later_jumps[0]}, or delete it: "
+                    f"{IPTABLES_COMMAND[family]} -t {hop.table} "
                     f"-D {hop.chain} {hop.number}",
                     culprit=location,
                 )

@@ -128,7 +128,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     direction: Direction = ""
     for option in options:
         if option.name in ("--ctstate", "--state"):
-            states, negated = _parse_states(option), option.negated
+            states = _parse_states(option)
+            negated = option.negated
         elif option.name == "--ctdir" and not option.negated and option.value in ("ORIGINAL", "REPLY"):
             direction = "REPLY" if option.value == "REPLY" else "ORIGINAL"
         else:

@@ -59,7 +59,7 @@ class PassiveTarget(Target):
 
 @parses_iptables_target("NFLOG")
 def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
-    """Parse ``-j NFLOG``. The options are kept only if they are exactly the three that meshnet writes."""
+    """Parse ``-j NFLOG``. Return a Log for rules in meshnet's own format, and a no-op target for any others."""
     del family
     if options.keys() != {"--nflog-prefix", "--nflog-group", "--nflog-size"}:
         return PassiveTarget("NFLOG")

@@ -187,10 +187,10 @@ def test_managed_table_selects_nftables():
 
 
 def test_nftables_if_no_variant_can_be_used():
-    choice = detect.choose_backend([family_state(None, "no ip_tables", "")], nft=True)
+    choice = detect.choose_backend([family_state(None, "no ip_tables", "")], nft_installed=True)
     assert choice.backend == "nftables"
     assert choice.reason == "no rules yet, and iptables cannot be used: nft is not installed, no ip_tables"
-    assert detect.choose_backend([family_state((0, 0), None)], nft=True).backend == "iptables-nft"
+    assert detect.choose_backend([family_state((0, 0), None)], nft_installed=True).backend == "iptables-nft"
 
 
 def test_hint_suggests_nft_if_no_tool_is_installed(monkeypatch):
@@ -205,7 +205,7 @@ def test_unreadable_tables_prevent_fallback_to_nftables(monkeypatch):
     monkeypatch.setattr(detect, "install_hint", lambda program: f"install {program}")
     with pytest.raises(UnsupportedError, match="tables exist") as caught:
         detect.choose_backend(
-            [family_state("tables exist, but iptables-nft-save is not installed", None, "")], nft=True
+            [family_state("tables exist, but iptables-nft-save is not installed", None, "")], nft_installed=True
         )
     assert (
         caught.value.hint == "install iptables\nor use the nftables backend, at the risk of intercepting traffic twice"
@@ -233,7 +233,7 @@ def kernel(monkeypatch):
         monkeypatch.setattr(detect, "_default_variant", lambda family: ("nft", "xtables-nft-multi"))
         monkeypatch.setattr(detect, "nft_module_problem", lambda: missing("nft"))
         monkeypatch.setattr(detect, "legacy_module_problem", lambda: missing("legacy"))
-        return detect.choose_backend(detect.inspect_iptables(), nft=True).backend, checked
+        return detect.choose_backend(detect.inspect_iptables(), nft_installed=True).backend, checked
 
     return set_up
 

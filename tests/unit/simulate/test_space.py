@@ -46,11 +46,11 @@ def test_classes_agree_with_brute_force(starts_and_sizes):
         assert mask == sum(1 << position for position, number in enumerate(values) if membership(number)[index])
 
 
-def test_matching_classes_are_cached():
+def test_matching_masks_are_cached():
     dimension = Dimension("port", [80, 443, 22])
     assert dimension.all_classes_mask == 0b111
-    assert dimension.matching_classes("web", lambda port: port in (80, 443)) == 0b011
-    assert dimension.matching_classes("web", lambda port: False) == 0b011, "the result is cached"
+    assert dimension.matching_mask("web", lambda port: port in (80, 443)) == 0b011
+    assert dimension.matching_mask("web", lambda port: False) == 0b011, "the result is cached"
 
 
 def test_ports_on_both_sides_of_each_span():

@@ -37,7 +37,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {connectTo: loopback}\n",
-            '3: inbound.connectTo: "loopback" requires a list of ports; otherwise clients could reach every '
+            '3: inbound.connectTo: "loopback" needs an explicit port list, so that it does not expose every '
             "localhost-only service: list the application's ports in inbound.ports, such as [8080]",
         ),
         (
