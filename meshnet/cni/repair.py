@@ -143,7 +143,7 @@ def _enforce_policy(
         refusal_reason = evictor.evict(api, pod)  # empty if the pod was evicted
         if refusal_reason:
             return replace(report, details=f"{report.details}; not deleted because {refusal_reason}")
-        return replace(report, state="deleted")
+        return replace(report, state="deleted", details=f"rules had drifted ({report.details})")
     except CniError as error:
         if report is None:
             return None
