@@ -4,7 +4,7 @@
 2. Disable the terminal rules (ACCEPT, RETURN, REDIRECT and so on) that might be blockers, and simulate again.
 
 A disabled rule still matches but lets the packet continue. If a packet now gets to the unreachable rule, the first
-disabled rule on its path is a blocker. A path is a list of hops, with one hop for each rule that matched.
+disabled rule that it matched is a blocker. Each matched rule is recorded as a hop in the packet's path.
 """
 
 from __future__ import annotations
