@@ -82,7 +82,8 @@ class Chain:
                 address, _ = match.ranges[0]
                 by_destination.setdefault(address, []).append(position)
         if len(self.unindexed_positions) < len(rules) / 4:  # the index only pays off if it covers most rules
-            self.positions_by_destination, self.can_use_index = by_destination, can_use_index
+            self.positions_by_destination = by_destination
+            self.can_use_index = can_use_index
 
     def _candidate_rules(self, packet: Packet) -> list[tuple[PacketTest | None, RuleAction]]:
         """Return the rules that could match the packet's destination, in chain order."""
@@ -138,7 +139,8 @@ class CompiledRules:
                     base_chains.append((base, compiled))
         self._base_chains: dict[tuple[Stage, str], tuple[Chain, ...]] = {}
         for base, compiled in sorted(base_chains, key=lambda pair: pair[0].priority):
-            self._base_chains[base.stage, base.hook] = (*self.chains_at(base.stage, base.hook), compiled)
+            earlier_chains = self.chains_at(base.stage, base.hook)
+            self._base_chains[base.stage, base.hook] = (*earlier_chains, compiled)
         self.has_nat = any(
             table.name == "nat" or (chain.base is not None and chain.base.kind == "nat")
             for table in rule_set.tables

@@ -171,12 +171,13 @@ class Exploration:
             links = [name for name in rule_values.interfaces("in_interface") if name != "lo"]
             fields["in_interface"] = list(dict.fromkeys(("eth0", *links, UNMENTIONED_INTERFACE)))
         else:
-            fields["uid"], fields["gid"] = rule_values.ids("uid"), rule_values.ids("gid")
+            fields["uid"] = rule_values.ids("uid")
+            fields["gid"] = rule_values.ids("gid")
             fields["groups"] = [()]  # no supplementary groups
             if "groups" in rule_values.by_field:
                 fields["groups"] += [(gid,) for gid in fields["gid"]]
         if rule_values.uses_tproxy:
-            fields["listener"] = [True, False]
+            fields["listener"] = [True, False]  # whether a process listens on the TPROXY port
         # Try both results of each match that cannot be simulated.
         fields |= {name: [False, True] for name in rule_values.opaque_matches}
         return {
@@ -236,8 +237,10 @@ class Exploration:
             flags,
             sample["mark"],
         )
-        packet.forced_state, packet.reply = state, reply
-        pod.connections.forced_mark_and_nat = (sample["connmark"], nat_type)
+        packet.forced_state = state
+        packet.reply = reply
+        pod.connections.forced_mark = sample["connmark"]
+        pod.connections.forced_nat_type = nat_type
         if self.direction == "in":
             return pod.receive(packet, sample["in_interface"])
         return pod.send(packet, self._sending_socket(sample))

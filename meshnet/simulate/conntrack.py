@@ -41,7 +41,8 @@ class Connections:
 
     def __init__(self) -> None:
         self._entries: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
-        self.forced_mark_and_nat: tuple[int, str] = (0, "")
+        self.forced_mark = 0
+        self.forced_nat_type = ""
         """The connection mark and NAT type ("DNAT", "SNAT" or "") for connections created by ``force_state``."""
 
     def track(self, packet: Packet) -> None:
@@ -123,10 +124,11 @@ class Connections:
         connection.confirmed = connection.snat_decided = connection.dnat_decided = True
         connection.seen_reply = state == ESTABLISHED
         connection.related = state == RELATED
-        connection.mark, nat_type = self.forced_mark_and_nat
-        connection.destination_translated = nat_type == "DNAT"
-        connection.source_translated = nat_type == "SNAT"
-        packet.connection, packet.state = connection, state
+        connection.mark = self.forced_mark
+        connection.destination_translated = self.forced_nat_type == "DNAT"
+        connection.source_translated = self.forced_nat_type == "SNAT"
+        packet.connection = connection
+        packet.state = state
 
 
 def _connectionless_icmp_state(packet: Packet) -> str:

@@ -85,7 +85,7 @@ class MatchedValues:
         self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
         self.opaque_matches: list[str] = []  # matches that the simulator cannot evaluate
         self.uses_tproxy = False
-        self._stateful_match_counts: dict[str, int] = {}
+        self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         for rules in rule_sets:
             self._stateful_match_counts.clear()
             for rule in rules.rules():
@@ -187,7 +187,8 @@ class MatchedValues:
         mark_values = [values for values in all_values if isinstance(values, MaskedValues)]
         rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers}
         masks = {FULL_MASK, *(values.mask for values in mark_values)}
-        # The (value, mask) tests that the rules effectively apply to the mark that a packet starts with.
+        # One rule may change the mark before another compares it, so express each comparison in terms of the
+        # packet's initial mark. A comparison is a (value, mask) pair.
         comparisons = _initial_mark_comparisons(rule_marks, masks)
         candidates = sorted({mark for mark, _ in comparisons | rule_marks})
         with_other_bits_set = [mark | (~mask & FULL_MASK) for mask in sorted(masks) for mark in candidates]

@@ -345,8 +345,9 @@ class Pod:
             return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
-        packet.hook, packet.out_interface = "FORWARD", route.link
-        # FORWARD has no conntrack or NAT step, so all of its chains run in a single stage.
+        packet.hook = "FORWARD"
+        packet.out_interface = route.link
+        # Source NAT comes later, in POSTROUTING, so every FORWARD chain belongs to the "before_nat" stage.
         if rules is not None and (stopped := self._run_stage(packet, rules, "before_nat")):
             return stopped
         stopped = self._postrouting(packet, rules)

@@ -113,9 +113,8 @@ class WatchedRouting(Routing):
 
     def is_loopback(self, address: int) -> bool:
         """Return whether ``address`` is a loopback address, and split the region into loopback and other addresses."""
-        is_loopback = super().is_loopback
-        self._split_on_address(address, cache_key="loopback", lookup=is_loopback)
-        return is_loopback(address)
+        self._split_on_address(address, cache_key="loopback", lookup=super().is_loopback)
+        return super().is_loopback(address)
 
 
 class WatchedSockets(Sockets):

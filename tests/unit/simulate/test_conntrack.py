@@ -92,7 +92,8 @@ def test_reply_tuple_of_another_connection_is_in_use():
 )
 def test_forced_state(forced_state, tracked):
     table = Connections()
-    table.forced_mark_and_nat = (7, "DNAT")
+    table.forced_mark = 7
+    table.forced_nat_type = "DNAT"
     segment = track(table, packet(forced_state=forced_state))
     assert (segment.state, segment.connection is not None) == (forced_state, tracked)
     if tracked:
