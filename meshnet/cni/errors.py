@@ -17,8 +17,12 @@ def to_cni_error(error: BaseException) -> CniError:
     if isinstance(error, CniError):
         return error
     if isinstance(error, MeshnetError):
-        code = TRY_LATER if isinstance(error, BusyError) else OPERATION_FAILED
-        code = BAD_NAMESPACE if isinstance(error, NamespaceError) else code
+        if isinstance(error, NamespaceError):
+            code = BAD_NAMESPACE
+        elif isinstance(error, BusyError):
+            code = TRY_LATER
+        else:
+            code = OPERATION_FAILED
         return CniError(code, error.message, "\n".join(error.lines(with_detail=False)), log=error.detail)
     if isinstance(error, DeadlineExceeded):
         return timeout_error(error)

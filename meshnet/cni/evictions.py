@@ -38,7 +38,8 @@ class Evictor:
 
     def start_round(self, uids: Iterable[str]) -> None:
         """Reset the eviction count and drop expired cooldowns. ``uids`` identifies the node's current pods."""
-        self._remaining, self._current_pods = self._limit, frozenset(uids)
+        self._remaining = self._limit
+        self._current_pods = frozenset(uids)
         now = self._clock()
         self._cooldowns = {
             controller: (evicted_at, pods_at_eviction)

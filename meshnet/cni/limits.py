@@ -40,7 +40,9 @@ class Deadline:
     def __init__(
         self, description: str, seconds: float, grace_seconds: float = 3.0, give_up: Callable[[], object] | None = None
     ) -> None:
-        self._description, self._seconds, self._grace_seconds = description, seconds, grace_seconds
+        self._description = description
+        self._seconds = seconds
+        self._grace_seconds = grace_seconds
         self._give_up = give_up
         self._alarm_count = 0
 

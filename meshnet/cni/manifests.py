@@ -151,7 +151,7 @@ def _plugin_config_json(cluster: ClusterOptions) -> str:
         "excludeNamespaces": list(cluster.exclude_namespaces),
         "logLevel": cluster.log_level,
         "backend": cluster.backend,
-        # The installer adds the kubeconfig path.
+        # On each node, the agent adds a "kubeconfig" key to this section.
         "kubernetes": {"agent": f"{cluster.namespace}/{NAME}"},
     }
     if cluster.interception is not None:

@@ -120,7 +120,10 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
             remaining_drift = _run_in_sandboxes(
                 sandbox_index, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
             )
-            state, drift = ("drifted", remaining_drift) if remaining_drift else ("repaired", drift)
+            if remaining_drift:
+                drift = remaining_drift
+            else:
+                state = "repaired"
         summary = drift[0] if len(drift) == 1 else f'{len(drift)} differences, such as "{drift[0]}"'
         return replace(report, state=state, details=summary)
     except MeshnetError as error:

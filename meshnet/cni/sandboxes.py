@@ -53,12 +53,12 @@ class SandboxIndex:
         self._root = root
         self._by_pod: dict[str, dict[str, Sandbox]] = {}
         """Maps a pod's uid (or ``namespace/name`` if the uid is unknown) to its sandboxes, by path."""
-        for cached in read_cached_results(root):
+        for cached in read_cached_results(root):  # the container runtime's records
             cni_args = cached.cni_args
             pod = cni_args.get("K8S_POD_UID") or f"{cni_args.get('K8S_POD_NAMESPACE')}/{cni_args.get('K8S_POD_NAME')}"
             by_path = self._by_pod.setdefault(str(pod), {})
             by_path.update({_normalise_path(path): Sandbox(path) for path in cached.netns_paths})
-        for attachment in AttachmentStore(root + state_dir).all():
+        for attachment in AttachmentStore(root + state_dir).all():  # the plugin's records, which take precedence
             by_path = self._by_pod.setdefault(attachment.uid or attachment.pod, {})
             by_path[_normalise_path(attachment.netns)] = Sandbox(attachment.netns, attachment.device, attachment.inode)
 

@@ -36,7 +36,8 @@ def add(request: Request, config: Config, logger: Logger) -> str:
     from meshnet.cni.selection import decide
     from meshnet.spec.dump import to_document
 
-    reply = encode(result.convert_result(result.require_prev_result(config.raw), config.version))
+    previous_result = result.require_prev_result(config.raw)
+    reply = encode(result.convert_result(previous_result, config.version))
     decision = decide(config, request)
     log_prefix = decision.pod or request.container
     if decision.spec is None:
@@ -87,7 +88,8 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
         truncation_note = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
-        message = f"the pod's rules have changed: {count} (+ means missing, - means unexpected). First: {lines[0]}"
+        legend = "+ needs to be added, - needs to be removed"
+        message = f"the pod's rules have changed: {count}, starting with: {lines[0]} ({legend})"
         raise CniError(DRIFTED, message, "\n".join([*lines, *truncation_note]))
     return ""
 

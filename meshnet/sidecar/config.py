@@ -31,7 +31,7 @@ class Settings:
         original_source: Connect to the application from the client's address.
         inbound_mark: Packet mark for upstream sockets that use the client's address.
         outbound_mark: Packet mark for outbound sockets, if the rules identify the sidecar by a mark.
-        passthrough4, passthrough6: Source addresses for connections to the application without ``original_source``.
+        passthrough4, passthrough6: Source addresses for connecting to the application if ``original_source`` is off.
         uid, gid: The ids to run as. None keeps the current id.
         connect_to: Where inbound connections go: their ``original`` destination, or the same port on ``loopback``.
         loopback_ports: The only ports that may be forwarded to loopback. Other localhost services must stay private.

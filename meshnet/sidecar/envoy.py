@@ -81,7 +81,7 @@ class EnvoyOptions:
             )
         if self.address_header != "nothing" and not self.declared:
             raise InvalidValue(
-                f"--address-header {self.address_header} applies only to ports listed with --http or --tcp",
+                f"--address-header {self.address_header} requires at least one --http or --tcp port",
                 "add --http PORT or --tcp PORT for each port that the application listens on",
             )
         if not self.admin.startswith("/"):

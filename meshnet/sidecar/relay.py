@@ -138,7 +138,8 @@ class Relay:
         """
         if self._sides.get(source.fd) is not source:
             return  # closed after the event was reported
-        sink, connection = source.other, source.connection
+        sink = source.other
+        connection = source.connection
         current_side = sink  # the side to blame if a socket call fails
         try:
             if source.unsent:
@@ -164,8 +165,8 @@ class Relay:
                     self._buffer_until_writable(source, bytes(self._buffer[sent:size]))
                     return
                 if size < CHUNK_BYTES and not source.must_read_until_empty:
-                    return
-            self._backlog[source] = None
+                    return  # a short read means that no more data is waiting
+            self._backlog[source] = None  # the dict is used as an ordered set
         except BlockingIOError:
             return
         except OSError as error:

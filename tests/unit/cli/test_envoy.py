@@ -67,7 +67,7 @@ def test_envoyfilter_includes_the_pod_patch_as_a_comment(run_cli: Any, spec_file
     ("args", "message"),
     [
         (("--http", "80", "--tcp", "80"), "port 80 is declared twice"),
-        (("--address-header", "proxy-protocol"), "applies only to ports listed with --http or --tcp"),
+        (("--address-header", "proxy-protocol"), "requires at least one --http or --tcp port"),
         (("--tcp", "80", "--address-header", "x-forwarded-for"), "works only with HTTP ports"),
         (("--admin", "15000"), "invalid admin address 15000"),
         (("--admin", "127.0.0.1:0x1"), "0x1"),
