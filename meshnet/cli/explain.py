@@ -105,10 +105,10 @@ def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str
         text, _ = read_text(f"{directory}{slash}{relative_path}", "rule set", errors="replace")
         return text
 
-    predictions = predict_all(*read_text(file, "scenario"), case_names, read_rules)
-    output.print_result(
-        predictions, output_format, f"{predictions.reasons()}\n\n{predictions}" if case_names else predictions
-    )
+    scenario_text, file_name = read_text(file, "scenario")
+    predictions = predict_all(scenario_text, file_name, case_names, read_rules)
+    report = f"{predictions.reasons()}\n\n{predictions}" if case_names else predictions
+    output.print_result(predictions, output_format, report)
     return EXIT_OK if predictions.correct == len(predictions.cases) else EXIT_NEGATIVE
 
 

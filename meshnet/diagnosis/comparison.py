@@ -127,7 +127,7 @@ def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings) -> C
 def _compare_family(
     rule_sources: tuple[LoadedRules, LoadedRules], family: Family, settings: PodSettings
 ) -> FamilyComparison:
-    """Compare the IPv4 or IPv6 rules of the two subjects."""
+    """Compare the two rule sets for one address family."""
     result = compare_sides(
         *(_build_side(loaded_rules, rule_sources, family, settings) for loaded_rules in rule_sources)
     )

@@ -197,7 +197,8 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
         # Each value is a description that starts with an address, such as "10.0.0.2/24 on eth0, …".
         client_ip, _, _ = topology["client"].split()[0].partition("/")
         pod_ip, _, prefix_length = topology["pod"].split()[0].partition("/")
-        pod_address, client_address = Address(4, _parse_ipv4(pod_ip), int(prefix_length)), _parse_ipv4(client_ip)
+        pod_address = Address(4, _parse_ipv4(pod_ip), int(prefix_length))
+        client_address = _parse_ipv4(client_ip)
         routing = _parse_policy_routing(topology.get("policy_routing", ""))
         for number, case in enumerate(document["cases"]):
             location = f"cases[{number}]"

@@ -242,7 +242,7 @@ def require_capabilities(required: tuple[str, ...], action: str) -> None:
     missing = missing_capabilities(required)
     if missing:
         raise PermissionMissing(
-            f"{action} needs {' and '.join(missing)}", hint="run it as root, or grant the capability"
+            f"{action} needs {' and '.join(missing)}", hint="run meshnet as root, or grant the capability"
         )
 
 
@@ -311,7 +311,7 @@ def _not_found_message(ref: NamespaceRef, path: str) -> str:
 
 
 def _permission_error(ref: NamespaceRef) -> PermissionMissing:
-    return PermissionMissing(f"opening the namespace of {ref} needs CAP_SYS_PTRACE", hint="run it as root")
+    return PermissionMissing(f"opening the namespace of {ref} needs CAP_SYS_PTRACE", hint="run meshnet as root")
 
 
 def _identity(path: str) -> tuple[int, int]:

@@ -121,10 +121,12 @@ def _delete(netlink: Netlink, deletions: list[RoutingChange]) -> None:
             code, echo = netlink.request(delete_type, ECHO, body)
             if code and code not in NOT_FOUND_ERRNOS:
                 raise _change_error(change, code)
+            # The kernel echoes the entry that it deleted. An entry that was already gone also counts as deleted.
             deleted_entry = _parse_deleted(change.entry.family, add_type, echo) or change.entry
             if pending_counts.get(deleted_entry):
                 pending_counts[deleted_entry] -= 1
                 continue
+            # The kernel deleted the wrong entry, so add that entry back.
             restored_count += 1
             if restored_count > MAX_RESTORED_ENTRIES:
                 raise ToolError(

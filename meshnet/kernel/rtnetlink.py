@@ -200,8 +200,8 @@ def _rule_as_request(body: bytes, flags: int, *, has_priority: bool) -> bytes:
 def parse_route(family: Family, body: bytes) -> Route:
     """Parse a route message (see fib_dump_info and rt6_fill_node in the kernel).
 
-    The result includes the raw message, so that the route can be deleted or restored exactly. A simple route, of the
-    form "local CIDR dev lo", does not need the message.
+    A simple route ("local CIDR dev lo") is fully described by its parsed fields. Any other route also keeps the raw
+    message, so that it can be deleted or restored exactly.
     """
     _, prefix, source_prefix, tos, table, protocol, scope, route_type, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)

@@ -72,7 +72,8 @@ def main(arguments: list[str]) -> int:
     threads = [threading.Thread(target=server.serve_forever, daemon=True) for server in servers]
     for thread in threads:
         thread.start()
-    print("ready", flush=True)  # if the parent has already exited, the broken pipe stops this process
+    # If the parent exited before die_with_parent() was called, this raises BrokenPipeError and ends the process.
+    print("ready", flush=True)
     for thread in threads:
         thread.join()
     return 0

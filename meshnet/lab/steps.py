@@ -106,9 +106,8 @@ def _check_client_port(testbed: Testbed, step: Step) -> str:
 
 def _open_connection(testbed: Testbed, step: Step) -> str:
     """Send a request on a new connection, and keep the connection open for later steps."""
-    connection = testbed.open_connections[step.connection] = HttpConnection(
-        _step_endpoints(testbed, step), testbed.take_snapshot
-    )
+    connection = HttpConnection(_step_endpoints(testbed, step), on_stall=testbed.take_snapshot)
+    testbed.open_connections[step.connection] = connection
     failure = connection.connect()
     return failure or connection.request()
 
@@ -136,8 +135,10 @@ def _send_out_of_window(testbed: Testbed, step: Step) -> str:
             f"step {step.name!r}: no packets of connection {step.connection!r} were captured on eth0",
             hint="open the connection from the client in an earlier step",
         )
-    last = from_pod[-1]
-    ack = last.sequence + last.length + (1 if last.kind in ("SYN-ACK", "FIN") else 0)
+    last_reply = from_pod[-1]
+    ack = last_reply.sequence + last_reply.length
+    if last_reply.kind in ("SYN-ACK", "FIN"):
+        ack += 1  # SYN and FIN each consume a sequence number
     out_of_window_seq = from_client[-1].sequence + SEQUENCE_JUMP
     packet = packets.tcp_packet(host, target, (port, step.port), (out_of_window_seq, ack), b"stray")
     family = socket.AF_INET6 if testbed.family == 6 else socket.AF_INET

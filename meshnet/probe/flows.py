@@ -96,7 +96,9 @@ class FlowGenerator:
     """
 
     def __init__(self, spec: Spec, layout: NetworkLayout, family: Family) -> None:
-        self.spec, self.layout, self.family = spec, layout, family
+        self.spec = spec
+        self.layout = layout
+        self.family = family
         self.pod_address = layout.main.pod[family]
         self.unlisted_port = find_unlisted_port(spec)
         reserved_ids = {*spec.sidecar.uids, *spec.sidecar.gids, *spec.outbound.exclude_groups}
@@ -170,7 +172,8 @@ class FlowGenerator:
 
     def outbound(self) -> Iterator[tuple[str, Flow]]:
         """Yield flows from the application to addresses outside the pod."""
-        outbound, outside = self.spec.outbound, self.layout.main.remote_address[self.family]
+        outbound = self.spec.outbound
+        outside = self.layout.main.remote_address[self.family]
         to_outside = self._app_flow(outside, self.unlisted_port)
         yield "outbound: application to outside", to_outside
         for port in boundary_ports(outbound.ports):
@@ -327,7 +330,7 @@ class FlowGenerator:
     def _intercepted_port(self) -> int:
         """Return an inbound port that the spec intercepts, or an unlisted port if it intercepts none."""
         ports = self.spec.inbound.ports
-        if ports == "*":  # every port is intercepted unless the spec excludes it
+        if ports == "*":  # the wildcard also intercepts unlisted ports
             return self.unlisted_port
         return next((port for port in boundary_ports(ports) if self._is_interceptable(port)), self.unlisted_port)
 

@@ -131,14 +131,16 @@ class ProbeTestbed:
             for family in self.families:
                 _, veth_base = parse_address(VETH_BASE4 if family == 4 else VETH_BASE6)
                 subnet = veth_base + 4 * index
-                pod_addresses[family], peer_addresses[family] = subnet + 1, subnet + 2
+                pod_addresses[family] = subnet + 1
+                peer_addresses[family] = subnet + 2
                 outside_addresses[family] = _first_outside_address(family) + index
                 prefix_length = ADDRESS_BITS[family] - 2
                 links.add_address(self.pod, name, f"{format_address(family, subnet + 1)}/{prefix_length}")
                 links.add_address(self.peer, peer_interface, f"{format_address(family, subnet + 2)}/{prefix_length}")
             links.bring_up(self.pod, name)
             links.bring_up(self.peer, peer_interface)
-            pod_mac, peer_mac = links.mac_address(self.pod, name), links.mac_address(self.peer, peer_interface)
+            pod_mac = links.mac_address(self.pod, name)
+            peer_mac = links.mac_address(self.peer, peer_interface)
             link = PodLink(name, pod_addresses, peer_addresses, outside_addresses)
             for family in self.families:
                 links.add_neighbour(self.pod, name, link.format_address(family, "peer"), peer_mac)

@@ -120,7 +120,8 @@ def _format_cells(rule: MatchedRule | None) -> tuple[str, str]:
     """Return the table cells (location, mark) for a rule, or placeholders for None."""
     if rule is None:
         return "-", ""
-    return str(rule), "?" if rule.mark is None else f"{rule.mark:#x}"
+    mark = "?" if rule.mark is None else f"{rule.mark:#x}"
+    return str(rule), mark
 
 
 @value

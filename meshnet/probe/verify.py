@@ -232,7 +232,8 @@ class ProbeRun:
                     self._send_outbound(index, probe)
 
     def _send_inbound(self, index: int, probe: Probe, raw_socket: socket.socket) -> None:
-        veth, port = self._veth_by_socket[raw_socket], next(self._ports)
+        veth = self._veth_by_socket[raw_socket]
+        port = next(self._ports)
         self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
         frame = craft.first_packet(probe.flow, port, (veth.peer_mac, veth.pod_mac))
         self._frames[index] = (raw_socket, frame)

@@ -88,7 +88,7 @@ def _send_and_trace(
 ) -> dict[int, list[Event]]:
     """Send each probe from its source port, and return the kernel's trace events by source port."""
     nft_filter = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, probes_by_port))} }}"
-    # A ping is always the only probe in its batch, and uses its "source port" as the ICMP id.
+    # The caller passes pings one at a time. A ping has no ports, so its key in ``probes_by_port`` is its ICMP id.
     is_ping = any(probe.flow.transport == "icmp" for probe in probes_by_port.values())
     if is_ping:
         nft_filter = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(probes_by_port))}"

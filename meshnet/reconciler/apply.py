@@ -79,8 +79,8 @@ def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -
 def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseException) -> None:
     """Restore the namespace to ``previous_state``.
 
-    ``cause`` is the exception that interrupted the change. The rollback's result is appended to its message. Raises
-    ToolError if the rollback itself fails.
+    ``cause`` is the exception that interrupted the change. Its message gets a suffix such as "all changes were rolled
+    back". Raises ToolError if the rollback itself fails.
     """
     from meshnet.reconciler.restorable import rollback_plan
 

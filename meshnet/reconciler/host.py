@@ -63,7 +63,8 @@ class KernelAccess:
         has_marker_route = any(map(is_localnet_marker, installed.routing))
         if has_marker_route or plan.route_localnet:
             localnet_enabled = self.is_route_localnet_enabled()
-            installed = replace(installed, route_localnet=has_marker_route and localnet_enabled)
+            enabled_by_meshnet = has_marker_route and localnet_enabled
+            installed = replace(installed, route_localnet=enabled_by_meshnet)
             observed = replace(observed, route_localnet=localnet_enabled)
         return replace(observed, managed=installed, foreign_nft_tables=foreign_tables)
 

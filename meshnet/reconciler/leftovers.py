@@ -144,8 +144,8 @@ def _find_loopback_address(routing: RoutingState) -> list[LocalAddress]:
 
 
 def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
-    """Return whether a policy rule selects on nothing but a mark and points to a custom routing table."""
-    has_other_selectors = bool(rule.message)  # ``message`` is empty for a plain fwmark rule
+    """Return whether a policy rule has fwmark as its only selector, and points to a custom routing table."""
+    has_other_selectors = bool(rule.message)  # only such rules keep their raw netlink message
     return not has_other_selectors and rule.table not in RESERVED_TABLES
 
 

@@ -65,6 +65,7 @@ def observe(
 def _may_have_istio_routing(routing: RoutingState) -> bool:
     """Return whether any route, policy rule or address might come from istio-iptables. May give false positives."""
     istio_address = f"{PASSTHROUGH6}/128"
+    # meshnet can add the same address to lo, but then it also adds a marker route.
     added_by_meshnet = any(
         route.protocol == ROUTE_PROTOCOL and str(route.destination) == istio_address for route in routing.routes
     )

@@ -320,7 +320,7 @@ def _restore_input(new: TableText, old: TableText) -> str:
     to_insert = sorted((entry for entry in to_add if entry.position != APPENDED), key=lambda entry: entry.position)
     lines = [
         f"*{new.table}",
-        *(f":{name} - [0:0]" for name in (*chain_names, *stale_chains)),
+        *(f":{name} - [0:0]" for name in (*chain_names, *stale_chains)),  # declaring a chain creates or flushes it
         *(f"-D {entry.hook} {entry.rule}" for entry in to_delete),
         *(f"-A {chain.name} {rule}" for chain in new.chains for rule in chain.rules),
         *(f"-I {entry.hook} {entry.position} {entry.rule}" for entry in to_insert),

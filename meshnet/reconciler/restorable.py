@@ -31,9 +31,9 @@ def rollback_plan(previous: Plan, current: Plan) -> tuple[Plan, list[str]]:
         if sum(len(chain.rules) for chain in restored.chains) < sum(len(chain.rules) for chain in table.chains):
             losses.append(f"other programs' rules in meshnet's IPv{table.family} {table.table} chains")
         iptables_tables.append(restored)
-    return replace(
-        previous, tables=tuple(iptables_tables), nft=tuple(table for table in nft_tables if table is not None)
-    ), losses
+    restored_nft_tables = tuple(table for table in nft_tables if table is not None)
+    plan = replace(previous, tables=tuple(iptables_tables), nft=restored_nft_tables)
+    return plan, losses
 
 
 def restorable_iptables(table: TableText) -> TableText:

@@ -51,7 +51,7 @@ def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = 
 
 
 def has_long_lists(program: Program) -> bool:
-    """Return whether any match in the program has enough entries to need an ipset."""
+    """Return whether any match in the program lists enough addresses or ports to need an ipset."""
     rules = [*program.rules(), *(entry.rule for entry in program.entries)]
     return any(len(getattr(match, "ranges", ())) >= MIN_SET_ENTRIES for rule in rules for match in rule.matches)
 

@@ -102,7 +102,9 @@ class _NftContext:
         if len(ranges) == 1:
             return f"{field} {nft_negation(negated)}{format_range(set_type, *ranges[0])}"
         if (set_type, ranges) not in self._set_names:
-            raise UnsupportedError(f"cannot render the '{field}' match: no set in the nftables table has its values")
+            raise UnsupportedError(
+                f"cannot match several '{field}' values: the nftables table has no named set with those values"
+            )
         return f"{field} {nft_negation(negated)}@{self._set_names[set_type, ranges]}"
 
     def chain_name(self, name: str) -> str:

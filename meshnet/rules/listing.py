@@ -44,9 +44,12 @@ def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
     policies: dict[str, str] = {}  # chain name -> policy, or "-" for a user-defined chain
     rule_lines: list[Line] = []
     for number, kind, chain, rule_or_policy in records:
-        # Each table starts with the policies of its built-in chains. A policy therefore starts a new table if it
-        # repeats a chain, follows a user-defined chain, or (with -S) follows a rule.
-        if kind == "policy" and (chain in policies or "-" in policies.values() or (rule_lines and not is_columnar)):
+        # A table lists its built-in chains first, once each. A policy in any other position starts the next table.
+        if kind == "policy" and (
+            chain in policies  # this chain was already listed
+            or "-" in policies.values()  # a user-defined chain was already listed
+            or (rule_lines and not is_columnar)  # iptables -S prints all policies before the first rule
+        ):
             output += _format_table(policies, rule_lines, number)
             policies, rule_lines = {}, []
         if kind == "rule":

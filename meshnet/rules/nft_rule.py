@@ -160,7 +160,7 @@ class _Parser:
         iptables TPROXY target. Any other sequence becomes an UnknownTarget.
         """
         match self._effects:
-            case []:  # the rule at most logs or traces
+            case []:  # no effects: use the log or trace statement, if there is one
                 return self._targets[0] if self._targets else Continue()
             case [Tproxy() as tproxy, Accept()]:
                 return tproxy

@@ -167,7 +167,9 @@ def _run_test(function: pytest.Function) -> dict[str, str]:
 
 def _dump_coverage() -> str:
     """Return this process's coverage.py data as hex, or "" if coverage is not running."""
-    coverage = "coverage" in sys.modules and sys.modules["coverage"].Coverage.current()
+    if "coverage" not in sys.modules:
+        return ""
+    coverage = sys.modules["coverage"].Coverage.current()
     return coverage.get_data().dumps().hex() if coverage else ""
 
 

@@ -65,7 +65,7 @@ class PolicyFile:
                 self._report(error)
             self._last_error = str(error)
             if isinstance(error.__cause__, OSError):
-                return  # read errors can be temporary, so leave the version unchanged to retry next time
+                return  # the error may be temporary: keep the old ``_version``, so that the file is read again
         self._version = version
 
     def _current_version(self) -> tuple[int, int, int] | None:

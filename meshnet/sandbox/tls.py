@@ -102,8 +102,9 @@ def _reassemble_hello(data: bytes) -> bytes | None:
         record_type, major_version, _minor_version, record_size = struct.unpack_from("!BBBH", data, position)
         end = start + record_size
         message += data[start:end]
-        # A handshake message starts with a 1-byte type and a 3-byte length. They may still be incomplete.
-        message_type, length_field = message[:1], message[1:HANDSHAKE_HEADER_BYTES]
+        # A handshake message starts with a 1-byte type and a 3-byte length, which may not have arrived yet.
+        message_type = message[:1]
+        length_field = message[1:HANDSHAKE_HEADER_BYTES]
         message_size = HANDSHAKE_HEADER_BYTES + int.from_bytes(length_field, "big")
         is_handshake_record = record_type == HANDSHAKE and 0 < record_size <= MAX_RECORD_BYTES
         could_be_hello = message_type in (b"", CLIENT_HELLO) and message_size <= MAX_HELLO_BYTES

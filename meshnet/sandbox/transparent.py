@@ -100,9 +100,10 @@ def _execute(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], 
 
 
 def exit_with_parent(parent_pid: int) -> None:
-    """Make the kernel kill this process when ``parent_pid`` exits. Raises MeshnetError if it already has."""
+    """Make the kernel kill this process when ``parent_pid`` exits. Raises MeshnetError if the parent is gone."""
     deadline = time.monotonic() + REPARENT_TIMEOUT_SECONDS
-    while os.getppid() != parent_pid:  # this process was double-forked, so wait until it is reparented
+    # This process was started with a double fork. Wait until ``parent_pid``, a subreaper, has adopted it.
+    while os.getppid() != parent_pid:
         if time.monotonic() > deadline:
             raise MeshnetError("cannot start the command: the parent meshnet process exited unexpectedly")
         time.sleep(0.001)

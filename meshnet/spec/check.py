@@ -139,7 +139,8 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
 
 def _check_marks(spec: Spec) -> Iterator[Conflict]:
     """Require all marks to fit in ``marks.mask`` and to differ from each other."""
-    marks, mask = spec.marks, spec.marks.mask
+    marks = spec.marks
+    mask = marks.mask
     marks_by_path = {
         "sidecar.mark": spec.sidecar.mark,
         "marks.inbound": marks.inbound,
@@ -154,7 +155,8 @@ def _check_marks(spec: Spec) -> Iterator[Conflict]:
         ("sidecar.mark", "marks.outbound"),
         ("marks.outbound", "marks.inbound"),
     ):
-        mark, other_mark = marks_by_path[path], marks_by_path[other_path]
+        mark = marks_by_path[path]
+        other_mark = marks_by_path[other_path]
         if mark is not None and other_mark is not None and mark & mask == other_mark & mask:
             message = f"mark {mark:#x} is the same as {other_path} once marks.mask is applied"
             yield Conflict(path, message, "use a different mark", involved=(path, other_path, "marks.mask"))
@@ -345,7 +347,7 @@ def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
             hint = "remove the entry, or narrow loopbackCidr"
             yield Conflict(path, message, hint, involved=("outbound.cidrs", "outbound.loopbackCidr"))
         elif LOOPBACK[6].covers(cidr):
-            message = f"{cidr} is the IPv6 loopback address, which is not intercepted"
+            message = f"{cidr} is the IPv6 loopback address, which cannot be intercepted by CIDR"
             yield Conflict(path, message, "remove the entry", involved=("outbound.cidrs",))
 
 

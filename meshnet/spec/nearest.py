@@ -13,17 +13,19 @@ MAX_COMPARED_LENGTH = 64
 
 def closest_match(text: str, candidates: Iterable[str]) -> str:
     """Return the candidate most similar to ``text``, or "" if none is close enough to suggest."""
-    text = text[: 2 * MAX_COMPARED_LENGTH]  # leave room for the separators that _normalise removes
+    text = text[: 2 * MAX_COMPARED_LENGTH]  # avoid normalising a huge input
     normalised = _normalise(text)[:MAX_COMPARED_LENGTH]
     max_edits = max(1, len(normalised) // 3)
-    best, best_distance = "", max_edits + 1
+    best = ""
+    best_distance = max_edits + 1
     for candidate in candidates:
         normalised_candidate = _normalise(candidate)
         if abs(len(normalised_candidate) - len(normalised)) >= best_distance:
-            continue
+            continue  # the lengths differ too much for this to be a closer match
         edits = edit_distance(normalised, normalised_candidate)
         if edits < best_distance:
-            best, best_distance = candidate, edits
+            best = candidate
+            best_distance = edits
     return best
 
 

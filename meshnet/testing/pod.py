@@ -169,7 +169,9 @@ class Pod:
             options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
             sidecar = servers.start_proxy(resolved_kind, options, self.namespace)
         else:
-            sidecar = servers.start_custom_proxy(proxy, settings, self.namespace, lambda _: self._count_redirected())
+            sidecar = servers.start_custom_proxy(
+                proxy, settings, self.namespace, read_counts=lambda _: self._count_redirected()
+            )
         self.sidecar = self._stack.enter_context(sidecar)
         return self.sidecar
 
@@ -208,7 +210,8 @@ class Pod:
             connect_error = connection.connect()
             response = connect_error or connection.request(close=True)
         traits = SidecarTraits(SEGMENT_SIZES, has_sidecar=self.sidecar is not None)
-        packets, _ = build_arrows(self._capture.drain(), traits)  # labels each packet with its sender and receiver
+        # An arrow is a captured packet, labelled with its sender and receiver as in a sequence diagram.
+        packets, _ = build_arrows(self._capture.drain(), traits)
         counts_after = self.sidecar.counts() if self.sidecar is not None else servers.Counts()
         counts = counts_after.since(counts_before)
         return CallResult(_classify(response, counts), response, counts, tuple(packets))

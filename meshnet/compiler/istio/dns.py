@@ -31,7 +31,8 @@ def capture(draft: Draft) -> None:
     """Redirect DNS queries to the DNS proxy."""
     resolvers = _resolver_matches(draft, build_address_match=destination)
     target = redirect_to(single_port(draft.spec.dns.port))
-    for family in dict.fromkeys(family for family, _ in resolvers):
+    resolver_families = dict.fromkeys(family for family, _ in resolvers)
+    for family in resolver_families:
         draft.add(("nat", OUTPUT_CHAIN), "out.dns.enter", MATCH_ALL, Jump(OUTPUT_DNS_CHAIN), "dns.capture", family)
     for transport in TRANSPORTS:
         for family, to_resolver in resolvers:

@@ -64,7 +64,7 @@ def assign_query_zone(draft: Draft) -> None:
 
 
 def capture(draft: Draft) -> None:
-    """Redirect the application's queries to the DNS proxy, unless the spec excludes every gid from interception."""
+    """Redirect the application's queries to the DNS proxy, unless the spec excludes all processes."""
     if not excludes_all_processes(draft.spec):
         _add_redirects(draft, ("nat", OUTPUT_CHAIN), "out")
 

@@ -1,4 +1,4 @@
-"""Outbound interception. These rules follow the exclusions, and handle loopback first, then ports, then CIDRs."""
+"""Outbound interception. These rules come after the exclusions, in this order: loopback, ports, CIDRs."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The nat table decides what to reject. It sees only a connection's first packet, so replies and open connections are
 unaffected. REJECT only works in the filter table, so the nat rule sets a connection mark for a filter rule to match.
-A connection mark is used because processes can set packet marks themselves.
+A packet mark would be unreliable, because processes can set packet marks themselves.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ def check_redirect_loops(
     """Yield a finding for each rule that causes a redirect loop, once per sidecar uid and gid."""
     connection_loops = [_find_connection_loop(context, connection) for connection in connections]
     packet_loops = [_find_packet_loop(context, packet) for packet in sidecar_packets]
-    sysctl_count = len(context.networks)  # one network is simulated for each route_localnet value
+    network_count = len(context.networks)  # the pod's network may be simulated with route_localnet both off and on
     for loops in (connection_loops, packet_loops):
-        for group in group_failures(loops, sysctl_count):
+        for group in group_failures(loops, network_count):
             yield _loop_finding(context, group)
 
 

@@ -17,11 +17,11 @@ def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[
     """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
     findings, notes = [], []
     _, network = context.networks[0]
-    # Rules can depend on the pod's address. If it is unknown, also try a pod that has the addresses used in the rules.
-    networks = (
-        (network, with_matching_addresses(context.rules, network)) if context.has_made_up_addresses else (network,)
-    )
-    for unreachable in find_unreachable_rules(context.rules, networks):
+    networks = [network]
+    if context.has_made_up_addresses:
+        # The pod's real address is unknown, and could be any address that the rules mention. Try those too.
+        networks.append(with_matching_addresses(context.rules, network))
+    for unreachable in find_unreachable_rules(context.rules, tuple(networks)):
         location = context.locate_rule(
             unreachable.position.table, unreachable.position.chain, unreachable.position.number
         )

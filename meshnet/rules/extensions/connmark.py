@@ -145,7 +145,7 @@ class RestoreMark(Target):
         """Return an nft statement that restores the mark.
 
         Older nft versions cannot copy masked bits, so the value is taken from the rule's ``ct mark`` match instead.
-        For example, ``ct mark 0x539`` leads to ``meta mark set 0x539``.
+        For example, a rule that matches ``ct mark 0x539`` gets the statement ``meta mark set 0x539``.
         """
         bits = _matched_mark(context, HasConnectionMark, self.connection_mask)
         return f"meta mark set {format_nft_mark_update('meta mark', bits, self.packet_mask)}"
@@ -245,15 +245,17 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
 def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     """Parse ``-j CONNMARK``, which sets, saves or restores a mark."""
     del family
-    saves, restores = "--save-mark" in options, "--restore-mark" in options
+    saves = "--save-mark" in options
+    restores = "--restore-mark" in options
     if saves and restores:
         raise UnknownSyntax
     if not saves and not restores:
         return SetConnectionMark(*parse_iptables_mark_update(options))
     check_options(options, "--save-mark", "--restore-mark", "--mask", "--nfmask", "--ctmask")
     default_mask = options.get("--mask", hex(FULL_MASK))
-    masks = parse_number(options.get("--nfmask", default_mask)), parse_number(options.get("--ctmask", default_mask))
-    return SaveMark(*masks) if saves else RestoreMark(*masks)
+    packet_mask = parse_number(options.get("--nfmask", default_mask))
+    connection_mask = parse_number(options.get("--ctmask", default_mask))
+    return SaveMark(packet_mask, connection_mask) if saves else RestoreMark(packet_mask, connection_mask)
 
 
 @parses_nft_statement("ct mark set")

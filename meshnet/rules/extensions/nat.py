@@ -87,9 +87,8 @@ class Translate(Target):
         if not self.ports:
             return addresses
         addresses = f"[{addresses}]" if family == 6 and addresses else addresses
-        return f"{addresses}:{format_number_range(*self.ports)}" + (
-            f"/{self.base_port}" if self.base_port is not None else ""
-        )
+        base_port_suffix = f"/{self.base_port}" if self.base_port is not None else ""
+        return f"{addresses}:{format_number_range(*self.ports)}{base_port_suffix}"
 
     def to_nft(self, context: NftContext) -> str:
         """Return a ``redirect`` statement. Raises UnsupportedError for anything but REDIRECT with ports."""

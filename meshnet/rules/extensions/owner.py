@@ -43,7 +43,10 @@ class Owner(Match):
         # iptables has no option for ownerless packets. They match any negated test that lacks --suppl-groups.
         iptables_matches_ownerless = self.negated and not self.groups
         if self.ownerless != iptables_matches_ownerless:
-            raise UnsupportedError(f"the iptables backends do not support this owner match: {self}")
+            raise UnsupportedError(
+                f"cannot convert this {self.field} match to iptables, "
+                "which would give a different result for packets that have no socket owner"
+            )
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""
         clauses = [f"{option} {format_number_range(*id_range)}{groups}" for id_range in self.ranges]

@@ -124,7 +124,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             'outbound: {cidrs: ["::1"]}\n',
-            "3: outbound.cidrs[0]: ::1/128 is the IPv6 loopback address, which is not intercepted: remove the entry",
+            "3: outbound.cidrs[0]: ::1/128 is the IPv6 loopback address, which cannot be intercepted by CIDR: "
+            "remove the entry",
         ),
         (
             "outbound:\n  excludeCidrs: [10.0.0.0/8]\n  cidrs:\n    - 11.0.0.0/8\n    - 10.0.0.0/8\n",
