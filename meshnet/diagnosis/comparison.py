@@ -152,6 +152,8 @@ def _build_side(
 ) -> Side:
     """Return one side of a comparison: its rules, and the network configuration to simulate them in.
 
+    ``loaded_rules`` is this side, and ``rule_sources`` holds both sides.
+
     A file of saved rules contains no routes. If the other side is a spec, the spec's routes are used. If both sides are
     files, the routes are inferred from their combined rules.
     """

@@ -68,12 +68,12 @@ class HopText:
 
 
 def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
-    """Return the text for a hop. An obvious verdict and an unchanged mark are omitted."""
+    """Return the text for a hop. Omit the verdict if it repeats the rule, and the mark if it is unchanged."""
     position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
     label = f"{hop.table} {position}".strip() or "kernel"
-    # A verdict is obvious if it ends in the same word as the rule, such as "to MESHNET_PRE" for "-j MESHNET_PRE".
-    is_obvious = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
-    effects = [hop.verdict] if hop.verdict and not is_obvious else []
+    # Compare the last words. For example, the verdict "to MESHNET_PRE" repeats the rule "-j MESHNET_PRE".
+    repeats_rule = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
+    effects = [hop.verdict] if hop.verdict and not repeats_rule else []
     mark_text = f"mark {hop.mark:#x}"
     if hop.mark != previous_mark and mark_text not in effects:
         effects.append(mark_text)

@@ -50,6 +50,7 @@ def describe_setup(pod: ObservedPod) -> str:
     if mesh is None and not interceptions and not proxy:
         return ""
     if not proxy and any(socket.port == interception.port for socket in pod.sockets for interception in interceptions):
+        # A socket is listening, but no proxy process was found in the pod, as with Istio's ambient mode.
         proxy = "proxy outside of the pod"
     parts = (
         mesh.name if mesh else "no known mesh",

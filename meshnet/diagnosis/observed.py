@@ -77,7 +77,9 @@ class Interception:
         """The port that the connection is redirected to."""
         redirect_rule = self.hop.rule
         target = redirect_rule.target if redirect_rule is not None else None
-        return target.port if isinstance(target, Tproxy) and target.port else self.trace.port
+        if isinstance(target, Tproxy) and target.port:
+            return target.port  # TPROXY doesn't rewrite the packet, so take the port from the rule
+        return self.trace.port
 
 
 class ObservedPod:
@@ -256,7 +258,10 @@ class ObservedPod:
 
     @cached_property
     def keeps_client_address(self) -> bool:
-        """Whether the rules expect the proxy to connect from the client's address, judging by CONNMARK --save-mark."""
+        """Whether the proxy appears to connect from the client's address.
+
+        Such setups need a ``CONNMARK --save-mark`` rule to route the replies, so this looks for one.
+        """
         return any(saves_mark(rule) for rule_set in self.loaded_rules.rules for rule in rule_set.rules())
 
 

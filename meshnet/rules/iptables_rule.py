@@ -263,7 +263,7 @@ def _expand_base_options(base_options: list[Option], family: Family) -> Iterator
         variants = [option]
         if option.name in ("-s", "-d") and "," in option.value:
             if option.negated:
-                raise RuleSyntaxError(f"cannot negate {option.name} with more than one address")
+                raise RuleSyntaxError(f"'! {option.name}' takes a single address, not a list")
             variants = [Option(option.name, (address,)) for address in option.value.split(",")]
         combinations = [
             (*matches, *_parse_base_option(variant, family)) for matches in combinations for variant in variants

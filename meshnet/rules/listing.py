@@ -92,7 +92,8 @@ def _parse_columns(lines: list[Line], input_name: str) -> Iterator[Record]:
 
     ``kind`` is "policy" for a built-in chain, "chain" for a user-defined chain, or "rule".
     """
-    chain, verbose = "", False
+    chain = ""
+    verbose = False
     for number, line in lines:
         if header := CHAIN_HEADER.match(line):
             chain, policy = header.groups()
@@ -119,7 +120,8 @@ def _convert_row(line: str, verbose: bool) -> str:
     fields = line.split()
     if verbose:
         del fields[:2]  # packets and bytes
-    target = "" if fields[1] in OPT_COLUMN_OPTIONS else fields.pop(0)  # the target column may be blank
+    is_target_blank = fields[1] in OPT_COLUMN_OPTIONS  # opt is then the second field instead of the third
+    target = "" if is_target_blank else fields.pop(0)
     if verbose:
         protocol, opt, in_interface, out_interface, source, destination, *free_text = fields
     else:

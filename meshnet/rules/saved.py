@@ -124,9 +124,10 @@ def _extend_last_rule(rules: list[SavedRule], lines: list[str]) -> None:
 def _split_lines(text: str) -> Iterator[str]:
     """Split the text into lines, ignoring line breaks inside quoted comments.
 
-    str.splitlines() would also split at a form feed or U+2028 in a comment.
+    Only a newline ends a line. Form feeds and U+2028, which str.splitlines() splits at, are ordinary characters.
     """
-    line_start, end = 0, len(text)
+    line_start = 0
+    end = len(text)
     while line_start < end:
         line_end = text.find("\n", line_start)
         line_end = end if line_end < 0 else line_end

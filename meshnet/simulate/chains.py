@@ -111,10 +111,11 @@ class Chain:
         """
         verdict = self.run(packet)
         if verdict is None and self.policy != "ACCEPT":
-            number, rule = 0, None  # a policy appears in the trace as rule 0
+            number = 0  # a policy appears in the trace as rule 0
+            rule = None
             description = f"policy {self.policy}"
             packet.hops.append((packet.hook, self.table, self.name, number, rule, description, packet.mark))
-            return DROPPED if self.policy == "DROP" else UNDECIDED
+            return DROPPED if self.policy == "DROP" else UNDECIDED  # other policies are not simulated
         return verdict
 
 

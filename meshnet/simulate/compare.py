@@ -196,7 +196,7 @@ class Exploration:
         The caller must simulate each sample before requesting the next, because simulating it discovers new regions.
         """
         tracker = self._tracker
-        all_packets: Region = {name: dimension.all_classes_mask for name, dimension in self._dimensions.items()}
+        all_packets: Region = {name: dimension.all_values_mask for name, dimension in self._dimensions.items()}
         stack = [all_packets]
         while stack:
             yield tracker.start_region(stack.pop())

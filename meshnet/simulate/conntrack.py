@@ -58,14 +58,15 @@ class Connections:
         zones = packet.zones or DEFAULT_ZONES
         original_zone, reply_zone = zones
         five_tuple = packet.five_tuple()
-        entry = self._entries.get((original_zone, five_tuple)) if self._entries else None
-        if entry is None and self._entries and reply_zone != original_zone:
+        entry = self._entries.get((original_zone, five_tuple))
+        if entry is None and reply_zone != original_zone:
             entry = self._entries.get((reply_zone, five_tuple))
         if entry is None:
             self._start_connection(packet, five_tuple, zones)
             return
         connection, is_reply = entry
-        packet.connection, packet.reply = connection, is_reply
+        packet.connection = connection
+        packet.reply = is_reply
         if is_reply:
             connection.seen_reply = True
         if connection.seen_reply:

@@ -91,6 +91,7 @@ class _Search:
         self._networks = networks
         self._original = rule_set
         self._base_chains = _find_base_chains(rule_set)
+        # The rules of the merged copy, by position.
         self._rules = {
             RulePosition(table.name, chain.name, number): rule
             for table in self._merged.tables
@@ -209,7 +210,8 @@ class _Search:
         - rules anywhere else that drop or rewrite packets
         """
         jumps_by_chain = self._jumps_by_chain()
-        ancestors, pending = {position.chain}, [position.chain]
+        ancestors = {position.chain}  # this chain, and every chain that leads to it through jumps
+        pending = [position.chain]
         while pending:
             for jump in jumps_by_chain.get((position.table, pending.pop()), ()):
                 if jump.chain not in ancestors:
@@ -219,10 +221,12 @@ class _Search:
         for other, rule in self._rules.items():
             if other == position or not _is_terminal(rule.target):
                 continue
-            if not self._share_base_chain(other, position):
-                if rule.target.affects_later_tables:
-                    candidates.add(other)
-            elif other.chain in ancestors or not isinstance(rule.target, Return | Jump):
+            if self._share_base_chain(other, position):
+                ends_table = not isinstance(rule.target, Return | Jump)
+                can_block = other.chain in ancestors or ends_table
+            else:
+                can_block = rule.target.affects_later_tables
+            if can_block:
                 candidates.add(other)
         return candidates
 
@@ -292,6 +296,7 @@ class _Search:
 
         Simulation cannot find these, because it sees the whole run as one rule.
         """
+        # The original rules are numbered from 1 in ``line``. A merged rule has the number of the first rule in its run.
         run_starts = {rule.line for rule in self._rules.values()}
         run: list[tuple[RulePosition, tuple[int, int], object]] = []  # (position, range, other matches)
         for line, position in enumerate(self._original_positions, 1):

@@ -43,7 +43,7 @@ class Dimension:
     def __init__(self, name: str, values: list[Any], mask_cache: dict[object, int] | None = None) -> None:
         self.name = name
         self.values = values
-        self.all_classes_mask = (1 << len(values)) - 1
+        self.all_values_mask = (1 << len(values)) - 1
         self._mask_cache: dict[object, int] = mask_cache if mask_cache is not None else {}
 
     def matching_mask(self, cache_key: object, predicate: Callable[[Any], bool]) -> int:

@@ -101,11 +101,11 @@ class WatchedRouting(Routing):
 
         With ``assume_joined``, the pod is treated as a member of every multicast group.
         """
-        multicast_route = super().multicast_route
+        find_route = super().multicast_route
         self._split_on_address(
-            destination, cache_key="multicast route", lookup=lambda group: multicast_route(group, link, assume_joined)
+            destination, cache_key="multicast route", lookup=lambda group: find_route(group, link, assume_joined)
         )
-        return multicast_route(destination, link, assume_joined)
+        return find_route(destination, link, assume_joined)
 
     def is_multicast(self, address: int) -> bool:
         self._split_on_address(address, cache_key="multicast", lookup=super().is_multicast)

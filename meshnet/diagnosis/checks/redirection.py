@@ -118,7 +118,7 @@ def _check_both_directions(pod: ObservedPod, family: Family, mesh: Mesh) -> Iter
         for chain in table.chains:
             is_base_chain = bool(table.base_chain_info(chain))
             is_unused = chain.name not in jump_targets and not is_base_chain
-            # An unused helper chain with a single REDIRECT rule is normal.
+            # Meshes create one-rule helper chains, such as ISTIO_IN_REDIRECT, even when they do not use them.
             is_helper = len(chain.rules) <= 1 and not any(isinstance(rule.target, Jump) for rule in chain.rules)
             if chain.name.startswith(mesh.prefix) and is_unused and not is_helper:
                 direction = "outbound" if "inbound" in directions else "inbound"
@@ -153,7 +153,8 @@ def _check_interface_exclusions(pod: ObservedPod, family: Family) -> Iterator[Fi
     """Yield a finding for each interface that is excluded in one table but still redirected in another."""
     excluding_tables = _excluded_interfaces(pod, family)
     for redirect in pod.interceptions(family):
-        interface, table = redirect.interface, redirect.hop.table
+        interface = redirect.interface
+        table = redirect.hop.table
         if redirect.inbound and interface in excluding_tables and excluding_tables[interface] != table:
             yield Finding(
                 kind="half-excluded",

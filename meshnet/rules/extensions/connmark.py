@@ -262,7 +262,7 @@ def target_from_iptables(options: dict[str, str], family: Family) -> Target:
 def statement_from_nft(tokens: NftTokens) -> Target:
     """Parse ``ct mark set``, which either changes the connection mark or copies the packet mark to it."""
     source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
-    if source != "meta":  # the new value does not come from the packet mark
+    if source in ("", "ct"):  # a constant, or a change to the existing connection mark
         return SetConnectionMark(xor_bits, mask=~keep_mask & FULL_MASK)
     if xor_bits:
         raise UnknownSyntax  # SaveMark cannot change bits while copying them

@@ -78,7 +78,7 @@ def _contains_packet(ipset: IpSet, sides: tuple[str, ...], packet: Packet) -> bo
                 matches = member.cidr is None or member.cidr.contains(packet.family, address)
             if not matches:
                 break
-        else:
+        else:  # every part of this member matched
             return True
     return False
 

@@ -118,7 +118,7 @@ def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]
 
     mask = FULL_MASK
     if BIT_OPERATORS.get(tokens.peek()) == "&":
-        tokens.position += 1
+        tokens.next()  # skip the "&"
         mask = parse_number(tokens.next())
         if tokens.peek() not in ("==", "!="):
             raise UnknownSyntax
@@ -209,7 +209,7 @@ def statement_from_nft(tokens: NftTokens) -> Target:
     from meshnet.rules.extensions.connmark import RestoreMark
 
     source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
-    if source != "ct":  # the new value does not come from the connection mark
+    if source in ("", "meta"):  # a constant, or a change to the existing packet mark
         return SetMark(xor_bits, mask=~keep_mask & FULL_MASK)
     if xor_bits:
         raise UnknownSyntax  # RestoreMark cannot change bits while copying them

@@ -80,12 +80,10 @@ class Port(Match):
         ranges = RangeSet(self.ranges)
         if self.side != "either":
             return simulator.field_test("source_port" if self.side == "source" else "port", ranges, self.negated)
-        source_matches, destination_matches = (
-            simulator.field_test("source_port", ranges),
-            simulator.field_test("port", ranges),
-        )
+        source_matches = simulator.field_test("source_port", ranges)
+        destination_matches = simulator.field_test("port", ranges)
         if self.negated:
-            has_ports = simulator.field_test("port", RangeSet(((0, 65535),)))
+            has_ports = simulator.field_test("port", RangeSet(((0, 65535),)))  # false for ICMP, for example
             return lambda packet: has_ports(packet) and not source_matches(packet) and not destination_matches(packet)
         return lambda packet: source_matches(packet) or destination_matches(packet)
 

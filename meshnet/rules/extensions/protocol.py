@@ -88,7 +88,7 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     if number:
         return [Protocol((number,), option.negated)]
     if option.negated:
-        raise UnknownSyntax
+        raise UnknownSyntax  # "! -p all" could never match
     return []
 
 

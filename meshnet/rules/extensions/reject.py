@@ -46,7 +46,7 @@ class Reject(Target):
         return f"REJECT --reject-with {IPTABLES_REPLIES[self.reply][family]}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Return the ``reject`` statement. Versions of nft before 1.0 require the ``type`` keyword."""
+        """Return the ``reject`` statement. It uses the long form ``icmpx type``, which nft needs before 1.0."""
         del context
         self._check_reply_supported()
         return f"reject with {RESET}" if self.reply == RESET else f"reject with icmpx type {self.reply}"

@@ -117,6 +117,7 @@ def notrack_from_nft(tokens: NftTokens) -> Target:
 
 @parses_nft_statement("ct zone set")
 def zone_from_nft(tokens: NftTokens) -> Target:
+    """Parse ``ct zone set``, which sets the zone for both directions and cancels an earlier ``notrack``."""
     zone_id = parse_number(tokens.next(), MAX_ZONE)
     return Track(original_zone=zone_id, reply_zone=zone_id, overrides_notrack=True)
 

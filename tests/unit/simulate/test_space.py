@@ -48,7 +48,7 @@ def test_classes_agree_with_brute_force(starts_and_sizes):
 
 def test_matching_masks_are_cached():
     dimension = Dimension("port", [80, 443, 22])
-    assert dimension.all_classes_mask == 0b111
+    assert dimension.all_values_mask == 0b111
     assert dimension.matching_mask("web", lambda port: port in (80, 443)) == 0b011
     assert dimension.matching_mask("web", lambda port: False) == 0b011, "the result is cached"
 
