@@ -29,7 +29,8 @@ class Handler(BaseHTTPRequestHandler):
     wbufsize = -1  # send each response in one write, so that a delayed ACK cannot stall it
 
     def do_GET(self) -> None:
-        peer, local = endpoint_from_sockaddr(self.client_address), endpoint_from_sockaddr(self.connection.getsockname())
+        peer = endpoint_from_sockaddr(self.client_address)
+        local = endpoint_from_sockaddr(self.connection.getsockname())
         addresses = {"peer": peer.host, "peer_port": peer.port, "local": str(local)}
         bodies_by_path = {"/peer": peer.host, "/port": str(peer.port)}
         body = bodies_by_path.get(self.path, json.dumps(addresses)).encode()

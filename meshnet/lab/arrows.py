@@ -172,7 +172,7 @@ class _ArrowBuilder:
                 ["there is no reply"] if (segment.source, segment.source_port) not in self._answered_connections else []
             )
             return ", and ".join((*loop, *unanswered))
-        # The lab closes some of its own outbound connections with a reset, which is not a problem.
+        # Ignore resets on connections from the pod to the client host. The lab sends those on purpose.
         is_outbound_connection = syn.kind == "SYN" and responder == CLIENT
         if segment.kind == "RST" and segment.frame.is_outgoing and not is_outbound_connection:
             return "the pod resets the connection"

@@ -114,18 +114,18 @@ def _simulated_pod(run: Run) -> Pod:
         # The variant has iptables-save output instead of a spec.
         rules = parse_iptables(variant.rules.text, 4, "rules")
         mark_routes = [(Mark(ISTIO_MARK), ISTIO_TABLE, ISTIO_PRIORITY)] if variant.rules.policy_routing else []
-        return Pod([rules], _simulated_host(run, mark_routes, variant.rules.route_localnet))
+        return Pod([rules], _simulated_network(run, mark_routes, variant.rules.route_localnet))
     spec = variant.spec
     if spec is None:
-        return Pod([], _simulated_host(run, mark_routes=[], localnet=False))
+        return Pod([], _simulated_network(run, mark_routes=[], localnet=False))
     node_addresses = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
     compiled = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
     mark_route = (spec.marks.inbound_mark, spec.routing.table, MESHNET_PRIORITY)
     route_localnet = compiled.route_localnet or bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0))
-    return Pod(compiled.rules, _simulated_host(run, [mark_route], route_localnet), compiled.proxies)
+    return Pod(compiled.rules, _simulated_network(run, [mark_route], route_localnet), compiled.proxies)
 
 
-def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> NetworkConfig:
+def _simulated_network(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet: bool) -> NetworkConfig:
     """Return the pod's interfaces, routes and listeners for the simulator.
 
     Each (mark, table, priority) in ``mark_routes`` adds a policy rule that routes marked packets to lo.
@@ -139,6 +139,7 @@ def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet
         for family in FAMILIES:
             routes.append(Route(Cidr(family, network=0, prefix=0), "lo", table, "local"))
             policy_rules.append(RoutingRule(family, priority, table, mark))
+    # The sidecar connects to the application from this address, so it must be assigned to lo.
     passthrough = Address(6, address_to_int(ADDRESSES["passthrough"][6]), 128)
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))
     links = (loopback, Link("eth0", addresses, route_localnet=localnet))
@@ -147,7 +148,8 @@ def _simulated_host(run: Run, mark_routes: list[tuple[Mark, int, int]], localnet
 
 def _listeners(run: Run) -> tuple[Listener, ...]:
     """Return the listening sockets of the sidecar and the application."""
-    behaviour, application = _sidecar_behaviour(run), run.variant.application
+    behaviour = _sidecar_behaviour(run)
+    application = run.variant.application
     settings = sidecar_settings(run)
     inbound = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     sidecar_listeners = [

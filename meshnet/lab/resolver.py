@@ -40,7 +40,8 @@ def main(arguments: list[str]) -> int:
 def build_reply(query: bytes, name: str) -> bytes:
     """Return a reply to a single-question query, with ``name`` as its TXT record (RFC 1035 sections 4.1, 3.3.14)."""
     text = name.encode()
-    query_id, ttl = query[:2], 0
+    query_id = query[:2]
+    ttl = 0
     record_counts = (1, 1, 0, 0)  # one question, one answer, and no authority or additional records
     header = query_id + struct.pack("!5H", REPLY_FLAGS, *record_counts)
     record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, ttl, len(text) + 1)

@@ -60,6 +60,7 @@ def run_scenarios(
     ``on_run_done`` is called with the scenario name, the run name and whether the run passed. If ``directory`` is
     given, captured packets are saved there. An interrupt kills the workers.
     """
+    # ZooKeeper scenarios take longest, so start them first.
     slowest_first = sorted(scenarios, key=lambda scenario: "zookeeper" not in scenario.requirements)
     records: dict[tuple[str, str], dict[str, Any]] = {}
     # Use single-threaded processes, so that entering a namespace cannot affect another run.
@@ -70,7 +71,8 @@ def run_scenarios(
         try:
             for future in as_completed(runs_by_future):
                 run = runs_by_future[future]
-                record = records[run.scenario.name, run.name] = future.result()
+                record = future.result()
+                records[run.scenario.name, run.name] = record
                 on_run_done(run.scenario.name, run.name, record["ok"])
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)

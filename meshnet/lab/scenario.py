@@ -204,9 +204,11 @@ class Run:
     def name(self) -> str:
         """A name that is unique within the scenario, such as ``tproxy nft ipv4``."""
         variant = self.variant
-        backend, family = self.backend.removeprefix("iptables-"), f"ipv{self.family}"
+        backend = self.backend.removeprefix("iptables-")
+        family = f"ipv{self.family}"
         if variant.rules is not None:  # a variant with literal iptables rules has only one run
             return variant.name
+        # The backend matters only if there is a spec to apply.
         parts = (variant.name, backend, family) if variant.spec else (variant.name, family)
         return " ".join(filter(None, parts))
 

@@ -152,7 +152,8 @@ def _start_envoy(
 ) -> Child:
     """Start Envoy with the bootstrap configuration ``text``. ``suffix`` is its file extension, such as ``.json``."""
     # Envoys in the same network namespace need different base ids, or their abstract sockets collide.
-    pid_digits, counter_digits = os.getpid() % 100_000, next(_envoy_sequence) % 1000
+    pid_digits = os.getpid() % 100_000
+    counter_digits = next(_envoy_sequence) % 1000
     base_id = pid_digits * 1000 + counter_digits
     file = f"bootstrap{suffix}"
     argv = [envoy_binary(), "-c", file, "--base-id", str(base_id), "--concurrency", "1", "-l", "warning"]

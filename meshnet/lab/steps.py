@@ -47,7 +47,7 @@ def run_step(testbed: Testbed, step: Step) -> str:
 
 
 def _settled_counts(testbed: Testbed) -> Counts:
-    """Return the sidecar's counters, first waiting for them to stop growing if a loop is suspected.
+    """Return the sidecar's connection counts. If they suggest a redirect loop, wait until they stop growing.
 
     On a busy machine, a loop can keep running after the request that started it has failed.
     """
@@ -55,7 +55,8 @@ def _settled_counts(testbed: Testbed) -> Counts:
     deadline = time.monotonic() + SETTLE_TIMEOUT_SECONDS
     while counts.inbound + counts.outbound > SUSPECTED_LOOP_CONNECTIONS and time.monotonic() < deadline:
         time.sleep(0.1)
-        previous, counts = counts, testbed.counts()
+        previous = counts
+        counts = testbed.counts()
         if counts == previous:
             break
     return counts
@@ -133,7 +134,7 @@ def _send_out_of_window(testbed: Testbed, step: Step) -> str:
     if not from_client or not from_pod:
         raise UsageError(
             f"step {step.name!r}: no packets of connection {step.connection!r} were captured on eth0",
-            hint="open the connection from the client in an earlier step",
+            hint="this step needs a connection from the client to the pod; open one in an earlier step",
         )
     last_reply = from_pod[-1]
     ack = last_reply.sequence + last_reply.length

@@ -268,7 +268,8 @@ class Testbed:
 
 def sidecar_settings(run: Run) -> Settings:
     """Return sidecar settings that match the variant's rules, with any overrides from the scenario applied."""
-    variant, sidecar = run.variant, run.variant.sidecar
+    variant = run.variant
+    sidecar = run.variant.sidecar
     if variant.spec is not None:
         settings = settings_from_spec(variant.spec)
     elif variant.rules is not None:

@@ -205,7 +205,7 @@ class Topology:
 def run_ip_batch(namespace: Namespace, lines: Iterable[str]) -> None:
     """Run ``ip`` commands in a namespace, with one process per address family. Raises ToolError on failure.
 
-    Lines without a colon run first, with ``ip -4``. Lines with a colon have an IPv6 address and run with ``ip -6``.
+    IPv4 commands run first. A command counts as IPv6 if it contains a colon.
     """
     commands = list(lines)
     for family in FAMILIES:

@@ -128,7 +128,7 @@ class FlowGenerator:
 
     def other_interfaces(self) -> Iterator[tuple[str, Flow, int]]:
         """Yield (name, flow, link index) for the spec's excluded interfaces and guest interfaces."""
-        for link_index, link in enumerate(self.layout.links[1:], 1):
+        for link_index, link in enumerate(self.layout.links[1:], 1):  # link 0 is the pod's main interface
             is_excluded = matches_interface(self.spec.interfaces.exclude, link.interface)
             flows = self._excluded_interface_flows(link) if is_excluded else self._guest_flows(link)
             for name, flow in flows:
@@ -303,7 +303,7 @@ class FlowGenerator:
 
     def _loopback_address(self) -> int:
         """Return 127.0.0.1 or ::1 as an integer."""
-        return 127 << 24 | 1 if self.family == 4 else 1
+        return 0x7F_00_00_01 if self.family == 4 else 1
 
     def _resolvers(self) -> list[int]:
         """Return a few resolver addresses whose DNS traffic is intercepted.

@@ -87,8 +87,7 @@ def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, .
 
 
 def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:
-    path = key if "/" in key else key.replace(".", "/")
-    return links.read_sysctl(namespace, path).strip() not in ("", "0")
+    return links.read_sysctl(namespace, key).strip() not in ("", "0")
 
 
 def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
@@ -125,9 +124,8 @@ def _convert_policy_rules(family: Family, rules: tuple[routing.PolicyRule, ...])
 def conntrack_usage(namespace: Namespace) -> tuple[int, int]:
     """Return (current entries, maximum entries) of the conntrack table, or (0, 0) if conntrack is not loaded."""
     try:
-        count, limit = (
-            int(links.read_sysctl(namespace, f"net/netfilter/nf_conntrack_{name}")) for name in ("count", "max")
-        )
+        count = int(links.read_sysctl(namespace, "net/netfilter/nf_conntrack_count"))
+        limit = int(links.read_sysctl(namespace, "net/netfilter/nf_conntrack_max"))
     except ToolError:
         return 0, 0
     return count, limit

@@ -53,7 +53,9 @@ class ProbeTestbed:
     """A context manager that connects a pod to a peer namespace for probing, and undoes its changes on exit."""
 
     def __init__(self, pod: Namespace, spec: Spec, families: tuple[Family, ...], peer: Namespace | None) -> None:
-        self.pod, self.spec, self.families = pod, spec, families
+        self.pod = pod
+        self.spec = spec
+        self.families = families
         self._existing_peer = peer
         self.peer = peer if peer is not None else netns.create_anonymous()
         self.veths: list[VethPair] = []
@@ -68,7 +70,8 @@ class ProbeTestbed:
                 if self._existing_peer is None
                 else self._find_existing_veth()
             )
-            skipped = tuple(self._create_spec_interfaces())  # yields the interfaces that it could not create
+            # Create the interfaces that the spec mentions, and remember any that had to be skipped.
+            skipped = tuple(self._create_spec_interfaces())
             used_addresses = frozenset(
                 (address.family, address.number) for ns in (self.pod, self.peer) for address in links.addresses(ns)
             )

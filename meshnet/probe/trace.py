@@ -78,7 +78,8 @@ class TraceResult:
 
         If the simulator stopped at a rule it could not evaluate ("undecided"), only the earlier rules are compared.
         """
-        predicted, real = ([rule.position for rule in path] for path in (self.predicted, self.real))
+        predicted = [rule.position for rule in self.predicted]
+        real = [rule.position for rule in self.real]
         if self.result != "undecided":
             return predicted == real
         decided = predicted[:-1]

@@ -62,8 +62,8 @@ def validate(
 ) -> Validation:
     """Make a test connection in each IP family, waiting up to ``wait`` seconds for each, and return the results.
 
-    Families without an address are skipped, but the check fails if the pod has no address at all. If the spec would not
-    redirect the test connection, nothing is tested and the check passes.
+    A family is skipped, and counts as passed, if the pod has no address in that family or the spec excludes the test
+    connection. The exception is a pod with no addresses at all, which fails the check.
     """
     port = _choose_port(spec, probe_port)
     if port is None:

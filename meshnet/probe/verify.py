@@ -339,7 +339,10 @@ class ProbeRun:
             self._on_outbound_probe(segment, raw_socket, veth)
 
     def _on_tcp_reply(self, segment: Segment, raw_socket: socket.socket, veth: VethPair) -> None:
-        """Record the outcome of an inbound probe from its SYN-ACK or RST. The MSS identifies the listener."""
+        """Record the outcome of an inbound probe from its SYN-ACK or RST.
+
+        Each test listener announces a different MSS, so a SYN-ACK shows which listener sent it.
+        """
         index = self._index_by_port.get((segment.transport, segment.family, segment.port))
         if index is None or self._probes[index].flow.direction != "in":
             return
