@@ -539,7 +539,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
     conflicts = [name for name, is_set in overrides.items() if is_set]
     if conflicts:
         raise UsageError(
-            f"cannot override {' and '.join(conflicts)} when inspecting a live namespace",
+            f"cannot set {' and '.join(conflicts)}: a live namespace is always inspected with its real settings",
             hint="omit these settings, or pass a spec or a rules file instead of a namespace",
         )
     ref = namespace_ref(netns, pid)

@@ -30,7 +30,7 @@ def to_cni_error(error: BaseException) -> CniError:
         return CniError(TRY_LATER, "meshnet-cni was interrupted by a signal")
     if isinstance(error, MemoryError):
         return CniError(
-            OPERATION_FAILED, "memory limit exceeded: check whether the pod has an unusually large rule set"
+            OPERATION_FAILED, "memory limit exceeded in meshnet-cni: check whether the pod has too many netfilter rules"
         )
     return CniError(
         INTERNAL,

@@ -48,11 +48,12 @@ def _is_range_mapped(id_map: list[tuple[int, int, int]], first: int, last: int) 
     The kernel translates only ``first`` and ``last`` to host ids, and matches every host id between them. If the range
     spans several rows of ``id_map``, as with rootless podman, that can select the wrong ids.
     """
-    host_first, host_last = _to_host_id(id_map, first), _to_host_id(id_map, last)
+    host_first = _to_host_id(id_map, first)
+    host_last = _to_host_id(id_map, last)
     if host_first is None or host_last is None:
         return False
     for pod_start, host_start, count in id_map:
-        # Compare the ids in this row that should match with the ids that would match. Both count from the row's start.
+        # As offsets into this row: the ids that the rule asks for, and the ids that the kernel would match.
         intended = range(max(first - pod_start, 0), min(last - pod_start + 1, count))
         matched = range(max(host_first - host_start, 0), min(host_last - host_start + 1, count))
         if intended != matched:

@@ -316,7 +316,7 @@ class Installer:
             existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
             if existing_list and find_entry(existing_list) is None:  # never overwrite another program's .conflist
                 raise NotReady(
-                    f"cannot convert this file to a .conflist: {list_path} already exists",
+                    f"this file must become a .conflist to add a plugin, but {list_path} already exists",
                     "remove or rename one of the two files",
                 )
         except NotReady as error:
@@ -377,8 +377,8 @@ class Installer:
         bin_dir = self._paths.bin_dir
         containerd_dirs = containerd_bin_dirs(self._paths.root)
         other_plugins = [name for name in network.plugins if name != PLUGIN_TYPE]
-        # If the network's other plugins are in bin_dir, its runtime evidently looks there. podman searches all the
-        # usual directories.
+        # Assume that the runtime searches bin_dir if the network's other plugins are installed there.
+        # podman needs no such evidence, because it searches all the usual directories.
         runtime_uses_bin_dir = network.owner == "podman" or any(
             os.path.lexists(f"{self._mounted_bin_dir}/{name}") for name in other_plugins
         )

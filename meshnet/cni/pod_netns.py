@@ -103,7 +103,10 @@ def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backe
 
 
 def _preload_modules() -> None:
-    """Import lazily loaded modules now, because the pod's root user may not be allowed to read their files."""
+    """Import the modules that are normally loaded on first use.
+
+    Call this before switching to the pod's user namespace, where meshnet's source files may be unreadable.
+    """
     import meshnet.compiler.istio.dns
     import meshnet.compiler.istio.interfaces
     import meshnet.compiler.istio.order

@@ -29,7 +29,8 @@ IPV6_SYSCTL_DIR = "/proc/sys/net/ipv6"
 def find_readiness_problems(config: Config, logger: Logger) -> list[str]:
     """Return one line for each problem that would make ADD fail, or [] if the node is ready."""
     problems = []
-    if config.kubeconfig and config.annotations is None:  # without annotations, ADD depends on the API
+    # If the runtime doesn't pass pod annotations, ADD needs the kubeconfig to fetch them from the Kubernetes API.
+    if config.kubeconfig and config.annotations is None:
         from meshnet.cni.kubernetes import read_kubeconfig
 
         try:

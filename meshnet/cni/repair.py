@@ -208,5 +208,6 @@ def _pod_identity(pod: dict[str, Any]) -> tuple[str, str, str]:
 
 
 def _is_running(pod: dict[str, Any]) -> bool:
-    status, metadata = pod.get("status") or {}, pod.get("metadata") or {}
+    status = pod.get("status") or {}
+    metadata = pod.get("metadata") or {}
     return status.get("phase") == "Running" and not metadata.get("deletionTimestamp")

@@ -65,7 +65,8 @@ class Extensions:
         if key not in self._argument_counts:
             module = self._find_module(kind, name)
             counts: dict[str, int] = {}
-            for entry in option_entries(getattr(module, "x6_options", None)):  # typed options; type 0 has no argument
+            # libxtables has two option lists. In the newer x6_options, type 0 means that the option takes no argument.
+            for entry in option_entries(getattr(module, "x6_options", None)):
                 counts.setdefault(entry.name.decode(), 1 if entry.type else 0)
             for entry in module.extra_opts or ():  # older getopt-style options, terminated by an unnamed entry
                 if not entry.name:
@@ -381,7 +382,7 @@ def _parse_option(
 def _pop_arguments(remaining: list[str], count: int) -> tuple[str, ...]:
     """Remove and return an option's arguments. ``remaining`` is a stack of tokens, with the next token last.
 
-    Takes up to ``count`` tokens. VARIADIC takes all tokens before the next option, and always at least one.
+    Takes up to ``count`` tokens. If ``count`` is VARIADIC, takes one token and then continues until the next option.
     """
     minimum = 1 if count == VARIADIC else count
     arguments = [remaining.pop() for _ in range(min(minimum, len(remaining)))]

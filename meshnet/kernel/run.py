@@ -244,7 +244,8 @@ class ChildProcess:
 
     def _reap(self) -> int:
         with SignalsBlocked():
-            pid, self._pid = self._pid, 0  # forget the pid, since it can be reused once reaped
+            pid = self._pid
+            self._pid = 0  # forget the pid, since it can be reused once reaped
             try:
                 _, wait_status = posix.waitpid(pid, 0)
                 return posix.waitstatus_to_exitcode(wait_status)

@@ -75,7 +75,8 @@ class KernelAccess:
             _, family = key
             return self.adapters[key].begin_save(family, counters=True)
 
-        cached, self._cached_dumps = self._cached_dumps, {}  # the cache is only valid once
+        cached = self._cached_dumps
+        self._cached_dumps = {}  # later calls must read the rules again
         missing = [key for key in self.adapters if key not in cached]
         return cached | dict(zip(missing, run_all(begin_save, missing), strict=True))
 
@@ -213,7 +214,8 @@ def _retry_input(text: str, failed_line: int) -> str:
     The result omits that line and the earlier tables, which are already committed. Returns "" if the line is not a
     deletion, because only deletions may be skipped.
     """
-    lines, failed_index = text.split("\n"), failed_line - 1
+    lines = text.split("\n")
+    failed_index = failed_line - 1
     if failed_index not in range(len(lines)) or not lines[failed_index].startswith(("-D ", "-X ")):
         return ""
     table_start = max(index for index, line in enumerate(lines[:failed_index]) if line.startswith("*"))

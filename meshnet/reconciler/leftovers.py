@@ -150,7 +150,7 @@ def _is_plain_fwmark_rule(rule: PolicyRule) -> bool:
 
 
 def _parse_known_rule(text: str, family: Family) -> Rule:
-    """Parse a rule. Return a no-op rule if it uses options that neither meshnet nor istio-iptables generates."""
+    """Parse a rule if meshnet or istio-iptables could have generated it. Otherwise return ``NO_OP_RULE``."""
     is_recognised = normalise_iptables_rule(text, family) != ""
     return parse_rule(text, family) if is_recognised else NO_OP_RULE
 
@@ -208,16 +208,15 @@ def _is_dns_rule(hook: str, rule: Rule) -> bool:
         or port_matches[0].negated
     ):
         return False
+    if other_match_types - {Address, Owner}:
+        return False
     if isinstance(rule.target, Track):  # Istio keeps DNS traffic in conntrack zones 1 and 2
-        return rule.target in (zone(1), zone(2)) and other_match_types <= {Address, Owner}
+        return rule.target in (zone(1), zone(2))
     if hook != "OUTPUT" or port_matches[0].side != "destination":
         return False
     if isinstance(rule.target, Return):
-        return Owner in other_match_types and other_match_types <= {Address, Owner}
-    return rule.target == redirect_to(PortRange(DNS_PROXY_PORT, DNS_PROXY_PORT)) and other_match_types <= {
-        Address,
-        Owner,
-    }
+        return Owner in other_match_types
+    return rule.target == redirect_to(PortRange(DNS_PROXY_PORT, DNS_PROXY_PORT))
 
 
 def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
@@ -225,11 +224,9 @@ def _bypassed_interface(rule: Rule, direction: InterfaceDirection) -> str:
     if rule.target != Return() or len(rule.matches) != 1:
         return ""
     (match,) = rule.matches
-    return (
-        match.names[0]
-        if isinstance(match, Interface) and match == Interface(direction, match.names, negated=False)
-        else ""
-    )
+    if isinstance(match, Interface) and match.direction == direction and not match.negated:
+        return match.names[0]
+    return ""
 
 
 def _guest_return_rules(rules: list[tuple[str, Rule]]) -> set[str]:

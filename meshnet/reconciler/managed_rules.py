@@ -71,7 +71,8 @@ def _managed_part(
     """Return (meshnet's part of a table, lookalike rules).
 
     A lookalike has meshnet's comment or jumps to one of its chains, but contains text that meshnet never generates.
-    ``trusted_rules`` skip the text check. With ``adopting``, rules left by istio-iptables count as meshnet's.
+    Rules in ``trusted_rules`` are accepted whatever their text.
+    With ``adopting``, rules left by istio-iptables count as meshnet's.
     """
     uses_istio_profile = _uses_istio_profile(table)
     adopted_rules: frozenset[tuple[str, str]] = frozenset()
@@ -98,7 +99,8 @@ def _managed_part(
                 f"{UNRECOGNISED_MARKER} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_malformed else rule.text
             )
             continue
-        position = chain_lengths[rule.chain] = chain_lengths.get(rule.chain, 0) + 1
+        position = chain_lengths.get(rule.chain, 0) + 1
+        chain_lengths[rule.chain] = position
         if _is_entry(rule.text, prefixes) or (rule.chain, rule.text) in adopted_rules:
             text = rule.text if rule.text in trusted_rules else _safe_rule_text(rule, family)
             if text and saved.is_safe_chain_name(rule.chain):
@@ -121,6 +123,7 @@ def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRul
     for hook in HOOKS:
         entry_positions = {entry.position for entry in managed.entries if entry.hook == hook}
         last_position = max(entry_positions, default=0)  # positions start at 1
+        # Up to meshnet's last entry, every position holds either an entry or a foreign rule.
         earlier_foreign_count = last_position - len(entry_positions)
         if earlier_foreign_count > 0:
             from meshnet.rules.terminating import terminating_rules

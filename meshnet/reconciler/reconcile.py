@@ -224,12 +224,10 @@ def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
     ``meshnet remove`` also deletes tables that were already empty, to clean up after an interrupted run. This is safe
     because iptables recreates tables on demand.
     """
-    planned, current = (
-        {(table.family, table.table) for table in state.tables if table.backend == "iptables-nft"}
-        for state in (plan, observed.managed)
-    )
+    planned = {(table.family, table.table) for table in plan.tables if table.backend == "iptables-nft"}
+    current = {(table.family, table.table) for table in observed.managed.tables if table.backend == "iptables-nft"}
     deletable = observed.unshared_tables - planned  # unshared tables contain nothing from other programs
-    is_removal = plan == Plan()
+    is_removal = plan == Plan()  # ``meshnet remove`` applies an empty plan
     if not is_removal:
         deletable &= current
     steps = []

@@ -300,7 +300,8 @@ class Session:
         """
         from meshnet.render.iptables import has_long_lists
 
-        if self.backend == "nftables" or not has_long_lists(program) or ipsets.is_installed():
+        needs_ipset = self.backend != "nftables" and has_long_lists(program)
+        if not needs_ipset or ipsets.is_installed():
             return True
         self._add_notices(
             f"ipset is missing, so long port and CIDR lists need one rule per entry, which is slower: "

@@ -169,7 +169,8 @@ class _TableRenderer:
         context = RuleContext(rule, self)
         expressions = [*self._family_match(rule), *filter(None, (match.to_nft(context) for match in matches))]
         texts = self._format_rule(expressions, rule.target.to_nft(context), rule.id)
-        if isinstance(rule.target, Tproxy):  # drop the packet if nothing is listening, as iptables does
+        if isinstance(rule.target, Tproxy):
+            # If nothing is listening, nft continues with the next rule. Drop the packet there, to match iptables.
             texts += self._format_rule(expressions, "drop", rule.id + NO_LISTENER_SUFFIX)
         return texts
 

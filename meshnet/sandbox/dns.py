@@ -55,7 +55,8 @@ class DnsServer:
     """
 
     def __init__(self, resolve: Resolve, reverse_lookup: Callable[[str], str | None]) -> None:
-        self._resolve, self._reverse_lookup = resolve, reverse_lookup
+        self._resolve = resolve
+        self._reverse_lookup = reverse_lookup
         self._lookups: dict[str, asyncio.Task[tuple[str, ...] | None]] = {}
         self._query_slots = asyncio.Semaphore(MAX_QUERIES)
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)

@@ -86,7 +86,8 @@ class Gateway:
             except ConnectionError:
                 return None
             if all(LOOPBACK[family].contains(family, address) for family, address in map(parse_address, addresses)):
-                return LOOPBACK_ADDRESSES  # the program then connects to the sandbox's localhost, not the host's
+                # The name is an alias for localhost, so point it at the sandbox's own loopback.
+                return LOOPBACK_ADDRESSES
         return self.names.assign_addresses(name)
 
     async def connect(self, connection: Connection) -> socket.socket:
@@ -97,7 +98,7 @@ class Gateway:
         destination = connection.destination
         connection.process = self._processes.find_process(connection.client, destination)
         connection.host = self.names.find_name(destination.host)
-        # Check the port too, so that a forged loopback destination cannot reach other services on the host.
+        # Only the forwarded ports may bypass the access rules and reach the host's localhost.
         if destination.is_loopback and destination.port in self._host_ports:
             return await connect(
                 proxy=None,
@@ -114,8 +115,9 @@ class Gateway:
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             addresses = await self.allowed_addresses(host, destination.port)
         if self._proxy is not None and addresses:
-            # Send the allowed address, not the name, which the proxy might resolve to a forbidden address.
-            connection.address = host = addresses[0]
+            # Give the proxy the address that was checked. Given the name, it might resolve a forbidden address.
+            host = addresses[0]
+            connection.address = host
         upstream = await connect(self._proxy, host, destination.port, addresses, CONNECT_TIMEOUT_SECONDS)
         try:
             if self._proxy is None:

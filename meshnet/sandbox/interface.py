@@ -50,9 +50,9 @@ def create_isolated_interface() -> tuple[Family, ...]:
 
 def create_interface_to_proxy(proxy: Namespace) -> tuple[Family, ...]:
     """Route the current namespace through the ``proxy`` namespace via a veth pair. Return the address families."""
-    _create_veth_pair(
-        text_attribute(IFLA_IFNAME, INTERFACE_NAME) + attribute(IFLA_NET_NS_FD, struct.pack("=I", proxy.fd))
-    )
+    peer_name = text_attribute(IFLA_IFNAME, INTERFACE_NAME)
+    peer_namespace = attribute(IFLA_NET_NS_FD, struct.pack("=I", proxy.fd))
+    _create_veth_pair(peer=peer_name + peer_namespace)
     with proxy.entered():
         _configure(PROXY_ADDRESSES, gateways={})
     return _configure(SANDBOX_ADDRESSES, gateways=PROXY_ADDRESSES)

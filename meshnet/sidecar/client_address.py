@@ -139,7 +139,7 @@ class ClientAddressReader:
             self._ledger.headers_refused += 1
             if isinstance(error, NotAllowed):
                 raise
-            raise NotAllowed("timed out waiting for the client address header") from None
+            raise NotAllowed("timed out waiting for the PROXY protocol or X-Forwarded-For header") from None
 
 
 async def _peek_and_parse(

@@ -64,7 +64,8 @@ class Connection:
         self, direction: Direction, client: Endpoint, destination: Endpoint, client_socket: socket.socket
     ) -> None:
         self.direction: Direction = direction
-        self.client = self.real_client = client
+        self.client = client
+        self.real_client = client
         self.destination = destination
         self.client_socket = client_socket
         self.upstream: socket.socket | None = None

@@ -247,8 +247,8 @@ def _chain_match(settings: Settings, family: Family) -> Config:
     """
     match = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
     if settings.client_address == "proxy-protocol":
-        # Match only load balancers of this family. An IPv4 load balancer can report an IPv6 client. If that matched
-        # the IPv6 chain, Envoy would connect to the load balancer's address instead of the pod's.
+        # The load balancer and the client that it reports must use the same family. If an IPv4 load balancer reported
+        # an IPv6 client, Envoy would wrongly forward the connection to the load balancer's address.
         match["direct_source_prefix_ranges"] = _cidr_ranges(
             cidr for cidr in settings.trusted_peers if cidr.family == family
         )

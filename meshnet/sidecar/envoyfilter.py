@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def envoyfilter(spec: Spec) -> dict[str, Any]:
     """Return the EnvoyFilter that adds ``original_src`` to Istio's inbound listener.
 
-    Raises UsageError if the spec does not preserve client addresses, or reads them from a load balancer's header.
+    The spec must preserve client addresses and use ``clientAddress: connection``. Raises UsageError otherwise.
     """
     _check_spec_supported(spec)
     config = {

@@ -57,8 +57,8 @@ class Proxy:
         self._report = report
         self._address_reader = ClientAddressReader(settings, self.ledger)
         self._listener_ports = settings.listener_ports
-        # Each direction has a separate pool, so that one cannot starve the other. All outbound connections come from
-        # the application's address, so a single client may fill the outbound pool.
+        # Each direction has a separate pool, so that one cannot starve the other. The outbound pool has no separate
+        # per-client limit, because the application is its only client.
         self._pools: dict[Direction, ConnectionPool] = {
             "inbound": ConnectionPool(
                 self.ledger, settings.max_connections, client_limit=settings.max_per_client, abort=self._abort

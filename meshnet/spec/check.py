@@ -88,6 +88,7 @@ def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
     from meshnet.spec.dump import to_document
     from meshnet.spec.nodes import Mapping, to_node
 
+    # Serialise the spec and decode it again, so that it gets the same checks as a spec file.
     root = to_node(to_document(spec))
     assert isinstance(root, Mapping)
     decoder = Decoder()
@@ -294,7 +295,7 @@ def _check_reject_with_guests(spec: Spec) -> Iterator[Conflict]:
     """
     if spec.outbound.otherwise == "reject" and spec.interfaces.all_guests:
         field = "interfaces.guest" if spec.interfaces.guest else "interfaces.networks"
-        message = f'"reject" cannot block traffic forwarded from interface {spec.interfaces.all_guests[0]}'
+        message = f'"reject" does not work for traffic from guest interface {spec.interfaces.all_guests[0]}'
         yield Conflict(
             "outbound.otherwise", message, f'use "direct", or remove {field}', involved=("outbound.otherwise", field)
         )

@@ -42,7 +42,7 @@ def exclude_interfaces(draft: Draft) -> None:
     if not names:
         return
     id_suffix, spec_field = interface_rule_labels(names, "interfaces.exclude")
-    for table in PREROUTING_TABLES:
+    for table in PREROUTING_TABLES:  # each of these tables also has an OUTPUT chain
         draft.add((table, PREROUTING_CHAIN), f"in.guard.{id_suffix}", [Interface("in", names)], Return(), spec_field)
         draft.add((table, OUTPUT_CHAIN), f"out.guard.{id_suffix}", [Interface("out", names)], Return(), spec_field)
 

@@ -69,7 +69,7 @@ def intercept_with_tproxy(draft: Draft) -> None:
     established: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket(transparent=True)]
     draft.add(chain, "in.tproxy.established", established, Jump(DIVERT_CHAIN), "inbound.mode")
     # Skip connections that predate the rules. Their sockets aren't transparent, so TPROXY would drop their packets.
-    # NOT_INITIAL_SYN keeps new connections out of this rule, since HasSocket can also match the application's listener.
+    # SYNs are excluded here too, because HasSocket could match them to the application's listener.
     if spec.enrol == "new-connections":
         mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
         draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
@@ -81,14 +81,13 @@ def intercept_with_tproxy(draft: Draft) -> None:
 
 def _add_tproxy_exemptions(draft: Draft) -> None:
     """Add RETURN rules for incoming packets that TPROXY must not intercept."""
-    # On lo, skip everything except own-pod connections, which carry the outbound mark.
+    # On lo, only own-pod connections are intercepted. They carry the outbound mark, so skip packets without it.
     unmarked_on_lo: list[Match] = [Interface("in", ("lo",)), has_mark(draft.spec.marks.outbound_mark, negated=True)]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.loopback", unmarked_on_lo, Return(), "inbound.mode")
     # Skip replies. A reply to a VM or nested container has no local socket, so TPROXY would treat it as new.
     reply: list[Match] = [TCP, in_direction("REPLY")]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
-    # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode. A socket match
-    # cannot find them, because the mangle table sees their destination before NAT.
+    # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode.
     translated: list[Match] = [TCP, in_state("DNAT")]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
 

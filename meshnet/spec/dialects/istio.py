@@ -259,7 +259,7 @@ def parse_lenient_cidr(text: str) -> Cidr:
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:
-        raise InvalidValue(f"invalid prefix length ({text})", f"use 0 to {ADDRESS_BITS[family]}, such as 10.0.0.0/8")
+        raise InvalidValue(f"invalid prefix length ({text})", f"use /0 to /{ADDRESS_BITS[family]}, as in 10.0.0.0/8")
     return enclosing_cidr(family, address, prefix)
 
 

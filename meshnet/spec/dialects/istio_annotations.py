@@ -109,8 +109,10 @@ def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families
     problem.
     """
     manifest = _Manifest(pod)
-    reason = "" if manifest.problems else _skip_reason(manifest)
     if manifest.problems:
+        raise SpecError(manifest.problems)
+    reason = _skip_reason(manifest)
+    if manifest.problems:  # _skip_reason parses more settings, which may be invalid
         raise SpecError(manifest.problems)
     if reason:
         return NotIntercepted(reason)

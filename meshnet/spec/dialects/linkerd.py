@@ -1,7 +1,7 @@
 """Translate linkerd2-proxy-init flags to a Spec (linkerd/linkerd2-proxy-init, proxy-init/cmd/root.go, pkg/iptables).
 
-Linkerd excludes all traffic from the proxy, even to its own pod, because the proxy forwards inbound connections to
-their original destination. The ``--subnets-to-ignore`` flag excludes inbound connections by their source address.
+Linkerd never intercepts connections that the proxy opens, even those to the pod's own address. That is how the proxy
+reaches the application. The ``--subnets-to-ignore`` flag excludes inbound connections by their source address.
 """
 
 from __future__ import annotations

@@ -99,12 +99,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "outbound: {otherwise: reject}\ninterfaces: {guest: [tap0]}\n",
-            '3: outbound.otherwise: "reject" cannot block traffic forwarded from interface tap0: use "direct", or '
+            '3: outbound.otherwise: "reject" does not work for traffic from guest interface tap0: use "direct", or '
             "remove interfaces.guest",
         ),
         (
             f"outbound: {{otherwise: reject}}\ninterfaces: {{networks: [{BRIDGE}]}}\n",
-            '3: outbound.otherwise: "reject" cannot block traffic forwarded from interface br0: use "direct", or '
+            '3: outbound.otherwise: "reject" does not work for traffic from guest interface br0: use "direct", or '
             "remove interfaces.networks",
         ),
         (
