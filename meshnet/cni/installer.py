@@ -250,7 +250,7 @@ class Installer:
         if container_count:
             containers = f"{container_count} running container{'s' if container_count > 1 else ''}"
             notices = (
-                f"{self._mounted_bin_dir}/{BINARY_NAME} was not removed: {containers} cannot be stopped without it. "
+                f"{self._mounted_bin_dir}/{BINARY_NAME} was kept because the runtime needs it to stop {containers}. "
                 "Stop the containers, then run uninstall again",
             )
         else:
@@ -385,7 +385,7 @@ class Installer:
         if containerd_dirs and bin_dir not in containerd_dirs and not runtime_uses_bin_dir:
             return NotReady(
                 f"containerd looks for plugins in {containerd_dirs[0]} instead of {bin_dir}",
-                f"add --binaries {containerd_dirs[0]}",
+                f"pass --binaries {containerd_dirs[0]} to install the plugin there",
             )
         if self._desired.build_dir or os.path.exists(f"{self._mounted_bin_dir}/{BINARY_NAME}"):
             return None

@@ -32,7 +32,8 @@ def open_owner(namespace: Namespace) -> int | None:
         fd = fcntl.ioctl(namespace.fd, NS_GET_USERNS)
     except PermissionError as error:
         raise PermissionMissing(
-            f"cannot access the user namespace that owns {namespace.ref}", hint="run meshnet directly on the node"
+            f"cannot access the user namespace that owns {namespace.ref}",
+            hint="if meshnet is running in a container, run it directly on the node instead",
         ) from error
     except OSError as error:
         raise NamespaceError(f"cannot determine which user namespace owns {namespace.ref}: {error.strerror}") from error

@@ -63,7 +63,9 @@ def run(
         print([record.host for record in result.refused])
     """
     if isinstance(command, str):
-        raise UsageError("the command must be a list of arguments, not a string", hint=f"pass {command.split()}")
+        raise UsageError(
+            "the command must be a list of arguments, not a string", hint=f"pass {command.split()} instead"
+        )
     text_options = {
         "policy": policy,
         "proxy": proxy,

@@ -102,7 +102,7 @@ def test_podman_network_is_changed_only_if_named(
         # podman calls the plugin when the container stops, even after an uninstall. Without the binary, the
         # container's address would never be released.
         (notice,) = json.loads(cni("uninstall", "-o", "json"))["notices"]
-        assert "1 running container cannot be stopped without it" in notice
+        assert "the runtime needs it to stop 1 running container" in notice
         assert (file.read_bytes(), binary.exists()) == (before, True)
         assert list((LEASES / network_name).glob("10.*"))
         podman("rm", "--force", "--time", "0", "one")

@@ -201,7 +201,7 @@ def test_wrong_binary_directory_blocks_the_install(tmp_path: Path) -> None:
     (node.root / "etc/containerd/config.toml").write_text('[plugins.cri.cni]\nbin_dir = "/usr/lib/cni"\n')
     with pytest.raises(NotReady, match="looks for plugins in /usr/lib/cni instead of") as caught:
         node.installer.install()
-    assert caught.value.hint == "add --binaries /usr/lib/cni"
+    assert caught.value.hint == "pass --binaries /usr/lib/cni to install the plugin there"
     node.bin_dir.mkdir(parents=True)
     (node.bin_dir / "bridge").touch()
     assert node.installer.install().entry_steps
