@@ -96,7 +96,7 @@ def run(
 
 
 def _create_report_directory(name: str) -> Path:
-    """Create the report directory up front, so that a long run cannot fail at the end. Raises UsageError on failure."""
+    """Create the report directory and check that it is writable. Raises UsageError on failure."""
     directory = Path(name)
     try:
         directory.mkdir(parents=True, exist_ok=True)

@@ -49,7 +49,8 @@ class Agent:
         fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=self._directory)
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.replace(temp_path, f"{self._directory}/{LEADER_FILE}")
-        self.resign()  # if this agent has been leader before, close its old lock file
+        if self._lock_fd is not None:  # left over from the last time this agent was leader
+            os.close(self._lock_fd)
         self._lock_fd = fd
 
 

@@ -76,7 +76,7 @@ def extend_deadline() -> float:
     """
     seconds, grace_seconds = _signal.getitimer(_signal.ITIMER_REAL)
     if seconds:
-        # After a timeout, the child gets one grace period to roll back and another to exit.
+        # Allow the child grace_seconds to roll back, and the same time again to exit.
         _signal.setitimer(_signal.ITIMER_REAL, seconds + 2 * grace_seconds, grace_seconds)
     return float(seconds)
 

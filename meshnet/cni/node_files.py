@@ -187,8 +187,8 @@ def _write(step: Write) -> None:
 def _copy_plugin(step: CopyPlugin) -> None:
     """Copy the plugin into a new version directory, switch the symlink to it, and delete old versions.
 
-    ``step.path`` is the CNI binary directory. Running versions are not deleted. The previous version is also kept,
-    because a runtime may be about to start it.
+    ``step.path`` is the CNI binary directory. An old version is kept if a process is still running it. The version
+    being replaced is always kept, because a runtime may be about to start it.
     """
     os.makedirs(step.path, exist_ok=True)
     previous_version = version_in_use(step.path)

@@ -51,13 +51,14 @@ class RepairLoop:
     def run_once(self) -> list[PodReport] | None:
         """Check the pods once and return the reports, or None on failure.
 
-        Messages from the previous check are not logged again.
+        To avoid repetition, a message is logged only if it is new since the previous check.
         """
         try:
             reports = self._check_pods()
             lines = format_reports(reports)
         except (MeshnetError, OSError) as error:
-            reports, lines = None, [f"cannot check the node's pods: {error}"]
+            reports = None
+            lines = [f"cannot check the node's pods: {error}"]
         if self._failed and reports is not None:
             self._log("recovered: the node's pods can be checked again")
         self._failed = reports is None

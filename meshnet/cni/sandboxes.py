@@ -74,10 +74,11 @@ class SandboxIndex:
         """
         directory, _, name = _normalise_path(sandbox.path).rpartition("/")
         path = f"{self._root}{directory}/{name}"
-        if directory != NETNS_DIRECTORIES[0]:
+        supported_directory = NETNS_DIRECTORIES[0]  # /run/netns
+        if directory != supported_directory:
             raise CniError(
                 BAD_NAMESPACE,
-                f"the pod's network namespace {sandbox.path} is outside the supported directory {NETNS_DIRECTORIES[0]}",
+                f"the pod's network namespace {sandbox.path} is outside the supported directory {supported_directory}",
             )
         try:
             status = os.lstat(path)

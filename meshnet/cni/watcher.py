@@ -104,7 +104,10 @@ class TaintRemover:
     """Removes the node's start-up taint once the plugin is ready. Does nothing if ``key`` is empty."""
 
     def __init__(self, key: str, node: str, paths: NodePaths, log: Callable[[str], None]) -> None:
-        self._key, self._node, self._paths, self._log = key, node, paths, log
+        self._key = key
+        self._node = node
+        self._paths = paths
+        self._log = log
         self._is_done = not key
         self._last_problem = ""
 

@@ -88,9 +88,9 @@ def _predict_outgoing(spec: Spec, flow: Flow) -> Prediction:
 
 
 def _predict_rejection(spec: Spec, flow: Flow) -> Prediction | None:
-    """Predict "rejected" for a flow that is not intercepted, or return None if the flow is allowed.
+    """Apply ``outbound.otherwise``, the spec's policy for flows that are not intercepted.
 
-    The spec field ``outbound.otherwise`` decides whether such flows are allowed. Traffic on ``lo`` always is.
+    Returns a "rejected" prediction, or None if the flow is allowed. Traffic on ``lo`` is always allowed.
     """
     if spec.outbound.otherwise == "direct" or flow.interface == "lo":
         return None

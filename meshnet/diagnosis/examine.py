@@ -131,7 +131,7 @@ def build_context(loaded_rules: LoadedRules, settings: PodSettings, family: Fami
 
     The context has one sidecar for each uid and gid in the spec, unless ``settings`` names a specific uid or gid.
     """
-    default_packet = Packet()
+    default_packet = Packet()  # the helpers below are shared with `meshnet explain`, so they require a packet
     default_sidecar, note = sidecar_behaviour(loaded_rules, default_packet, settings, family)
     sidecars = [default_sidecar]
     if loaded_rules.spec is not None:

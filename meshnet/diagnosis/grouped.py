@@ -46,7 +46,8 @@ class FailureGroup:
 def group_failures(failures: Iterable[FailureGroup | None], sysctl_count: int) -> list[FailureGroup]:
     """Merge failures that have the same sidecar uid, gid and responsible rule. None entries are skipped.
 
-    ``sysctl_count`` is the number of route_localnet values that were simulated: 1 or 2.
+    ``sysctl_count`` is 2 if the connections were simulated with the route_localnet sysctl both off and on, otherwise 1.
+    If a group fails with just one of the two settings, that setting is recorded as its ``required_sysctl``.
     """
     groups: dict[object, list[FailureGroup]] = {}
     for failure in failures:

@@ -240,9 +240,8 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
 def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
     """Infer the sidecar's behaviour from the rules alone, when no spec is available.
 
-    The first --uid-owner and --gid-owner values are taken as the sidecar's uid and gid. A rule that saves or restores a
-    connection mark suggests that the sidecar connects from the client's address. Either rule is enough, because a
-    broken setup may lack the other.
+    The first --uid-owner and --gid-owner values are taken as the sidecar's uid and gid. If any rule saves or restores a
+    connection mark, the sidecar is assumed to connect from the client's address.
     """
     matches = [match for rule in ruleset.rules() for match in rule.matches]
     owners = [match for match in matches if isinstance(match, Owner)]

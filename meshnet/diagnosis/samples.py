@@ -164,7 +164,9 @@ def neighbour_address(address: Address) -> int:
 
 def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
     """Return an ordinary uid and gid, such as 1000, for the simulated application."""
-    return matched_values.ids("uid")[0], matched_values.ids("gid")[0]
+    ordinary_uid, *_ = matched_values.ids("uid")
+    ordinary_gid, *_ = matched_values.ids("gid")
+    return ordinary_uid, ordinary_gid
 
 
 def _flows_from_application(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
@@ -178,7 +180,8 @@ def _flows_from_application(context: CheckContext, network: NetworkConfig, sidec
 
 def _flows_from_sidecar(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP and UDP flows from the sidecar to external servers."""
-    family, matched_values = context.rules.family, _matched_values(context, network)
+    family = context.rules.family
+    matched_values = _matched_values(context, network)
     transports: tuple[FlowTransport, ...] = ("tcp", "udp")
     for server, pod_address in _sample_servers(context, network, matched_values):
         for transport in transports:

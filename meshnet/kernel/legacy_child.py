@@ -161,7 +161,7 @@ class Extensions:
         pointer = self._xtables.find_match(name) if kind == "match" else self._xtables.find_target(name)
         if not pointer:
             raise ToolError(f"unknown {kind} {name}: not found in libxtables")
-        return pointer[0]
+        return pointer[0]  # dereference the ctypes pointer
 
     def _stub_rule(self, header: RuleHeader) -> Any:
         """Return a stub rule with this header, which python-iptables needs to construct a match or target."""

@@ -113,7 +113,8 @@ def delete_inet_tables(names: Sequence[str]) -> None:
 def _batch(*messages: bytes) -> bytes:
     """Wrap messages in a batch, which the kernel applies as one transaction."""
     header = nfgenmsg(family=0, resource=SUBSYSTEM)
-    begin, end = message(BATCH_BEGIN, REQUEST, body=header), message(BATCH_END, REQUEST, body=header)
+    begin = message(BATCH_BEGIN, REQUEST, body=header)
+    end = message(BATCH_END, REQUEST, body=header)
     return b"".join((begin, *messages, end))
 
 

@@ -47,7 +47,7 @@ def _build_scenario(case: Case, directory: Path) -> Scenario:
     variants = tuple(_build_variant(case, measurement, rules_text) for measurement in case.measured)
     outcomes = sorted({measurement.outcome for measurement in case.measured})
     symptom = f"Previously measured outcomes: {', '.join(outcomes)}"
-    # In a working variant, the first step (the client's request) shows the client's address to the application.
+    # The first step is the client's request. A variant is broken if the application sees anything but the client's IP.
     broken = [variant.name for variant in variants if variant.steps[0].expect != format_address(4, case.client)]
     if not broken:
         return Scenario(case.name, case.about, symptom, fix="", variants=variants)

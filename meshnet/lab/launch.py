@@ -42,8 +42,8 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
         os.chown(os.path.join(SHARED_MEMORY, directory), -1 if config["uid"] is None else config["uid"], -1)
     server_uid = os.getuid() if config["uid"] is None else config["uid"]
     if server_uid == 0:
-        # Don't drop root's capabilities. exec would restore them, and the kernel clears the parent-death signal
-        # (see die_with_parent) whenever a process gains capabilities.
+        # A root server keeps its capabilities. If they were dropped here, exec would grant them again, and gaining
+        # capabilities cancels the effect of die_with_parent() below.
         change_ids(config["uid"], config["gid"])
     else:
         # Keep CAP_DAC_OVERRIDE until the exec, in case the program is in a root-only directory such as /root.

@@ -108,10 +108,11 @@ def _overview_cell(variants: list[VariantResult], key_step: str | None) -> str:
 
 def _scenario_section(result: ScenarioResult, all_variants: list[VariantResult]) -> str:
     """Return a scenario's section: the problem next to the fix, any unexpected results, and all measurements."""
-    scenario, variants = result.scenario, group_by_variant(result)
+    scenario = result.scenario
+    variants = group_by_variant(result)
     if scenario.problem_variant:
         problem, fix = find_problem_and_fix(result, all_variants)
-        # A variant that was not run is None. Its panel then gets only the variant's name.
+        # If either variant was not run, there is no result to show, so pass the variant's name instead.
         panels = _panel("Problem", scenario.symptom, problem or scenario.problem_variant)
         panels += _panel("Fix", scenario.fix, fix or scenario.fix_variant)
         shown_variants = [problem, fix]

@@ -58,7 +58,8 @@ def predict_outcomes(run: Run) -> dict[str, str]:
         if flow is not None and step.port in variant.application.ports:
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
             outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
-    # In scenarios that use saved rules, a loop on the pod's connection to itself also counts as the client's outcome.
+    # Scenarios with saved rules report their overall result in the client's step. That result is "loop" even if
+    # only the pod's connection to itself loops.
     if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
         outcomes[CLIENT_STEP] = LOOP
     return {name: outcome for name, outcome in outcomes.items() if name in run.expected}
@@ -169,7 +170,8 @@ def _listeners(run: Run) -> tuple[Listener, ...]:
 
 def _sidecar_behaviour(run: Run) -> SidecarBehaviour:
     """Convert the run's sidecar settings to the simulator's model of a sidecar."""
-    settings, family = sidecar_settings(run), run.family
+    settings = sidecar_settings(run)
+    family = run.family
     connects_to_loopback = settings.connect_to == "loopback"
     keeps_source = settings.original_source
     return SidecarBehaviour(

@@ -114,5 +114,6 @@ def _write_pcaps(testbed: Testbed, directory: Path) -> None:
     """Write one pcap file per interface."""
     directory.mkdir(parents=True, exist_ok=True)
     for interface in sorted({frame.interface for frame in testbed.frames}):
-        name = f"{testbed.run.name.replace(' ', '-').replace(',', '')}-{interface}.pcap".lstrip("-")
+        run_name = testbed.run.name.replace(" ", "-").replace(",", "")
+        name = f"{run_name}-{interface}.pcap".lstrip("-")
         write_pcap(directory / name, [frame for frame in testbed.frames if frame.interface == interface])

@@ -89,8 +89,8 @@ def configuration(hosts: list[str]) -> str:
         f"dataDir={WORK_DIRECTORY}/data",
         f"clientPort={CLIENT_PORT}",
         "tickTime=250",
-        # A follower may connect before the leader listens. The sidecar accepts that connection anyway, so the
-        # follower retries only after initLimit ticks. Keep that short.
+        # A follower that connects before the leader is ready gets no error, because the sidecar accepts the
+        # connection. The follower then waits for initLimit ticks before retrying, so use a low limit.
         "initLimit=4",
         "syncLimit=10",
         "admin.enableServer=false",

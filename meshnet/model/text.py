@@ -36,15 +36,19 @@ def split_tokens(line: str) -> list[str]:
     in_token = in_quotes = escaped = False
     for char in line:
         if escaped:
-            token, escaped = token + char, False
+            token = token + char
+            escaped = False
         elif char == "\\" and in_quotes:
             escaped = True
         elif char == '"':
-            in_quotes, in_token = not in_quotes, True
+            in_quotes = not in_quotes
+            in_token = True
         elif char.isspace() and not in_quotes:
             if in_token:
                 tokens.append(token)
-            token, in_token = "", False
+            token = ""
+            in_token = False
         else:
-            token, in_token = token + char, True
+            token = token + char
+            in_token = True
     return [*tokens, token] if in_token else tokens

@@ -73,7 +73,8 @@ def reset_packet(received: Segment, macs: tuple[str, str]) -> bytes:
     """Build the RST frame that replies to a received SYN or SYN-ACK. ``macs`` is (source, destination)."""
     inet, _, _ = _import_scapy()
     ports = {"sport": received.port, "dport": received.source_port}
-    sequence = 0 if received.flags == "S" else INITIAL_SEQUENCE + 1
+    is_syn = received.flags == "S"
+    sequence = 0 if is_syn else INITIAL_SEQUENCE + 1  # for a SYN-ACK, continue from the SYN that meshnet sent
     transport_layer = inet.TCP(**ports, flags="RA", seq=sequence, ack=received.sequence + 1)
     return _build_frame(received.family, received.destination, received.source, macs, transport_layer)
 

@@ -40,7 +40,9 @@ def reconcile_tables(
     # A switch from REDIRECT to TPROXY first writes a transitional table that contains both kinds of rule.
     transitional = [merged for table in changed if (merged := _transitional_table(table, current.get(table.name)))]
     scripts: list[str] = []
-    for batch in filter(None, (transitional, changed)):
+    for batch in (transitional, changed):
+        if not batch:
+            continue
         scripts += [render_missing_sets(batch, current.values()), render_transaction(batch, current.values())]
         current |= {table.name: table for table in batch}
     steps = [Step("nft", "inet", text, "nftables") for text in scripts if text]
@@ -88,9 +90,14 @@ def _diff_table(name: str, new: NftTable | None, old: NftTable | None) -> list[s
     """Return the diff lines between two versions of a table. None means that the table doesn't exist."""
     if new == old:
         return []
-    lines = ["+ table"] if old is None else ["- table"] if new is None else []
+    lines = []
+    if old is None:
+        lines.append("+ table")
+    elif new is None:
+        lines.append("- table")
     empty = NftTable(name, sets=(), chains=())
-    new, old = new or empty, old or empty
+    new = new or empty
+    old = old or empty
     lines += [f"- {unexpected_object}" for unexpected_object in old.extras]
     new_sets = {nft_set.name: nft_set for nft_set in new.sets}
     old_sets = {nft_set.name: nft_set for nft_set in old.sets}

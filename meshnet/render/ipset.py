@@ -52,7 +52,8 @@ class SetRegistry:
     def _register(self, set_type: str, family: Family, ranges: Ranges) -> str:
         """Register an ipset and return its name. Returns "" if an ipset is unnecessary or cannot hold the addresses."""
         if set_type == "bitmap:port":
-            members, set_family = merge_ranges(ranges), 0  # port sets have no family and use "P" in their name
+            members = merge_ranges(ranges)
+            set_family = 0  # port sets have no family and use "P" in their name
         else:
             members = tuple(_ranges_to_cidrs(merge_ranges(ranges), ADDRESS_BITS[family]))
             set_family = family

@@ -106,18 +106,22 @@ class _TableRenderer:
     def render_chain(self, chain: SpecChain) -> Iterator[NftChain]:
         """Yield the nftables chains for one program chain.
 
-        The chain is split at each negated owner match. For example, "return unless the uid is 1337" becomes "if the uid
-        is 1337, go to ``NAME_2``, otherwise return". The chain ``NAME_2`` then holds the remaining rules.
+        Negated owner matches need an extra chain, because nft's ``skuid !=`` misses packets that have no owner.
+        For example, "return unless the uid is 1337" becomes "if the uid is 1337, go to ``NAME_2``, otherwise return".
+        The new chain ``NAME_2`` holds the remaining rules.
         """
         name = chain_name(chain.table, chain.name)
-        current_name, texts, part_number = name, [], 1
+        current_name = name
+        texts = []
+        part_number = 1
         for rule in self._applicable_rules(chain.rules):
             if _is_negated_owner_rule(rule):
                 part_number += 1
                 next_chain = f"{name}_{part_number}"
                 texts += self._render_negated_owner(rule, next_chain)
                 yield NftChain(current_name, base_declaration="", rules=tuple(texts))
-                current_name, texts = next_chain, []
+                current_name = next_chain
+                texts = []
             else:
                 texts += self._render_rule(rule)
         yield NftChain(current_name, base_declaration="", rules=tuple(texts))

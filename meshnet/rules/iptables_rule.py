@@ -138,7 +138,8 @@ def group_options(tokens: Sequence[str]) -> tuple[list[Option], list[Clause]]:
     """Group a rule's tokens into ``(base options, clauses)``, both in their original order."""
     base_options: list[Option] = []
     clauses: list[Clause] = []
-    position, negated = 0, False
+    position = 0
+    negated = False
     while position < len(tokens):
         token = SHORT_OPTIONS.get(tokens[position], tokens[position])
         position += 1

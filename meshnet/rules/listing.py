@@ -82,7 +82,7 @@ def _parse_commands(lines: list[Line]) -> Iterator[Record]:
         if command == "-P":
             yield number, "policy", chain, rest.split()[0] if rest else ""
         elif command == "-N":
-            yield number, "chain", chain, "-"
+            yield number, "chain", chain, "-"  # iptables-save shows "-" as the policy of a user-defined chain
         elif command == "-A":
             yield number, "rule", chain, rest
 

@@ -88,7 +88,7 @@ class SandboxNetwork:
         self._open_command_sockets()
 
     def start_proxy(self, parent_pid: int) -> None:
-        """Start the transparent proxy, if one is configured. It is killed when ``parent_pid`` exits."""
+        """Start the third-party proxy, if ``--with`` was given. It is killed when ``parent_pid`` exits."""
         if self._proxy_namespace is not None:
 
             def prepare() -> None:

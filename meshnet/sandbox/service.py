@@ -40,8 +40,8 @@ async def serve(
 ) -> None:
     """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record.
 
-    Set ``behind_transparent_proxy`` if connections arrive through a proxy such as mitmproxy. A connection is then
-    refused only after that proxy has sent data or disconnected.
+    Set ``behind_transparent_proxy`` if connections arrive through a proxy such as mitmproxy. meshnet then waits for
+    that proxy's first bytes before it refuses a connection.
     """
     listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
     host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port

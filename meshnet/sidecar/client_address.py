@@ -77,8 +77,10 @@ class ClientAddressReader:
     async def reject_forged_header(self, connection: Connection) -> None:
         """Raise NotAllowed if the data to be relayed to the application starts with a PROXY header.
 
-        ``read_real_client`` has already removed the load balancer's header, so any remaining header is forged. If the
-        application sends data first, as an SMTP server does, it is not waiting for a header and the check passes.
+        ``read_real_client`` has already removed the load balancer's header, so any remaining header is forged.
+
+        Some applications, such as SMTP servers, send data before the client does. They don't expect a PROXY header, so
+        the check stops as soon as the application sends anything.
         """
         if self._mode != "proxy-protocol" or connection.direction == "outbound":
             return

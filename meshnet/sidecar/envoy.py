@@ -332,7 +332,8 @@ def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Fam
     name = _cluster_name(declared, family)
     if options.settings.connects_to_loopback(declared.port):
         cluster = _static_cluster(options, name, LOOPBACK[family], declared.port)
-        if not options.settings.original_source:  # the mark prevents this connection from being intercepted
+        if not options.settings.original_source:
+            # Mark the connection as the sidecar's own, so that the rules don't intercept it.
             cluster = _with_sidecar_mark(cluster, options)
     else:
         cluster = _with_source_address(_original_dst_cluster(options, name), options, family)
@@ -367,9 +368,9 @@ def _cluster_timeouts(options: EnvoyOptions) -> Config:
 
 
 def _with_source_address(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
-    """Make the cluster connect from the spec's ``passthrough`` address, unless it uses the client's address.
+    """Give the cluster a fixed source address, unless the sidecar preserves the client's address.
 
-    The default is 127.0.0.6 or ::6. Connections from this address are not intercepted.
+    The fixed address is 127.0.0.6 or ::6 by default. The rules don't intercept connections from it.
     """
     if not options.settings.original_source:
         host = options.settings.passthrough_address(family)

@@ -89,7 +89,8 @@ class Proxy:
 
     async def _close_idle_periodically(self) -> None:
         """Close idle connections periodically, until cancelled."""
-        idle_timeout, half_closed_timeout = self.settings.idle_seconds, self.settings.half_closed_seconds
+        idle_timeout = self.settings.idle_seconds
+        half_closed_timeout = self.settings.half_closed_seconds
         interval = min(idle_timeout, half_closed_timeout) / CHECKS_PER_TIMEOUT
         while True:
             await asyncio.sleep(min(interval, MAX_IDLE_CHECK_SECONDS))

@@ -138,7 +138,7 @@ def _bind_client_address(sock: socket.socket, source: Endpoint, destination: End
     """Bind to the client's address, on ``source.port`` if it is set and free, otherwise on a random port.
 
     Random ports come from below the ephemeral range, so that they do not collide with the client's own connections in
-    conntrack. Raises OSError if no free port is found.
+    conntrack. ``ledger`` lists the sidecar's open connections. Raises OSError if no free port is found.
     """
     if source.port:
         # A client can use one source port for several destinations, so the proxy may have to bind it more than once.

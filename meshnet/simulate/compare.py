@@ -117,8 +117,8 @@ def egress_interfaces(left: Side, right: Side) -> list[str]:
 class Exploration:
     """An exhaustive comparison for one direction, with the default route pointing to one interface.
 
-    Each side has two simulated pods. The "watched" pod runs a faster, equivalent form of the rules, and reports every
-    test on the packet for step 3. The "original" pod runs the unchanged rules, to produce traces for the user.
+    Each side has two simulated pods. The "watched" pod is instrumented to split the region whenever a rule tests the
+    sample, and runs an optimised copy of the rules. The "original" pod runs the unchanged rules, to produce traces.
     """
 
     def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:

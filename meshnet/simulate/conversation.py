@@ -121,7 +121,8 @@ class _Conversation:
 
     def _accept_locally(self, result: PacketResult, client: _Client) -> _Leg:
         """Accept a connection on a listener in the pod, and simulate the SYN-ACK and the final ACK."""
-        packet, listener = result.packet, result.sock
+        packet = result.packet
+        listener = result.sock
         assert listener is not None
         name = self._listener_name(result)
         accepted_sock = Sock(
@@ -180,7 +181,8 @@ class _Conversation:
 
     def _send_to_client(self, leg: _Leg, flags: int, step_title: str) -> None:
         """Send a segment from the leg's server to its client. Raises ConversationEnded if the client doesn't get it."""
-        sock, client = leg.server_sock, leg.client
+        sock = leg.server_sock
+        client = leg.client
         assert sock is not None and sock.address is not None and sock.peer is not None
         header = (self._family, sock.protocol, sock.address, sock.port, sock.peer, sock.peer_port)
         result = self._pod.send(Packet(*header, flags, sock.mark), sock)
@@ -196,8 +198,8 @@ class _Conversation:
         if not client_is_remote:
             return
         # A remote client only accepts a reply from the address and port that it connected to.
-        _, source, source_port, destination, port = client.five_tuple
-        expected = (destination, port, source, source_port)
+        _, client_address, client_port, server_address, server_port = client.five_tuple
+        expected = (server_address, server_port, client_address, client_port)
         if (packet.source, packet.source_port, packet.destination, packet.port) != expected:
             sender = self._format_endpoint(packet.source, packet.source_port)
             raise ConversationEnded(

@@ -48,7 +48,7 @@ def rewrite_packet(packet: Packet, connections: Connections) -> bool:
     if connection is None:
         return False
     rewrites_source = packet.hook in SNAT_HOOKS
-    if needs_rule_lookup(packet):  # no NAT rule matched
+    if needs_rule_lookup(packet):  # this is still true after the nat chains only if no NAT rule matched
         _record_no_translation(packet, connection, connections)
     # Replies are translated in reverse: DNAT changes their source, and SNAT their destination.
     is_snat = rewrites_source != packet.reply

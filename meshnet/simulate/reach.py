@@ -80,8 +80,8 @@ def find_unreachable_rules(rule_set: RuleSet, networks: Iterable[NetworkConfig])
 class _Search:
     """A search for unreachable rules.
 
-    For speed, it works on a copy of the rule set in which each long run (consecutive rules that differ only in a CIDR
-    or port) is merged into one rule. Positions refer to that copy until they are converted for the result.
+    A "run" is a series of consecutive rules that differ only in a CIDR or port. For speed, the search uses a copy of
+    the rule set in which long runs are merged into single rules. Rule positions refer to that copy, except in results.
     """
 
     def __init__(self, rule_set: RuleSet, networks: list[NetworkConfig]) -> None:
@@ -117,7 +117,7 @@ class _Search:
                 continue
             jumps = jumps_by_chain.get(position.chain_key)
             if jumps is not None and jumps.issubset(unmatched):
-                continue  # no packet enters this chain, so report the jumps to it instead of its rules
+                continue  # every jump to this chain is unreachable, and reporting those jumps is enough
             is_base_chain = position.chain in self._base_chains[position.chain_key]
             if jumps is None and not is_base_chain:
                 if position.number == 1:  # report an unused chain only once
@@ -420,7 +420,7 @@ class _PathExploration(Exploration):
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:
         """Return the conntrack states to test, with two rare ones added: NEW without a SYN, and a RELATED reply."""
-        # The simulator sends a SYN only if the state equals ConntrackState("NEW"). The dummy value makes it unequal.
+        # A plain ConntrackState("NEW") is simulated as a SYN. Setting any other field, here nat_type, avoids that.
         new_without_syn = ConntrackState("NEW", nat_type="dummy")
         return [*super().states(states_in_rules), new_without_syn, ConntrackState("RELATED", is_reply=True)]
 
@@ -436,8 +436,9 @@ def _unsupported_reason(rule: Rule) -> str:
         if feature := match.unsimulated_feature():
             return f"meshnet doesn't simulate {feature}"
         if isinstance(match, TcpFlags):
-            comparisons = [(flags & match.mask) == match.expected for flags in (SYN, ACK)]
-            can_match = not all(comparisons) if match.negated else any(comparisons)
+            syn_matches = ((SYN & match.mask) == match.expected) != match.negated
+            ack_matches = ((ACK & match.mask) == match.expected) != match.negated
+            can_match = syn_matches or ack_matches
             if not can_match:
                 return "meshnet only simulates the TCP flags SYN and ACK"
     return ""

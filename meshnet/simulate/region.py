@@ -77,7 +77,7 @@ class RegionTracker:
         if mark == self.sample["mark"]:
             self.split("mark", cache_key, predicate)
         else:
-            # An earlier rule changed the mark. The result may depend on the initial mark, so test each initial mark.
+            # An earlier rule changed the mark, perhaps only in some bits. Simulate each initial mark separately.
             self.pin("mark")
         if self.restores_mark:
             self._pin_connection_mark()

@@ -268,15 +268,16 @@ class Routing:
         A host without an address, such as a DHCP client, may send from 0.0.0.0 to broadcast or link-local multicast.
         """
         is_allowed_zero_source = source == 0 and allows_zero_source(destination)
-        if not is_allowed_zero_source and self.address_type(source) in ("MULTICAST", "BROADCAST"):
+        source_type = self.address_type(source)  # 0.0.0.0 counts as BROADCAST
+        if not is_allowed_zero_source and source_type in ("MULTICAST", "BROADCAST"):
             return "martian source: a multicast, broadcast or zero address"
         return "martian destination: 0.0.0.0" if destination == 0 else ""
 
     def multicast_route(self, destination: int, link: str, assume_joined: bool) -> RouteResult | None:
         """Return the route for an incoming multicast or broadcast packet, or None for any other destination.
 
-        These packets skip the routing tables (ip_route_input_rcu, ip6_mc_input). A multicast group is unreachable
-        unless it is the all-hosts group or ``assume_joined`` is set.
+        These packets skip the routing tables (ip_route_input_rcu, ip6_mc_input). The pod receives multicast only for
+        groups that it has joined: the all-hosts group by default, or every group with ``assume_joined``.
         """
         if self.family == 4 and destination == LIMITED_BROADCAST:
             return RouteResult("broadcast", link, LOCAL_TABLE)

@@ -75,8 +75,8 @@ def field_name_for_match(tokens: Sequence[str], counts: dict[str, int]) -> str:
 class MatchedValues:
     """Collects the addresses, ports, marks and other values that the rules and routes mention.
 
-    This is a fake simulator. When a match builds its packet test, it calls ``field_test`` with the values that it
-    looks for, and this class records them. The tests are never run.
+    Each match is given this object in place of the real simulator. The match then passes its values, such as port 22,
+    to ``field_test``, which records them. No packets are simulated.
     """
 
     def __init__(self, rule_sets: Iterable[RuleSet], network: NetworkConfig, family: Family) -> None:

@@ -179,10 +179,10 @@ class WatchedKernel(SimulatedKernel):
         self._tracker = tracker
 
     def can_use_index(self, packet: Packet) -> bool:
-        """Return whether a chain may look up its rules by destination address and skip the rest.
+        """Return whether the simulator may save time by skipping the rules for other destination addresses.
 
-        A skipped rule gets no chance to split the region, so skipping is safe only if all of the region's packets have
-        the same destination. After DNAT, they always do.
+        A skipped rule cannot split the region, so all of the region's packets must have the same destination. That is
+        the case if they started with one destination, or if DNAT has rewritten them to the same address.
         """
         destination_bits = self._tracker.region.get("destination", 0)  # one bit for each destination in the region
         has_one_destination = destination_bits.bit_count() <= 1

@@ -82,7 +82,10 @@ class SimulatedKernel:
         self.sets = {ipset.name: ipset for ipset in network.sets}
 
     def can_use_index(self, packet: Packet) -> bool:
-        """Return whether a chain may look up its rules by destination address instead of testing them all."""
+        """Return whether the simulator may save time by skipping the rules for other destination addresses.
+
+        This is always allowed by default. Subclasses can restrict it.
+        """
         del packet
         return True
 
@@ -127,6 +130,7 @@ class SimulatedKernel:
         return self.sockets.find(self.family, packet.protocol, packet.source, packet.source_port, address, port)
 
     def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
+        """Evaluate ``-m addrtype`` for ``types`` such as LOCAL. ``link`` is an interface name, or "" for any."""
         if self.family == 6:
             return self.routing.has_address_type6(address, types, link)
         return self.routing.has_address_type(address, types, link)

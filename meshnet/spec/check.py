@@ -332,7 +332,8 @@ def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
     """Report ``outbound.cidrs`` entries that are never intercepted: excluded CIDRs and loopback addresses."""
     if spec.outbound.cidrs == "*" or spec.profile == "istio":  # istio-iptables accepts such entries
         return
-    excluded, loopback = frozenset(spec.outbound.exclude_cidrs), spec.outbound.loopback_cidr
+    excluded = frozenset(spec.outbound.exclude_cidrs)
+    loopback = spec.outbound.loopback_cidr
     for index, cidr in enumerate(spec.outbound.cidrs):
         path = f"outbound.cidrs[{index}]"
         if cidr in excluded:

@@ -18,7 +18,6 @@ from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.installed import has_envoy
 from meshnet.lab.process import start_application
 from meshnet.lab.scenario import APPLICATION_UID, Application, Run, Scenario, Sidecar, Step, Variant
-from meshnet.lab.steps import listeners_used
 from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
 from meshnet.lab.topology import ADDRESSES, Layout, Topology
 from meshnet.model.cidr import format_address
@@ -311,9 +310,10 @@ def _classify(response: str, counts: Counts) -> Responder:
     """Work out how a request was handled from its response and the sidecar's counters."""
     if counts.loops:
         return "loop"
-    listener = listeners_used(counts)  # "inbound", "outbound", "both", or "direct" for neither
-    if listener != "direct":
-        return "inbound-proxy" if listener == "inbound" else "outbound-proxy"
+    if counts.outbound:
+        return "outbound-proxy"
+    if counts.inbound:
+        return "inbound-proxy"
     return "failed" if response in CONNECTION_FAILURES else "direct"
 
 

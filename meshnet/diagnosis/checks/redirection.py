@@ -77,10 +77,10 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
             continue
         for hop in trace.hops:
             table = context.rules.table(hop.table)
-            chain = table.chain(hop.chain) if table is not None and hop.rule is not None else None
-            if table is None or chain is None or hop.rule is None:
+            if table is None or hop.rule is None:
                 continue
-            if table.base_chain_info(chain) is None:  # a user-defined chain
+            chain = table.chain(hop.chain)
+            if chain is None or table.base_chain_info(chain) is None:  # not a built-in chain
                 continue
             later_jumps = [rule.target.chain for rule in chain.rules[hop.number :] if isinstance(rule.target, Jump)]
             is_interface_exclusion = hop.rule.matches and all(

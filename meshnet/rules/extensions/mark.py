@@ -108,7 +108,8 @@ def format_nft_mark_update(field: str, number: int, mask: int) -> str:
     keep_mask = FULL_MASK & ~mask
     if not keep_mask:
         return f"{number:#x}"
-    operator = "^" if number & keep_mask else "|"  # on cleared bits, OR is the same as XOR
+    flips_kept_bits = bool(number & keep_mask)
+    operator = "^" if flips_kept_bits else "|"  # prefer the more familiar "|" when the result is the same
     return f"{field} & {keep_mask:#x} {operator} {number:#x}" if number else f"{field} & {keep_mask:#x}"
 
 
@@ -158,11 +159,14 @@ def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
     """
     from meshnet.rules.nft_tokens import BIT_OPERATORS
 
-    keep_mask, xor_bits, source = 0, 0, ""
+    keep_mask = 0
+    xor_bits = 0
+    source = ""
     first = tokens.next()
     if first in ("meta", "ct"):
         tokens.expect("mark")
-        keep_mask, source = FULL_MASK, first
+        keep_mask = FULL_MASK
+        source = first
     else:
         xor_bits = parse_number(first)
     has_low_precedence_operator = False

@@ -198,7 +198,7 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
 
 @parses_nft_statement("redirect", "masquerade", "dnat", "snat")
 def from_nft(tokens: NftTokens) -> Target:
-    """Parse a NAT statement. dnat and snat need an address or port. redirect and masquerade take no address."""
+    """Parse a NAT statement, such as ``redirect to :15001`` or ``dnat to 10.0.0.1``."""
     kinds: dict[str, Kind] = {"redirect": "REDIRECT", "masquerade": "MASQUERADE", "dnat": "DNAT", "snat": "SNAT"}
     kind = kinds[tokens.keywords[0]]
     address, ports = parse_nft_endpoint(tokens)

@@ -40,7 +40,8 @@ class Owner(Match):
     def to_iptables(self, context: IptablesContext) -> list[str]:
         """Return one string per rule. Each id range needs its own rule, but negated ranges share one."""
         del context
-        # iptables has no option for ownerless packets. They match any negated test that lacks --suppl-groups.
+        # In iptables, "! --uid-owner" and "! --gid-owner" always match ownerless packets, except with --suppl-groups.
+        # No option changes this, so self.ownerless must agree with it.
         iptables_matches_ownerless = self.negated and not self.groups
         if self.ownerless != iptables_matches_ownerless:
             raise UnsupportedError(

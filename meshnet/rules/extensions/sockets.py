@@ -46,7 +46,10 @@ class HasSocket(Match):
     def build_test(self, simulator: Simulator) -> PacketTest:
         def test(packet: Packet) -> bool:
             sock = simulator.find_socket(packet)
-            if sock is None or (sock.address is None and not self.wildcard):
+            if sock is None:
+                return False
+            is_bound_to_all_addresses = sock.address is None
+            if is_bound_to_all_addresses and not self.wildcard:
                 return False
             if self.transparent and not sock.transparent:
                 return False
@@ -63,7 +66,13 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     names = {option.name for option in options}
     if not names <= {"--transparent", "--nowildcard", "--restore-skmark"}:
         raise UnknownSyntax
-    return [HasSocket("--transparent" in names, "--nowildcard" in names, "--restore-skmark" in names)]
+    return [
+        HasSocket(
+            transparent="--transparent" in names,
+            wildcard="--nowildcard" in names,
+            restore_mark="--restore-skmark" in names,
+        )
+    ]
 
 
 @parses_nft_match("socket transparent")

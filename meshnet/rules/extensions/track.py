@@ -23,7 +23,8 @@ HELPER_OPTIONS = ("--helper", "--ctevents", "--expevents", "--timeout")
 class Track(Target):
     """Sets a packet's conntrack zone for each direction, or disables tracking.
 
-    The first such rule wins, except that nft's ``ct zone set`` undoes an earlier notrack (``overrides_notrack``).
+    If a packet matches several rules with this target, normally only the first takes effect.
+    ``overrides_notrack`` lets this rule cancel an earlier notrack, as nft's ``ct zone set`` does.
     ``helpers`` holds options such as ``--helper``, which the simulator ignores.
     """
 
