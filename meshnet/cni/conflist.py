@@ -123,7 +123,7 @@ def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
     """Convert a single-plugin .conf into a .conflist with two plugins: the original one, then ``entry``."""
     fields = parse_members(text)
     if "type" not in fields or not isinstance(fields["type"].data, str):
-        raise NotReady('the network configuration has neither "type" nor "plugins"')
+        raise NotReady('the network configuration must have a "type" string or a "plugins" list')
     if fields["type"].data in CONFLICTING_PLUGINS or fields["type"].data == PLUGIN_TYPE:
         raise NotReady(
             f"{PLUGIN_TYPE} must follow a plugin that creates the pod's interface, "

@@ -316,7 +316,7 @@ class Installer:
             existing_list = read_text(list_path) if is_single_plugin and os.path.lexists(list_path) else ""
             if existing_list and find_entry(existing_list) is None:  # never overwrite another program's .conflist
                 raise NotReady(
-                    f"this file must become a .conflist to add a plugin, but {list_path} already exists",
+                    f"adding the plugin requires converting this file to {list_path}, which already exists",
                     "remove or rename one of the two files",
                 )
         except NotReady as error:

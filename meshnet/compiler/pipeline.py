@@ -48,7 +48,7 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
             raise SpecError(
                 [
                     f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers; "
-                    "add the resolvers' addresses, or set dns.capture to 'all'"
+                    "add your DNS servers to dns.resolvers, or set dns.capture to 'all'"
                 ]
             )
         spec = replace(spec, dns=replace(spec.dns, resolvers=facts.resolvers))

@@ -118,7 +118,7 @@ def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings) -> C
     )
     if not families:
         raise UsageError(
-            "cannot compare IPv4 rules with IPv6 rules", hint="if both files contain IPv6 rules, add --family 6"
+            "cannot compare IPv4 rules with IPv6 rules", hint="if an IPv6 file was mistaken for IPv4, add --family 6"
         )
     results = tuple(_compare_family((first, second), family, settings) for family in families)
     return Comparison(first.name, second.name, results, (*first.notes, *second.notes))

@@ -208,9 +208,7 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
     except InvalidValue as error:
         raise UsageError(f"{file_name}: {location}: {error}", hint=HINT) from error
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise UsageError(
-            f"{file_name}: {location}: one of its fields has the wrong type or format", hint=HINT
-        ) from error
+        raise UsageError(f"{file_name}: {location}: a field has the wrong type or format", hint=HINT) from error
     return tuple(cases)
 
 

@@ -149,8 +149,9 @@ class Variant:
     def __post_init__(self) -> None:
         if self.spec and self.rules is not None:
             raise InvalidValue("a variant cannot have both a spec and iptables rules", "remove one of them")
-        if len({step.name for step in self.steps}) != len(self.steps):
-            raise InvalidValue("duplicate step name", "give each step a unique name")
+        names = [step.name for step in self.steps]
+        if duplicates := [name for name in names if names.count(name) > 1]:
+            raise InvalidValue(f"duplicate step name {duplicates[0]!r}", "give each step a unique name")
 
 
 @value

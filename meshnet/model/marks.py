@@ -20,7 +20,8 @@ class Mark:
             raise InvalidValue(f"mask out of range ({self.mask:#x})", "use 0 to 0xffffffff")
         if self.number & ~self.mask:
             raise InvalidValue(
-                f"mark {self.number:#x} has bits outside its mask {self.mask:#x}", "use a mask that covers the mark"
+                f"mark {self.number:#x} has bits outside its mask {self.mask:#x}",
+                "use a mask that includes every bit set in the mark",
             )
 
     def matches(self, packet_mark: int) -> bool:

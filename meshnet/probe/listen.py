@@ -154,7 +154,7 @@ def _open_listener(config: ListenerConfig) -> socket.socket:
         server.close()
         if error.errno == errno.EADDRINUSE:
             raise BusyError(
-                f"port {config.port}/{config.transport} is in use in the namespace",
+                f"cannot start a test listener: port {config.port}/{config.transport} is in use in the namespace",
                 hint="run `meshnet verify` before the proxy and the application start",
             ) from error
         raise ToolError(f"cannot listen on port {config.port}/{config.transport}: {error.strerror}") from error

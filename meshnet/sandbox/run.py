@@ -175,9 +175,7 @@ def _split_command(command: str) -> tuple[str, ...]:
         program, *arguments = split(command)
         return os.path.expanduser(program), *arguments
     except ValueError as error:
-        raise UsageError(
-            f"option --with: cannot parse the command {printable(command)}: {str(error).lower()}"
-        ) from error
+        raise UsageError(f"cannot parse the --with command `{printable(command)}`: {str(error).lower()}") from error
 
 
 def _load_proxy(

@@ -118,7 +118,7 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
     if options.settings.client_address == "x-forwarded-for":
         if not any(declared.protocol == "http" for declared in options.declared):
             raise InvalidValue(
-                "the spec reads client addresses from X-Forwarded-For, which requires an HTTP port",
+                "the spec reads client addresses from the X-Forwarded-For header, but no HTTP port was given",
                 "add the application's HTTP port, for example --http 80",
             )
         if options.address_header == "x-forwarded-for":

@@ -53,7 +53,8 @@ def pod_patch(spec: Spec) -> dict[str, Any]:
     sidecar = spec.sidecar
     if not sidecar.gids and sidecar.mark is None and 0 not in sidecar.uids:
         raise UsageError(
-            "the pod patch runs the proxy as root (uid 0), so the proxy would no longer match sidecar.uids",
+            "the pod patch runs the proxy as root (uid 0), which is not in sidecar.uids, "
+            "so the proxy's own traffic would be intercepted",
             hint="identify the proxy by its group instead: add `sidecar.gids: [1337]` to the spec",
         )
     context: dict[str, Any] = {"runAsUser": 0, "runAsNonRoot": False, "capabilities": {"add": ["NET_ADMIN"]}}

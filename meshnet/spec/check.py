@@ -110,7 +110,7 @@ def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
         yield Conflict(
             "sidecar",
             f"a uid, gid or mark is required when {reason}",
-            "to prevent a redirect loop, identify the proxy, for example with uids: [1337]",
+            "set the proxy's uid (such as 1337) so that its own traffic is not redirected",
             involved=("sidecar.uids", "sidecar.gids", "sidecar.mark", *enabled_fields),
         )
 

@@ -92,7 +92,7 @@ def _check_earlier_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                 yield Finding(
                     kind="earlier-rule",
                     family=family,
-                    summary=f"traffic never reaches chain {later_jumps[0]}, because an earlier rule matches it first",
+                    summary=f"an earlier rule stops traffic from reaching chain {later_jumps[0]}",
                     details=(f"this traffic {effect}",),
                     fix=f"move the rule below the jump to {later_jumps[0]}, or delete it: "
                     f"{IPTABLES_COMMAND[family]} -t {hop.table} "

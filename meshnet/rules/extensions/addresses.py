@@ -49,7 +49,7 @@ class Address(Match):
             return [f"-m set {iptables_negation(self.negated)}--match-set {name} {side}"]
         if self.negated and len(self.ranges) > 1:
             raise UnsupportedError(
-                f"one iptables rule cannot exclude {len(self.ranges)} CIDRs: '! {option}' accepts only one"
+                f"cannot exclude {len(self.ranges)} CIDRs in a single iptables rule: '! {option}' accepts only one CIDR"
             )
         return [self._format_range(option, first, last, context.family) for first, last in self.ranges]
 

@@ -38,7 +38,7 @@ class Interface(Match):
         option = "-i" if self.direction == "in" else "-o"
         if self.negated and len(self.names) > 1:
             raise UnsupportedError(
-                f"one iptables rule cannot exclude {len(self.names)} interfaces: '! {option}' accepts only one"
+                f"cannot exclude {len(self.names)} interfaces in a single iptables rule: '! {option}' accepts only one"
             )
         return [f"{iptables_negation(self.negated)}{option} {check_safe_name(name)}" for name in self.names]
 

@@ -255,7 +255,7 @@ def parse_lenient_cidr(text: str) -> Cidr:
     """Parse a CIDR or a single address, clearing any host bits as iptables does."""
     address_text, slash, prefix_text = text.partition("/")
     if text == "*":
-        raise InvalidValue("wildcard is not allowed here (*)", "list only CIDRs, such as 10.0.0.0/8")
+        raise InvalidValue("'*' is not allowed in this list", "list only CIDRs, such as 10.0.0.0/8")
     family, address = parse_address(address_text)
     prefix = parse_decimal(prefix_text) if slash else ADDRESS_BITS[family]
     if prefix is None or prefix > ADDRESS_BITS[family]:

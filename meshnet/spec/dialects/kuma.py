@@ -212,7 +212,7 @@ def _parse_user_exclusion(text: str) -> UserExclusion:
     protocols, ports, users = [""] * (3 - len(parts)) + parts  # omitted leading parts are empty
     if not users or users == "*" or "," in users:
         raise InvalidValue(
-            f"entry must end with one uid or uid range ({printable(text)})",
+            f"entry must end with one uid or uid range, but got '{printable(text)}'",
             "use PROTOCOLS:PORTS:UIDS, such as tcp:53,3000-5000:106-108",
         )
     port_ranges = (

@@ -51,11 +51,13 @@ def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars:
         line = f":{error.problem_mark.line + 1}" if error.problem_mark else ""
         reason = error.problem or error.context
         raise SpecError(
-            f"{file_name}{line}: invalid YAML ({reason}): expected a {content_name} in YAML or JSON"
+            f"{file_name}{line}: invalid YAML ({reason}); check that the file contains a {content_name}"
         ) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = "nested too deeply" if isinstance(error, RecursionError) else str(error).splitlines()[0]
-        raise SpecError(f"{file_name}: invalid YAML ({reason}): expected a {content_name} in YAML or JSON") from None
+        raise SpecError(
+            f"{file_name}: invalid YAML ({reason}); check that the file contains a {content_name}"
+        ) from None
     if len(documents) != 1:
         message = f"file has {len(documents)} YAML documents" if documents else "file is empty"
         raise SpecError(f"{file_name}: {message}: expected exactly one {content_name}")

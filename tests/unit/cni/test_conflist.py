@@ -17,7 +17,7 @@ ENTRY = {"type": "meshnet-cni", "interception": {}}
 LIST_FILES = ("10-calico.conflist", "calico.conflist", "list.conflist", "nover_calico.conflist")
 SINGLE_PLUGIN_FILES = ("10-flannel.conf", "bridge.conf", "minikube_cni.conf")
 ERROR_BY_FILE = {
-    "bad_minikube_cni.conf": "neither",
+    "bad_minikube_cni.conf": 'must have a "type" string',
     "invalid-arr.conflist": "not a JSON object",
     "invalid-map.conflist": '"plugins" key is missing',
     "list-with-istio.conflist": "istio-cni conflicts with meshnet-cni",

@@ -132,7 +132,7 @@ def test_foreign_list_is_not_overwritten(node: Node) -> None:
     node.put("10-a.conf", SINGLE_PLUGIN_CONF)
     node.put("10-a.conflist", CONFLIST)
     before = node.content()
-    with pytest.raises(NotReady, match="conflist already exists"):
+    with pytest.raises(NotReady, match="conflist, which already exists"):
         node.installer.install()
     assert node.content() == before
 

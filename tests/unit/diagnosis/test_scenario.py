@@ -80,14 +80,14 @@ def test_invalid_json(text):
 @pytest.mark.parametrize(
     ("document", "message"),
     [
-        ([], "topology: one of its fields has the wrong type"),
+        ([], "topology: a field has the wrong type"),
         ({}, "topology: missing field topology"),
         ({"topology": {}}, "topology: missing field client"),
         ({"topology": TOPOLOGY}, "topology: missing field cases"),
-        ({"topology": TOPOLOGY | {"client": ""}, "cases": []}, "topology: one of its fields has the wrong type"),
-        ({"topology": TOPOLOGY | {"client": 7}, "cases": []}, "topology: one of its fields has the wrong type"),
+        ({"topology": TOPOLOGY | {"client": ""}, "cases": []}, "topology: a field has the wrong type"),
+        ({"topology": TOPOLOGY | {"client": 7}, "cases": []}, "topology: a field has the wrong type"),
         ({"topology": TOPOLOGY | {"client": "fd00::2"}, "cases": []}, "not an IPv4 address"),
-        ({"topology": TOPOLOGY | {"pod": "10.0.0.1"}, "cases": []}, "topology: one of its fields has the wrong type"),
+        ({"topology": TOPOLOGY | {"pod": "10.0.0.1"}, "cases": []}, "topology: a field has the wrong type"),
         ({"topology": TOPOLOGY, "cases": 7}, "wrong type"),
         ({"topology": TOPOLOGY, "cases": [CASE, {}]}, "cases[1]: missing field proxy"),
         ({"topology": TOPOLOGY, "cases": [CASE, CASE | {"measured": [{}]}]}, "cases[1]: missing field proxy_uid"),
@@ -95,7 +95,7 @@ def test_invalid_json(text):
         ({"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"dials": "127.0.0.1"}}]}, "cases[0]"),
         (
             {"topology": TOPOLOGY, "cases": [CASE | {"proxy": PROXY | {"gid": "x"}}]},
-            "cases[0]: one of its fields has the wrong type",
+            "cases[0]: a field has the wrong type",
         ),
     ],
 )

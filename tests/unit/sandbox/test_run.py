@@ -45,7 +45,7 @@ def test_root_can_run_a_command_as_another_user(run_calls: list[Any], monkeypatc
         (RunOptions(allow=("a..b",)), "--allow a..b"),
         (RunOptions(policy="/no/such/file"), "/no/such/file"),
         (RunOptions(user="no-such-user"), "unknown user no-such-user"),
-        (RunOptions(transparent_proxy="mitmdump -H '"), "mitmdump -H ': no closing quotation"),
+        (RunOptions(transparent_proxy="mitmdump -H '"), "mitmdump -H '`: no closing quotation"),
         (RunOptions(transparent_proxy=" "), "--with has an empty value"),
         (RunOptions(log="/no/such/folder/log"), "No such file"),
         (RunOptions(proxy="ftp://proxy.test"), "unsupported scheme"),

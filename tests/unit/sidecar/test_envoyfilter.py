@@ -41,7 +41,7 @@ def test_no_gid_is_needed_with_a_mark_or_uid_0(body):
 
 
 def test_non_root_uid_alone_is_rejected():
-    with pytest.raises(UsageError, match=r"would no longer match sidecar\.uids"):
+    with pytest.raises(UsageError, match=r"which is not in sidecar\.uids"):
         security_context("sidecar: {uids: [1337], gids: []}")
 
 

@@ -18,12 +18,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         (
             NO_IDENTITY,
             "3: sidecar: a uid, gid or mark is required when outbound.mode"
-            " is redirect: to prevent a redirect loop, identify the proxy, for example with uids: [1337]",
+            " is redirect: set the proxy's uid (such as 1337) so that its own traffic is not redirected",
         ),
         (
             NO_IDENTITY + "outbound: {mode: none}\ndns: {capture: all}\n",
             "3: sidecar: a uid, gid or mark is required when dns.capture "
-            "is all: to prevent a redirect loop, identify the proxy, for example with uids: [1337]",
+            "is all: set the proxy's uid (such as 1337) so that its own traffic is not redirected",
         ),
         (
             "inbound: {port: 15006-15007}\n",
@@ -313,4 +313,4 @@ def test_spec_built_in_python_has_list_limits() -> None:
 def test_spec_built_in_python_is_checked_for_conflicts() -> None:
     (problem,) = find_problems(Spec(sidecar=Sidecar((), ())))
     assert problem[0] == "sidecar"
-    assert problem[2] == "to prevent a redirect loop, identify the proxy, for example with uids: [1337]"
+    assert problem[2] == "set the proxy's uid (such as 1337) so that its own traffic is not redirected"

@@ -170,10 +170,10 @@ def test_meshnet_profile() -> None:
             "--istio-inbound-interception-mode (-m, ISTIO_INBOUND_INTERCEPTION_MODE): invalid mode (BRIDGE)",
         ),
         ({"i": "10.0.0.0/33"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): invalid prefix length (10.0.0.0/33): "),
-        ({"i": "*,10.0.0.0/8"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): wildcard is not allowed here (*): "),
+        ({"i": "*,10.0.0.0/8"}, "--istio-service-cidr (-i, ISTIO_SERVICE_CIDR): '*' is not allowed in this list: "),
         (
             {"x": "*"},
-            "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): wildcard is not allowed here (*): ",
+            "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): '*' is not allowed in this list: ",
         ),
         ({"x": "example.org"}, "--istio-service-exclude-cidr (-x, ISTIO_SERVICE_EXCLUDE_CIDR): invalid IPv4 address"),
         ({"u": "no-such-user"}, "--proxy-uid (-u, PROXY_UID): unknown user (no-such-user): "),

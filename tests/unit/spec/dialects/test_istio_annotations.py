@@ -224,7 +224,7 @@ def test_all_problems_are_reported() -> None:
         "metadata.annotations[traffic.sidecar.istio.io/includeInboundPorts]: invalid port (http)",
         "metadata.annotations[traffic.sidecar.istio.io/excludeInboundPort]: unknown traffic annotation: did you mean "
         "traffic.sidecar.istio.io/excludeInboundPorts",
-        "metadata.annotations[traffic.sidecar.istio.io/includeOutboundIPRanges]: wildcard is not allowed here (*)",
+        "metadata.annotations[traffic.sidecar.istio.io/includeOutboundIPRanges]: '*' is not allowed in this list",
         "metadata.annotations[traffic.sidecar.istio.io/excludeInterfaces]: name matches the loopback interface (lo)",
         "metadata.annotations[status.sidecar.istio.io/port]: invalid port (x)",
         "spec.containers[1].securityContext.runAsUser: invalid id (root)",
