@@ -539,7 +539,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
     conflicts = [name for name, is_set in overrides.items() if is_set]
     if conflicts:
         raise UsageError(
-            f"cannot set {' and '.join(conflicts)}: a live namespace is always inspected with its real settings",
+            f"cannot set {' and '.join(conflicts)} for a live namespace: meshnet reads the actual values from it",
             hint="omit these settings, or pass a spec or a rules file instead of a namespace",
         )
     ref = namespace_ref(netns, pid)

@@ -201,4 +201,4 @@ def _remove(path: str) -> None:
     except FileNotFoundError:
         pass  # a concurrent plugin process already removed it
     except OSError as error:
-        raise CniError(IO_FAILURE, f"cannot remove attachment record {path}: {error.strerror}") from error
+        raise CniError(IO_FAILURE, f"cannot remove state file {path}: {error.strerror}") from error

@@ -185,7 +185,7 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
         raise CniError(
             BAD_CONFIG,
             "the plugin's configuration doesn't say which pods to intercept",
-            'to intercept all pods, set "interception"; to select pods by annotation, '
+            'add an "interception" object to intercept all pods. To select pods by annotation instead, '
             f'set "kubernetes.kubeconfig" or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
         )
     return config

@@ -56,7 +56,7 @@ def parse_plugins(text: str) -> list[Span]:
     fields = parse_members(text)
     array = fields.get("plugins")
     if array is None:
-        raise NotReady('the "plugins" key is missing')
+        raise NotReady('the "plugins" key is missing from the network configuration')
     if not isinstance(array.data, list) or not array.data:
         raise NotReady('"plugins" must be a list with at least one plugin')
     _validate_name_and_version(fields)
@@ -98,7 +98,7 @@ def remove_entry(text: str) -> str:
     meshnet_indexes = [index for index, plugin in enumerate(plugins) if plugin.data["type"] == PLUGIN_TYPE]
     if len(meshnet_indexes) == len(plugins):
         raise NotReady(
-            f"{PLUGIN_TYPE} is the only plugin in this CNI network, but another plugin must first create the interface"
+            f"this CNI network lists only {PLUGIN_TYPE}; it also needs a plugin that creates the pod's interface"
         )
     first_other_plugin = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
     # Cut the entries that follow another plugin. Start at the end, so that the earlier offsets stay valid.
@@ -126,8 +126,8 @@ def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
         raise NotReady('the network configuration must have a "type" string or a "plugins" list')
     if fields["type"].data in CONFLICTING_PLUGINS or fields["type"].data == PLUGIN_TYPE:
         raise NotReady(
-            f"{PLUGIN_TYPE} must follow a plugin that creates the pod's interface, "
-            f"but this network has only {fields['type'].data}"
+            f"cannot add {PLUGIN_TYPE}: this network's only plugin ({fields['type'].data}) "
+            "does not create the pod's interface"
         )
     _validate_name_and_version(fields)
     version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]

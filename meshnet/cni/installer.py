@@ -422,7 +422,7 @@ def build_kubeconfig(service_account_dir: str) -> str:
         token = read_text(f"{service_account_dir}/token").strip()
         ca_certificate = read_text(f"{service_account_dir}/ca.crt")
     except FileNotFoundError as error:
-        raise NotReady(f"no service account in {service_account_dir}: {error.filename} is missing") from None
+        raise NotReady(f"cannot read the service account credentials: {error.filename} not found") from None
     ca_data = b64encode(ca_certificate.encode()).decode()
     return json.dumps(
         {

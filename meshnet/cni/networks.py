@@ -72,7 +72,9 @@ def find_network(directory: str, name: str = "") -> Network:
     for network in networks:
         if network.name == name:
             return network
-    raise NotReady(f"network {name} not found in {directory}", f"choose {' or '.join(map(str, networks))}")
+    raise NotReady(
+        f"network {name} not found in {directory}", f"choose one of these networks: {', '.join(map(str, networks))}"
+    )
 
 
 def choose_target_network(paths: NodePaths) -> Network:
@@ -98,7 +100,7 @@ def choose_target_network(paths: NodePaths) -> Network:
     else:
         hints += _other_distribution_hints(paths) or [SETUP_HINT]
     raise NotReady(
-        f"{directory}/{network.file} is {network.unsuitable_reason}, so meshnet did not change it", "\n".join(hints)
+        f"refusing to install the plugin in {network.unsuitable_reason}: {directory}/{network.file}", "\n".join(hints)
     )
 
 

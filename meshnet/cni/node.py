@@ -66,7 +66,9 @@ def installed_config(paths: NodePaths) -> Config:
         return parse_config("ADD", {"cniVersion": LATEST_VERSION, **entry, **network_fields})
     except NotReady as error:
         reason = f"{path}: {error}" if path else str(error)
-        raise ToolError(f"no network uses {BINARY_NAME}: {reason}", hint="run `meshnet cni install`") from None
+        raise ToolError(
+            f"cannot load the {BINARY_NAME} configuration: {reason}", hint="run `meshnet cni install`"
+        ) from None
 
 
 def credentials_path(config: Config, root: str) -> str:

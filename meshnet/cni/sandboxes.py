@@ -78,7 +78,7 @@ class SandboxIndex:
         if directory != supported_directory:
             raise CniError(
                 BAD_NAMESPACE,
-                f"the pod's network namespace {sandbox.path} is outside the supported directory {supported_directory}",
+                f"cannot open the pod's network namespace {sandbox.path}: it must be in {supported_directory}",
             )
         try:
             status = os.lstat(path)

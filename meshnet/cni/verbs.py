@@ -80,7 +80,7 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
             raise CniError(
                 BAD_NAMESPACE,
-                f"container {request.container} was set up in a different namespace than CNI_NETNS ({request.netns})",
+                f"CNI_NETNS ({request.netns}) is not the network namespace recorded for container {request.container}",
             )
         _reject_namespace_of_other_container(request, config, store, namespace)
         drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
@@ -108,7 +108,7 @@ def status(request: Request, config: Config, logger: Logger) -> str:
     from meshnet.cni.readiness import find_readiness_problems
 
     if problems := find_readiness_problems(config, logger):
-        raise CniError(NOT_AVAILABLE, f"this node can't apply rules: {problems[0]}", "\n".join(problems))
+        raise CniError(NOT_AVAILABLE, f"cannot apply rules on this node: {problems[0]}", "\n".join(problems))
     return ""
 
 

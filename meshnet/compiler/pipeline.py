@@ -35,8 +35,8 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
         if not facts.node:
             raise SpecError(
                 [
-                    "inbound.excludeSources: 'node' is listed, but the node's IP addresses are unknown; "
-                    f"list them in the environment variable {NODE_VARIABLE} (in Kubernetes, use status.hostIPs)"
+                    "inbound.excludeSources: the entry 'node' needs the node's IP addresses; "
+                    f"set the environment variable {NODE_VARIABLE} (in Kubernetes, set it from status.hostIPs)"
                 ]
             )
         sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))

@@ -76,7 +76,7 @@ def _check_spec_supported(spec: Spec) -> None:
         )
     if spec.inbound.client_address != "connection":
         raise UsageError(
-            f"--envoyfilter does not support `inbound.clientAddress: {spec.inbound.client_address}`, because "
+            f"--envoyfilter does not support `inbound.clientAddress: {spec.inbound.client_address}`. "
             "Istio cannot enforce inbound.trustedPeers, so any host could forge a client address",
             hint="remove inbound.clientAddress from the spec, or run meshnet envoy without --envoyfilter",
         )

@@ -132,7 +132,7 @@ def _check_connect_to(spec: Spec) -> Iterator[Conflict]:
     if spec.inbound.connect_to == "loopback" and spec.inbound.active and spec.inbound.ports == "*":
         yield Conflict(
             "inbound.connectTo",
-            '"loopback" needs an explicit port list, so that it does not expose every localhost-only service',
+            '"loopback" with inbound.ports set to "*" would expose every localhost-only service',
             "list the application's ports in inbound.ports, such as [8080]",
             involved=("inbound.connectTo", "inbound.mode", "inbound.ports"),
         )
@@ -149,7 +149,7 @@ def _check_marks(spec: Spec) -> Iterator[Conflict]:
     }
     for path, mark in marks_by_path.items():
         if mark is not None and mark & ~mask & FULL_MASK:
-            hint = f"use a mark within {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
+            hint = f"use only bits from {mask:#x}, or widen the mask to {(mask | mark) & FULL_MASK:#x}"
             yield Conflict(path, f"mark {mark:#x} has bits outside marks.mask", hint, involved=(path, "marks.mask"))
     for path, other_path in (
         ("sidecar.mark", "marks.inbound"),
@@ -279,7 +279,7 @@ def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
     for index, (path, name) in enumerate(networks):
         for other_path, other_name in (*guests, *networks[:index]):
             if _pattern_covers(other_name, name) or _pattern_covers(name, other_name):
-                message = f"interface overlaps another entry in {_strip_index(other_path)} ({other_name})"
+                message = f"the entry {other_name} in {_strip_index(other_path)} matches the same interface"
                 yield Conflict(
                     path,
                     message,

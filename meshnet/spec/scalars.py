@@ -67,7 +67,8 @@ def parse_route_table(text: str) -> int:
         raise InvalidValue(f"invalid routing table ({text})", "use a decimal number such as 133, not a name")
     if table in KERNEL_TABLES:
         raise InvalidValue(
-            f"table {text} is the kernel's {KERNEL_TABLES[table]} table", "use a dedicated table, such as 133"
+            f"{text} is reserved for the kernel's {KERNEL_TABLES[table]} routing table",
+            "use a dedicated table, such as 133",
         )
     if not 1 <= table <= MAX_ROUTE_TABLE:
         raise InvalidValue(
@@ -144,7 +145,7 @@ def parse_interface(text: str) -> str:
     if text in (".", "..", "all", "default"):
         raise InvalidValue(f"interface name is reserved by the kernel ({text})", "use a name such as eth0")
     if text == "+":
-        raise InvalidValue("'+' alone would match every interface", "add a prefix, as in net+")
+        raise InvalidValue("'+' alone would match every interface", "add a prefix, such as eth+ to match eth0 and eth1")
     if text == "lo" or (text.endswith("+") and "lo".startswith(text[:-1])):
         raise InvalidValue(
             f"name matches the loopback interface ({text})",

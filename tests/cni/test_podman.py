@@ -92,7 +92,7 @@ def test_podman_network_is_changed_only_if_named(
         file = podman.directory / "net.d" / f"{network_name}.conflist"
         before = file.read_bytes()
         output = cni("install", "--entry", str(entry), fails=True)
-        assert f"{file} is a podman network" in output and f"--network {network_name}" in output
+        assert "in a podman network: " in output and f"{file}\n" in output and f"--network {network_name}" in output
         assert file.read_bytes() == before
         cni("install", "--entry", str(entry), "--network", network_name)
         podman("run", "--detach", "--name", "one", "--network", network_name, "busybox", "sleep", "99")

@@ -178,7 +178,7 @@ def test_a_namespace_is_explained_with_its_own_addresses(pod: FakePod) -> None:
     )
     for overrides in ({"addresses": ("10.0.0.1",)}, {"route_localnet": True}, {"policy_route": False}):
         settings: Any = overrides
-        with pytest.raises(meshnet.UsageError, match="a live namespace is always inspected"):
+        with pytest.raises(meshnet.UsageError, match="for a live namespace: meshnet reads the actual values"):
             meshnet.explain(netns="pod", pod=meshnet.PodSettings(**settings))
     with pytest.raises(meshnet.UsageError, match="both a file and a namespace"):
         meshnet.explain(meshnet.Spec(), netns="pod")

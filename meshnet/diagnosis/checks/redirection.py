@@ -159,7 +159,8 @@ def _check_interface_exclusions(pod: ObservedPod, family: Family) -> Iterator[Fi
             yield Finding(
                 kind="half-excluded",
                 family=family,
-                summary=f"interface {interface} is excluded in table {excluding_tables[interface]}, but not in {table}",
+                summary=f"interface {interface} is excluded from interception in the "
+                f"{excluding_tables[interface]} table, but not in the {table} table",
                 details=(f"traffic that arrives on {interface} is still redirected to port {redirect.port}",),
                 fix=f"{IPTABLES_COMMAND[family]} -t {table} -I PREROUTING -i {quote(interface)} -j RETURN",
             )

@@ -50,7 +50,7 @@ class AddressType(Match):
         del context
         if self.types != ("LOCAL",) or self.limit_iface:
             raise UnsupportedError(
-                "the nftables backend supports only the address type LOCAL, and no --limit-iface-* options"
+                "the nftables backend supports addrtype matches only with type LOCAL and without --limit-iface-*"
             )
         return f"fib {'saddr' if self.side == 'source' else 'daddr'} type {nft_negation(self.negated)}local"
 

@@ -45,8 +45,8 @@ class Owner(Match):
         iptables_matches_ownerless = self.negated and not self.groups
         if self.ownerless != iptables_matches_ownerless:
             raise UnsupportedError(
-                f"cannot convert this {self.field} match to iptables, "
-                "which would give a different result for packets that have no socket owner"
+                f"cannot convert this {self.field} match to iptables: "
+                "-m owner treats packets without a socket owner differently"
             )
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""

@@ -76,7 +76,7 @@ def test_podman_network_is_changed_only_if_named(on_node: Any, node: Node) -> No
     code, out, err = on_node("install", "-o", "json")
     assert code == 1
     assert parse_json(out)["error"]["kind"] == "not-ready"
-    assert "87-podman-bridge.conflist is a podman network" in err and "--network podman" in err
+    assert "in a podman network: " in err and "87-podman-bridge.conflist\n" in err and "--network podman" in err
     code, out, _ = on_node("install", "-n", "-o", "json")
     assert (code, parse_json(out)["changed"], parse_json(out)["error"]["kind"]) == (1, False, "not-ready")
     assert node.plugin_types("87-podman-bridge.conflist") == ["bridge"]

@@ -102,7 +102,7 @@ def test_every_repeats_until_a_signal(
         texts.append(path.read_text() if path.exists() else "")
         fake_repair.error = CniError(11, "the API is unavailable") if len(texts) == 2 else None
         if len(texts) == 1:
-            raise ToolError("no network uses meshnet-cni")
+            raise ToolError("cannot load the meshnet-cni configuration")
         if len(texts) == 4:
             os.kill(os.getpid(), signal.SIGTERM)
         return installed_config(*args)
@@ -110,7 +110,7 @@ def test_every_repeats_until_a_signal(
     monkeypatch.setattr(repair_module, "installed_config", fake_installed_config)
     code, out, err = repair("--every", "0.01", "--metrics-file", str(path))
     assert (code, out) == (0, "")
-    assert "no network uses meshnet-cni" in err and "the API is unavailable" in err
+    assert "cannot load the meshnet-cni configuration" in err and "the API is unavailable" in err
     assert [f'repair_up{{node="here"}} {up}' in text for up, text in zip("0001", texts, strict=True)] == [
         *(False, True, True, True)
     ]

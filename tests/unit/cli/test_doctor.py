@@ -109,7 +109,7 @@ INVALID_ARGUMENTS = [
     (("absent.yaml",), "cannot read absent.yaml"),
     (("--netns", "one", "--netns", "two"), "--netns can only be used once, but was given 2 times"),
     (("--rules", "-", "--rules6", "-"), "only one of the two files can be standard input"),
-    (("--netns", "pod", "--route-localnet"), "a live namespace is always inspected"),
+    (("--netns", "pod", "--route-localnet"), "for a live namespace: meshnet reads the actual values"),
 ]
 
 

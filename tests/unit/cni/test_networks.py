@@ -73,7 +73,7 @@ def error_lines(root: Path, name: str = "", directory: str = CONF_DIR) -> list[s
 def test_podman_network_is_not_chosen_by_default(root: Path) -> None:
     put(root, "87-podman-bridge.conflist", bridge("podman", "cni-podman0"))
     problem, podman_hint, cluster_hint = error_lines(root)
-    assert problem == f"{root}{CONF_DIR}/87-podman-bridge.conflist is a podman network, so meshnet did not change it"
+    assert problem == f"refusing to install the plugin in a podman network: {root}{CONF_DIR}/87-podman-bridge.conflist"
     assert "--network podman" in podman_hint
     assert "set up the cluster network first" in cluster_hint
     assert choose_target_network(NodePaths(root=str(root), network="podman")).owner == "podman"
@@ -107,7 +107,7 @@ def test_unknown_name_lists_the_available_networks(root: Path) -> None:
     put(root, "20-broken.conflist", "{")
     assert error_lines(root, "flannel") == [
         f"network flannel not found in {root}{CONF_DIR}",
-        "  next: choose cbr0 (10-flannel.conflist) or 20-broken.conflist",
+        "  next: choose one of these networks: cbr0 (10-flannel.conflist), 20-broken.conflist",
     ]
 
 

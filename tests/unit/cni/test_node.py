@@ -89,7 +89,7 @@ def test_installed_config_fails_without_a_valid_network(node: Node, text: str | 
     (node.conf_dir / "10-a.conflist").unlink()
     if text is not None:
         node.put("10-a.conflist", text)
-    with pytest.raises(ToolError, match="no network uses meshnet-cni"):
+    with pytest.raises(ToolError, match="cannot load the meshnet-cni configuration"):
         config(node)
 
 

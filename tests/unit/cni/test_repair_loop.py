@@ -55,7 +55,7 @@ def test_unchanged_lines_are_not_logged_again() -> None:
     ("error", "message"),
     [
         (CniError(11, "listing the node's pods timed out after 15 s", "503"), "timed out after 15 s: 503"),
-        (ToolError("no network uses meshnet-cni"), "no network uses meshnet-cni"),
+        (ToolError("cannot load the meshnet-cni configuration"), "cannot load the meshnet-cni configuration"),
         (PermissionError(13, "Permission denied"), "Permission denied"),
     ],
 )

@@ -37,7 +37,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "inbound: {connectTo: loopback}\n",
-            '3: inbound.connectTo: "loopback" needs an explicit port list, so that it does not expose every '
+            '3: inbound.connectTo: "loopback" with inbound.ports set to "*" would expose every '
             "localhost-only service: list the application's ports in inbound.ports, such as [8080]",
         ),
         (
@@ -47,12 +47,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "marks:\n  inbound: 0x1539\n",
-            "4: marks.inbound: mark 0x1539 has bits outside marks.mask: use a mark within 0xfff, or widen the mask to"
+            "4: marks.inbound: mark 0x1539 has bits outside marks.mask: use only bits from 0xfff, or widen the mask to"
             " 0x1fff",
         ),
         (
             "sidecar: {mark: 0x1000}\n",
-            "3: sidecar.mark: mark 0x1000 has bits outside marks.mask: use a mark within 0xfff, or widen the mask to "
+            "3: sidecar.mark: mark 0x1000 has bits outside marks.mask: use only bits from 0xfff, or widen the mask to "
             "0x1fff",
         ),
         (
@@ -154,12 +154,12 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             f"interfaces: {{guest: [br0], networks: [{BRIDGE}]}}\n",
-            "3: interfaces.networks[0].interface: interface overlaps another entry in interfaces.guest (br0): list "
+            "3: interfaces.networks[0].interface: the entry br0 in interfaces.guest matches the same interface: list "
             "each interface only once",
         ),
         (
             f"interfaces: {{networks: [{BRIDGE}, {{interface: br+, cidrs: [10.0.0.0/8]}}]}}\n",
-            "3: interfaces.networks[1].interface: interface overlaps another entry in interfaces.networks (br0): list"
+            "3: interfaces.networks[1].interface: the entry br0 in interfaces.networks matches the same interface: list"
             " each interface only once",
         ),
         (
