@@ -120,7 +120,7 @@ def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rul
         return spec
     if spec is not None:
         raise meshnet.UsageError(
-            "SPEC cannot be combined with --rules or --rules6", hint="pass either a spec or saved rules"
+            "SPEC cannot be combined with --rules or --rules6", hint="pass either a spec file or rule files, not both"
         )
     return load_saved_rules(rules, rules6)
 

@@ -107,7 +107,7 @@ def _load_spec(
         return result, {"intercepted": False, "reason": result.reason}
     if profile is not None:
         raise meshnet.UsageError(
-            "--profile requires --pod", hint="for a spec file, omit --profile and set 'profile' in the file"
+            "--profile requires --pod", hint="add --pod, or remove --profile and set `profile` in the spec file"
         )
     if dialect != "linkerd" and len(arguments) != 1:
         expected = f"{dialect} configuration file" if dialect else "spec file"

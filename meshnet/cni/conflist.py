@@ -65,7 +65,7 @@ def parse_plugins(text: str) -> list[Span]:
     while text[offset] != "]":
         plugin = _decode_value(text, offset)
         if not isinstance(plugin.data, dict) or not isinstance(plugin.data.get("type"), str):
-            raise NotReady(f'plugin {len(plugins) + 1} in the list has no "type"')
+            raise NotReady(f'entry {len(plugins) + 1} of "plugins" has no "type"')
         plugins.append(plugin)
         offset = _skip_whitespace(text, plugin.end)
         offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset

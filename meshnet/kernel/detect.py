@@ -175,7 +175,10 @@ def choose_backend(
         return BackendChoice(choice.backend, "; ".join((choice.reason, *unreadable_warnings)))
     if unusable_variant_errors or unreadable_warnings:
         # Don't fall back to nftables: the iptables rules would stay active, so traffic could be intercepted twice.
-        hint = f"{install_hint('iptables')}\nor use the nftables backend, at the risk of intercepting traffic twice"
+        hint = (
+            f"{install_hint('iptables')}\n"
+            "or use the nftables backend (any iptables rules stay active and may also intercept traffic)"
+        )
         raise UnsupportedError((*unusable_variant_errors, *_describe_unusable(states)), hint=hint)
     if not nft_installed:
         raise UnsupportedError((*_describe_unusable(states), "nft is not installed"), hint=install_hint("nft"))

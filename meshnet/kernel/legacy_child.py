@@ -134,7 +134,7 @@ class Extensions:
         _, _, revision = legacy_entry.parse_extension_header(raw)
         if module.revision != revision:
             raise ToolError(
-                f"cannot read the {name} {kind}: the rule uses revision {revision} of this iptables extension, "
+                f"cannot read a rule: it uses revision {revision} of the iptables {kind} '{name}', "
                 f"but the installed libxtables supports revision {module.revision}"
             )
         buffer = ctypes.create_string_buffer(raw, len(raw))

@@ -177,8 +177,8 @@ class _RedirectCheck:
         bypass_port = next(candidates, None)
         if bypass_port is None:
             raise ToolError(
-                "cannot validate TPROXY rules: the check needs either CAP_NET_ADMIN or an excluded inbound port "
-                "for a test connection; add the capability to the container, or exclude a port"
+                "cannot validate TPROXY rules without CAP_NET_ADMIN; add that capability to the container, "
+                "or exclude an inbound port from interception so that a test connection can use it"
             )
         if self._connect(bypass_port, [self._listen(bypass_port)], deadline) is None:
             raise ToolError(f"{self._endpoint(bypass_port)}: {TIMEOUT_MESSAGE}")

@@ -239,7 +239,7 @@ def _parse_host(text: str) -> str | Cidr:
     if name is not None:
         return f"*.{name}" if text.startswith("*.") else name
     if "*" in text:
-        raise InvalidValue("invalid wildcard", "use * alone or as the first label, such as *.example.org")
+        raise InvalidValue("invalid wildcard", "use * alone or before the first dot, as in *.example.org")
     looks_like_address = ":" in text or set(text) <= set("0123456789./")
     if not looks_like_address:
         raise InvalidValue("invalid host name", f"use a name, IP address or CIDR, {EXAMPLES}")

@@ -124,7 +124,7 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
         if options.address_header == "x-forwarded-for":
             raise InvalidValue(
                 "--address-header x-forwarded-for conflicts with `inbound.clientAddress: x-forwarded-for` in the spec",
-                "remove --address-header, because the application already receives the load balancer's header",
+                "remove --address-header; the load balancer's X-Forwarded-For header already reaches the application",
             )
     settings = options.settings
     listeners = [_inbound_listener(options)] if settings.listens_inbound else []

@@ -72,7 +72,7 @@ def _check_spec_supported(spec: Spec) -> None:
     if not (spec.inbound.active and spec.inbound.original_source):
         raise UsageError(
             "no EnvoyFilter is needed: this spec does not preserve client addresses",
-            hint="to preserve them, intercept inbound traffic and set inbound.originalSource: true",
+            hint="to preserve them, enable inbound interception and set `inbound.originalSource: true` in the spec",
         )
     if spec.inbound.client_address != "connection":
         raise UsageError(

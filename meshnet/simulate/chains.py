@@ -232,7 +232,9 @@ def validate_rules(rule_set: RuleSet, file: str = "") -> None:
     """Raise RulesError for an invalid jump, a jump loop, or base chains whose order is ambiguous."""
     problems = [problem for table in rule_set.tables for problem in _jump_errors(table, file)]
     if problems:
-        raise RulesError(problems, hint="correct the jump targets, or export the rules again if chains are missing")
+        raise RulesError(
+            problems, hint="check the chain names in these rules; if the input is incomplete, export it again"
+        )
     priority_ties = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(rule_set)]
     if priority_ties:
         raise RulesError(

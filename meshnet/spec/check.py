@@ -349,7 +349,7 @@ def _check_ineffective_cidrs(spec: Spec) -> Iterator[Conflict]:
             hint = "remove the entry, or narrow loopbackCidr"
             yield Conflict(path, message, hint, involved=("outbound.cidrs", "outbound.loopbackCidr"))
         elif LOOPBACK[6].covers(cidr):
-            message = f"{cidr} is the IPv6 loopback address, which cannot be intercepted by CIDR"
+            message = f"{cidr} is the IPv6 loopback address, which is not allowed in this list"
             yield Conflict(path, message, "remove the entry", involved=("outbound.cidrs",))
 
 

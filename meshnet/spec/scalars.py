@@ -149,7 +149,7 @@ def parse_interface(text: str) -> str:
     if text == "lo" or (text.endswith("+") and "lo".startswith(text[:-1])):
         raise InvalidValue(
             f"name matches the loopback interface ({text})",
-            "use another interface, because the sidecar needs lo to reach the application",
+            "remove it or name another interface; lo is reserved for traffic between sidecar and application",
         )
     return text
 
@@ -168,7 +168,7 @@ def parse_passthrough4(text: str) -> Cidr:
     if not LOOPBACK[4].covers(host) or numeric_address in network_and_broadcast:
         raise InvalidValue(f"not a loopback address ({text})", "use an address in 127.0.0.0/8, such as 127.0.0.6")
     if host == LOCALHOST[4]:
-        raise InvalidValue(f"reserved address is not allowed ({text})", "use a dedicated address, such as 127.0.0.6")
+        raise InvalidValue(f"reserved address is not allowed ({text})", "use another address, such as 127.0.0.6")
     return host
 
 
@@ -178,7 +178,7 @@ def parse_passthrough6(text: str) -> Cidr:
     if host.family != 6:
         raise InvalidValue(f"not an IPv6 address ({text})", "use an address such as ::6")
     if host.address in ("::", "::1"):
-        raise InvalidValue(f"reserved address is not allowed ({text})", "use a dedicated address, such as ::6")
+        raise InvalidValue(f"reserved address is not allowed ({text})", "use another address, such as ::6")
     if host.network >> 120 == 0xFF:  # ff00::/8
         raise InvalidValue(f"multicast address is not allowed ({text})", "use a unicast address, such as ::6")
     return host

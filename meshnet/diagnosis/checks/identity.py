@@ -87,7 +87,7 @@ def _bypass_finding(pod: ObservedPod, family: Family, process: Process) -> Findi
         family=family,
         summary=f"outbound connections from {process} aren't redirected to the proxy",
         details=(
-            f"the rules exempt {_matching_exemption(pod, family, process)}, which is meant for the proxy",
+            f"the rules treat any process with {_matching_exemption(pod, family, process)} as the proxy",
             "these connections bypass the mesh's encryption and policy",
         ),
         fix=f"run {process.name} as a user and group that the proxy does not use",

@@ -93,9 +93,7 @@ def _missing_listener_finding(pod: ObservedPod, family: Family, redirect: Interc
         if pod.proxies:
             kind = "no-listener"
             evidence = f"{pod.proxies[0]} is running but does not listen on that port"
-        fix = (
-            f"start the proxy with a listener on port {redirect.port}, or check its log if it should already be running"
-        )
+        fix = f"make sure that the proxy is running and listening on port {redirect.port}; check its log for errors"
     summary = f"{redirect.direction} traffic is redirected to port {redirect.port}, where nothing listens"
     return Finding(kind, family, summary, (evidence, consequence), fix, location)
 

@@ -47,7 +47,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
     ]
     mesh = detect_mesh(pod)
     reapply_hint = (
-        "run meshnet apply again, or add the routing manually: " if mesh is not None and mesh.name == "meshnet" else ""
+        "run `meshnet apply` again, or run these commands: " if mesh is not None and mesh.name == "meshnet" else ""
     )
     restored_marks = dict.fromkeys((mark, match.mask) for match in connmark_matches for mark in match.numbers)
     for mark, mask in restored_marks:
@@ -59,7 +59,7 @@ def _check_policy_rules(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                 summary=f"replies get mark {mark:#x}, but no policy rule routes them back to the proxy",
                 details=(
                     f"the output of '{ip_command} rule' has no fwmark {mark:#x}",
-                    "inbound connections time out: the replies leave via eth0",
+                    "inbound connections time out because replies bypass the proxy and leave via eth0",
                 ),
                 fix=f"{reapply_hint}{ip_command} rule add fwmark {mark:#x}/{mask:#x} lookup 133; "
                 f"{ip_command} route replace local {'0.0.0.0/0' if family == 4 else '::/0'} dev lo table 133",
@@ -99,11 +99,10 @@ def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
                 family=family,
                 summary=f"the rules overwrite {tool}'s packet marks",
                 details=(
-                    f"the rules change the bits {mask:#x} of a packet's mark, and {tool} uses {tool_bits:#x}",
+                    f"the rules set marks with mask {mask:#x}, which overlaps {tool}'s mask {tool_bits:#x}",
                     f"packets that {tool} has already marked lose that mark",
                 ),
-                fix=f"keep the mesh's marks within a mask such as {0xFFF & ~tool_bits:#x} "
-                "(marks.mask in a meshnet spec)",
+                fix=f"use a mask that does not overlap, such as {0xFFF & ~tool_bits:#x} (marks.mask in a meshnet spec)",
                 severity="warning",
             )
 

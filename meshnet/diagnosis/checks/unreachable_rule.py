@@ -68,7 +68,7 @@ def _unreachable_finding(context: CheckContext, unreachable: UnreachableRule, lo
         family=family,
         summary=f"no packet reaches {location}",
         details=(f"every matching packet is already handled by {'earlier rules' if several else 'an earlier rule'}",),
-        fix="none needed, but the rule can safely be deleted",
+        fix="optionally, delete the rule; it has no effect",
         culprit=location,
         shadowed_by=shadowing_rules,
         severity="note",

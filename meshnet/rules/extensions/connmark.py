@@ -177,8 +177,8 @@ def _matched_mark(context: NftContext, match_type: type[HasMark] | type[HasConne
         ):
             return match.numbers[0] & mask
     raise UnsupportedError(
-        "cannot convert --save-mark or --restore-mark to nftables: "
-        "the rule must also match one specific mark, such as --mark 0x539"
+        "cannot convert --save-mark or --restore-mark to nftables unless the copied value is known; "
+        "add a mark match to the rule, such as --mark 0x539"
     )
 
 

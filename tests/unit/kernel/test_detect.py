@@ -208,7 +208,8 @@ def test_unreadable_tables_prevent_fallback_to_nftables(monkeypatch):
             [family_state("tables exist, but iptables-nft-save is not installed", None, "")], nft_installed=True
         )
     assert (
-        caught.value.hint == "install iptables\nor use the nftables backend, at the risk of intercepting traffic twice"
+        caught.value.hint == "install iptables\n"
+        "or use the nftables backend (any iptables rules stay active and may also intercept traffic)"
     )
 
 

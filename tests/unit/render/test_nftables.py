@@ -156,7 +156,7 @@ def test_mark_copy_uses_the_matched_value():
     ids=str,
 )
 def test_a_mark_that_is_unknown_cannot_be_copied(matches):
-    with pytest.raises(UnsupportedError, match="the rule must also match one specific mark"):
+    with pytest.raises(UnsupportedError, match="add a mark match to the rule"):
         render_matches(*matches, target=SaveMark(0xFFF, 0xFFF))
 
 

@@ -124,7 +124,7 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             'outbound: {cidrs: ["::1"]}\n',
-            "3: outbound.cidrs[0]: ::1/128 is the IPv6 loopback address, which cannot be intercepted by CIDR: "
+            "3: outbound.cidrs[0]: ::1/128 is the IPv6 loopback address, which is not allowed in this list: "
             "remove the entry",
         ),
         (
