@@ -88,8 +88,8 @@ def check(request: Request, config: Config, logger: Logger) -> str:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
         truncation_note = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
-        legend = "+ needs to be added, - needs to be removed"
-        message = f"the pod's rules have changed: {count}, starting with: {lines[0]} ({legend})"
+        legend = "+ means missing, - means unexpected"
+        message = f"the pod's rules have changed ({count}; {legend}). First difference: {lines[0]}"
         raise CniError(DRIFTED, message, "\n".join([*lines, *truncation_note]))
     return ""
 

@@ -118,9 +118,9 @@ def _sample_ports(context: CheckContext, matched_values: space.MatchedValues, si
 def _flows_to_pod(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows to each of the pod's addresses, from a client and from the pod itself."""
     family = context.rules.family
-    values_in_rules = _matched_values(context, network)
-    uid, gid = _application_ids(values_in_rules)
-    ports = _sample_ports(context, values_in_rules, sidecar)
+    matched_values = _matched_values(context, network)  # the ports, addresses, uids and gids that the rules test
+    uid, gid = _pick_ordinary_ids(matched_values)  # the simulated application runs as a typical user, such as 1000
+    ports = _sample_ports(context, matched_values, sidecar)
     for link in _reachable_interfaces(context, network):
         pod_address = link.primary_address(family)
         client = _client_address(link, family)
@@ -162,7 +162,7 @@ def neighbour_address(address: Address) -> int:
     return network + 1 if address.number != network + 1 else network + 2
 
 
-def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
+def _pick_ordinary_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
     """Return an ordinary uid and gid, such as 1000, for the simulated application."""
     ordinary_uid, *_ = matched_values.ids("uid")
     ordinary_gid, *_ = matched_values.ids("gid")
@@ -172,7 +172,7 @@ def _application_ids(matched_values: space.MatchedValues) -> tuple[int, int]:
 def _flows_from_application(context: CheckContext, network: NetworkConfig, sidecar: SidecarBehaviour) -> Iterator[Flow]:
     """Yield sample TCP flows from the application to external servers."""
     matched_values = _matched_values(context, network)
-    uid, gid = _application_ids(matched_values)
+    uid, gid = _pick_ordinary_ids(matched_values)
     for server, pod_address in _sample_servers(context, network, matched_values):
         for port in _sample_ports(context, matched_values, sidecar):
             yield Flow("out", context.rules.family, "tcp", pod_address, server, port, "eth0", uid, gid)

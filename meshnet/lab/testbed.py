@@ -233,12 +233,14 @@ class Testbed:
             self.applications[f"application on {port}"] = self._stack.enter_context(child)
 
     def _start_sidecar(self, pod: str) -> None:
+        """Start the variant's sidecar, if any. Both Envoy and the embedded proxy are configured with EnvoyOptions."""
         sidecar = self.variant.sidecar
         if sidecar.kind == "none":
             return
+        application_ports = sidecar.declared
         config = EnvoyOptions(
             self.settings(),
-            sidecar.declared,  # the application's HTTP and TCP ports
+            application_ports,
             address_header=sidecar.address_header,
             admin=servers.ADMIN_SOCKET,
             access_log=servers.ACCESS_LOG,

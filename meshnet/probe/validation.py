@@ -196,13 +196,10 @@ class _RedirectCheck:
         return f"{self._address}:{port}" if self._family == 4 else f"[{self._address}]:{port}"
 
     def _connect(self, port: int, listeners: list[socket.socket], deadline: float) -> socket.socket | None:
-        """Connect to ``port`` as the sidecar. The return value shows where the connection arrived:
+        """Connect to ``port`` as the sidecar, and return the listener that received the connection, or None on timeout.
 
-        - one of ``listeners``, if that listener received it
-        - the client socket, if another process accepted it
-        - None, if it timed out
-
-        Raises ToolError if the connection is refused.
+        If another process accepted the connection, there is no listener to return, so the client socket is returned as
+        a sentinel. Raises ToolError if the connection is refused.
         """
         client = self._sidecar_socket()
         client.setblocking(False)

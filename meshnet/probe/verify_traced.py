@@ -61,11 +61,11 @@ def verify_by_tracing(
         ports = source_ports(time.time(), {listener.port for listener in listening})
         for rule_set in rules:
             for batch in _batches([probe for probe in probes if probe.flow.family == rule_set.family]):
-                probes_by_port = {next(ports): probe for probe in batch}
-                events = _send_and_trace(testbed, rule_set.family, probes_by_port, rule_numbers(rule_set.family))
+                probes_by_id = {next(ports): probe for probe in batch}
+                events = _send_and_trace(testbed, rule_set.family, probes_by_id, rule_numbers(rule_set.family))
                 results += [
-                    result_from_trace(spec, rule_set, probe, events.get(port, []), listening)
-                    for port, probe in probes_by_port.items()
+                    result_from_trace(spec, rule_set, probe, events.get(probe_id, []), listening)
+                    for probe_id, probe in probes_by_id.items()
                 ]
                 progress(len(results), len(probes))
         return Verification(
@@ -84,34 +84,38 @@ def _batches(probes: list[Probe]) -> Iterator[list[Probe]]:
 
 
 def _send_and_trace(
-    testbed: ProbeTestbed, family: Family, probes_by_port: dict[int, Probe], rule_numbers: RuleNumbers
+    testbed: ProbeTestbed, family: Family, probes_by_id: dict[int, Probe], rule_numbers: RuleNumbers
 ) -> dict[int, list[Event]]:
-    """Send each probe from its source port, and return the kernel's trace events by source port."""
-    nft_filter = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, probes_by_port))} }}"
-    # The caller passes pings one at a time. A ping has no ports, so its key in ``probes_by_port`` is its ICMP id.
-    is_ping = any(probe.flow.transport == "icmp" for probe in probes_by_port.values())
+    """Send the probes, and return the kernel's trace events by probe id.
+
+    The id is sent as the source port for TCP and UDP, and as the ICMP id for a ping. Pass pings one at a time.
+    """
+    is_ping = any(probe.flow.transport == "icmp" for probe in probes_by_id.values())
     if is_ping:
-        nft_filter = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(probes_by_port))}"
+        nft_filter = f"{'icmp' if family == 4 else 'icmpv6'} id {next(iter(probes_by_id))}"
+    else:
+        nft_filter = f"meta l4proto {{ tcp, udp }} th sport {{ {', '.join(map(str, probes_by_id))} }}"
     clients: list[ProbeClient] = []
-    with testbed.pod.entered(), Tracer(family, nft_filter, nft_filter, rule_numbers) as tracer:
+    tracer = Tracer(family, incoming=nft_filter, outgoing=nft_filter, inet_rule_numbers=rule_numbers)
+    with testbed.pod.entered(), tracer:
         try:
-            for port, probe in probes_by_port.items():
+            for probe_id, probe in probes_by_id.items():
                 if probe.flow.direction == "out":
-                    clients.append(ProbeClient(probe.flow, port))
+                    clients.append(ProbeClient(probe.flow, probe_id))
                 else:
-                    _inject(testbed, probe.flow, port)
+                    _inject(testbed, probe.flow, probe_id)
             events = list(tracer.events(IDLE_TIMEOUT_SECONDS))
         finally:
             for client in clients:
                 client.close()
     if is_ping:
-        return dict.fromkeys(probes_by_port, events)
-    events_by_port: dict[int, list[Event]] = {}
+        return dict.fromkeys(probes_by_id, events)
+    events_by_id: dict[int, list[Event]] = {}
     for event in events:
         source, _ = tracer.packets.get(event.packet, ("", ""))
         if source_port := source.rpartition(":")[2]:
-            events_by_port.setdefault(int(source_port), []).append(event)
-    return events_by_port
+            events_by_id.setdefault(int(source_port), []).append(event)
+    return events_by_id
 
 
 def _inject(testbed: ProbeTestbed, flow: Flow, source_port: int) -> None:

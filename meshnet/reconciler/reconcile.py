@@ -3,15 +3,16 @@
 The steps are ordered so that no packet escapes interception in between:
 
 1. Add routes, addresses, policy rules and sets, so that they exist before any rule depends on them.
-2. Write the plan's rules, one transaction per table. The table that will intercept inbound traffic (nat or mangle)
-   comes first, so the old and new rules briefly overlap when the mode changes.
+2. Write the plan's rules, one transaction per table. If inbound.mode changes between redirect (nat table) and tproxy
+   (mangle table), write the new mode's table first, so that there is no gap in interception.
 3. Remove meshnet's rules from other backends.
 4. Delete the routes, sets and tables that are no longer needed.
 
 route_localnet exposes localhost to the network, so it is only on while the rule that blocks such access is in place.
 If the process is killed between two steps, the old rules, the new rules or both are active.
 
-In an iptables table, an "entry" is a meshnet rule in a built-in chain. "Foreign" means created by another program.
+A routing entry is a route, address or policy rule. A table's ``entries`` are its entry points: meshnet's rules in the
+built-in iptables chains. "Foreign" means created by another program.
 """
 
 from __future__ import annotations

@@ -102,9 +102,8 @@ class _NftContext:
         if len(ranges) == 1:
             return f"{field} {nft_negation(negated)}{format_range(set_type, *ranges[0])}"
         if (set_type, ranges) not in self._set_names:
-            raise UnsupportedError(
-                f"cannot match several '{field}' values: the nftables table has no named set with those values"
-            )
+            # Users never see this error: normalise_nft_rule catches it and marks the rule as unrecognised.
+            raise UnsupportedError(f"cannot render the match on '{field}': no nftables set found for ranges {ranges}")
         return f"{field} {nft_negation(negated)}@{self._set_names[set_type, ranges]}"
 
     def chain_name(self, name: str) -> str:

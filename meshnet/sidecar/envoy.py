@@ -96,8 +96,8 @@ class EnvoyOptions:
             missing = next((port for port in range(ports.first, ports.last + 1) if port not in declared_ports), None)
             if missing is not None:
                 raise InvalidValue(
-                    f"port {missing} must be declared as HTTP or TCP, because the spec forwards it to localhost "
-                    "(inbound.connectTo: loopback)",
+                    f"port {missing} is not listed with --http or --tcp; inbound.connectTo is loopback, "
+                    "but Envoy can forward only listed ports to localhost",
                     f"add --tcp {missing} or --http {missing}, and do the same for every port in inbound.ports",
                 )
 

@@ -117,31 +117,31 @@ def egress_interfaces(left: Side, right: Side) -> list[str]:
 class Exploration:
     """An exhaustive comparison for one direction, with the default route pointing to one interface.
 
-    Each side has two simulated pods. The "watched" pod is instrumented to split the region whenever a rule tests the
-    sample, and runs an optimised copy of the rules. The "original" pod runs the unchanged rules, to produce traces.
+    Each rule set is simulated twice. A WatchedPod runs an optimised copy of the rules to search for differences.
+    A plain Pod runs the original rules to produce the traces that the user sees.
     """
 
     def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:
         self.direction = direction
         self.family = left.rules.family
         self.region_count = 0
-        simplified = [self.simplify(side.rules) for side in (left, right)]
+        optimised = [self.optimise_rules(side.rules) for side in (left, right)]
         self._networks = [_with_interfaces(side.network, left, right, egress_interface) for side in (left, right)]
         self._original_pods = [
             Pod([side.rules], network) for side, network in zip((left, right), self._networks, strict=True)
         ]
-        rule_values = _collect_rule_values(simplified, self._networks, self.family)
+        rule_values = _collect_rule_values(optimised, self._networks, self.family)
         # An opaque match, such as "-m limit", has an unpredictable result, so both results are tried.
         self._opaque_matches = rule_values.opaque_matches
         self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
         self._watched_pods = [
             WatchedPod([rules], network, self._tracker)
-            for rules, network in zip(simplified, self._networks, strict=True)
+            for rules, network in zip(optimised, self._networks, strict=True)
         ]
 
-    def simplify(self, rules: RuleSet) -> RuleSet:
-        """Return an equivalent rule set that is faster to explore."""
+    def optimise_rules(self, rules: RuleSet) -> RuleSet:
+        """Return an equivalent rule set with similar rules merged, which speeds up the comparison."""
         return merge_similar_rules(rules)
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:

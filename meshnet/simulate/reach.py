@@ -414,8 +414,8 @@ class _PathExploration(Exploration):
     def __init__(self, side: Side, direction: Direction, egress_interface: str) -> None:
         super().__init__(side, side, direction, egress_interface)
 
-    def simplify(self, rules: RuleSet) -> RuleSet:
-        """Skip the base class's simplification, because similar rules have already been merged."""
+    def optimise_rules(self, rules: RuleSet) -> RuleSet:
+        """Return the rules unchanged, because similar rules have already been merged."""
         return rules
 
     def states(self, states_in_rules: set[str]) -> list[ConntrackState]:

@@ -17,23 +17,28 @@ from meshnet.rules.extensions.verdicts import Drop, Return
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.compiler.draft import Draft
+    from meshnet.model.cidr import Family
     from meshnet.rules.match import Match
 
 
-def protect_localhost(draft: Draft) -> None:
+def enable_localnet_safely(draft: Draft) -> None:
     """Enable route_localnet if the spec needs it, and drop external packets to or from 127.0.0.0/8.
 
     With route_localnet, the kernel accepts such packets, so a neighbouring host could reach services on localhost or
     pose as a local client. IPv6 has no such sysctl, and always drops external packets to or from ::1.
+
+    Also add a route for 127.0.0.0/8 as a marker. ``meshnet remove`` disables the sysctl only if it finds this route.
     """
-    if not needs_localnet(draft.spec) or 4 not in draft.families:
+    ipv4: Family = 4
+    if not needs_localnet(draft.spec) or ipv4 not in draft.families:
         return
+    loopback_cidr = LOOPBACK[ipv4]
     for direction, address_match in (("to", destination), ("from", source)):
-        matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((LOOPBACK[4],))]
+        matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((loopback_cidr,))]
         rule_id = f"in.guard.{direction}-localhost"
-        draft.add(("mangle", PREROUTING_CHAIN), rule_id, matches, Drop(), "inbound.connectTo", family=4)
+        draft.add(("mangle", PREROUTING_CHAIN), rule_id, matches, Drop(), "inbound.connectTo", family=ipv4)
     draft.route_localnet = True
-    draft.local_routes.append(Route(LOOPBACK[4], draft.spec.routing.table))
+    draft.local_routes.append(Route(loopback_cidr, draft.spec.routing.table))
 
 
 def exclude_interfaces(draft: Draft) -> None:

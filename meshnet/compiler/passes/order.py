@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.compiler.draft import Draft
 
 PASSES: tuple[Callable[[Draft], None], ...] = (
-    guard.protect_localhost,
+    guard.enable_localnet_safely,
     guard.exclude_interfaces,
     guard.exclude_open_connections,
     guard.drop_invalid,

@@ -154,7 +154,7 @@ def test_check_names_every_difference(plugin: Plugin, pod: FakePod) -> None:
     assert (error.code, error.detail) == (101, "+ a\n- b")
     assert "2 differences" in error.message
     pod.drift = ("+ a",)
-    assert "1 difference," in plugin.expect_error("CHECK").message
+    assert "1 difference;" in plugin.expect_error("CHECK").message
 
 
 def test_check_truncates_a_long_list_of_differences(plugin: Plugin, pod: FakePod) -> None:
