@@ -155,11 +155,12 @@ def _with_connect_to_loopback(spec: Spec) -> Spec:
     """Return the spec with ``inbound.connectTo: loopback``. Raises SpecError if that conflicts with other settings."""
     from meshnet.model.errors import SpecError
     from meshnet.model.value import replace
-    from meshnet.spec.check import find_conflicts
+    from meshnet.spec.check import command_line_hint, find_conflicts
 
     new_spec = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
     if problems := [
-        f"--connect-to: {conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(new_spec)
+        f"--connect-to: {conflict.path}: {conflict.message}: {command_line_hint(conflict)}"
+        for conflict in find_conflicts(new_spec)
     ]:
         raise SpecError(problems)
     return new_spec

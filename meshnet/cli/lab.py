@@ -141,10 +141,13 @@ class _Progress:
             output.print_stderr(f"{self._done} of {self._total} runs done")
 
 
+DEFAULT_PREFIX = "mnlab-"
+
+
 def prefix_option(command: Any) -> Any:
     return click.option(
         "--prefix",
-        default="mnlab-",
+        default=DEFAULT_PREFIX,
         show_default=True,
         help="Prefix for the names of the lab's network namespaces.",
     )(command)
@@ -220,7 +223,8 @@ def shell(host: str, command: tuple[str, ...], prefix: str) -> None:
     try:
         opened = open_namespace(namespace_ref(f"{prefix}{host}"))
     except meshnet.NamespaceError as error:
-        raise meshnet.NamespaceError(error.message, hint="start a lab with: meshnet lab up SPEC") from error
+        option = "" if prefix == DEFAULT_PREFIX else f" --prefix {prefix}"
+        raise meshnet.NamespaceError(error.message, hint=f"start a lab with: meshnet lab up SPEC{option}") from error
     with opened as namespace, namespace.entered():
         try:
             os.execvp(argv[0], argv)  # noqa: S606

@@ -80,6 +80,8 @@ def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[s
         if name not in by_name:
             suggestions = difflib.get_close_matches(name, by_name, n=1)
             hint = f"did you mean {suggestions[0]}?" if suggestions else "run 'meshnet lab list' to see the scenarios"
+            if not suggestions and not conformance.scenarios():
+                hint += "; the conformance scenarios' files were not found (set MESHNET_CONFORMANCE to their directory)"
             raise UsageError(f"unknown scenario {name}", hint=hint)
     selected = [by_name[name] for name in dict.fromkeys(names or by_name)]
     skip_reasons = {scenario.name: reason for scenario in selected if (reason := skip_reason(scenario))}

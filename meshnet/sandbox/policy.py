@@ -106,7 +106,7 @@ def parse_policy(content: bytes, file_name: str) -> tuple[tuple[Rule, ...], tupl
                 problems += error.problems
         else:
             problems.append(
-                f"{file_name} line {line_number}: unknown keyword {printable(keyword)}: "
+                f"{file_name} line {line_number}: unknown keyword '{printable(keyword)}': "
                 "start the line with `allow` or `deny`"
             )
     if problems:

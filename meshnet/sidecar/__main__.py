@@ -47,10 +47,13 @@ def main(arguments: list[str]) -> int:
         settings = _fit_open_file_limit(settings)
         listeners = _drop_root_and_listen(settings)
     except PermissionError as error:
-        print(f"sidecar: {error}; run it as root, or with CAP_NET_ADMIN, CAP_SETUID and CAP_SETGID", file=sys.stderr)
+        print(
+            f"sidecar: {error.strerror or error}; run it as root, or with CAP_NET_ADMIN, CAP_SETUID and CAP_SETGID",
+            file=sys.stderr,
+        )
         return EXIT_UNAVAILABLE
     except OSError as error:
-        print(f"sidecar: {error}", file=sys.stderr)
+        print(f"sidecar: {error.strerror or error}", file=sys.stderr)
         return EXIT_FAILED
     try:
         asyncio.run(_run(Proxy(settings, report=writer.write if writer else None), listeners, writer))

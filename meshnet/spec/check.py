@@ -379,11 +379,19 @@ def _check_families(spec: Spec) -> Iterator[Conflict]:
                 yield Conflict(f"{path}[{index}]", message, hint, involved=(_strip_index(path), "families"))
 
 
+PROFILE_HINT = "remove this field, or set profile to meshnet"
+
+
+def command_line_hint(conflict: Conflict) -> str:
+    """Return the conflict's hint, worded for a spec that was built from command-line flags."""
+    return "remove this option, or use --profile meshnet" if conflict.hint == PROFILE_HINT else conflict.hint
+
+
 def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
     """Report settings that the istio profile cannot implement, so that they are not silently ignored."""
     if spec.profile != "istio":
         return
-    hint = "remove this field, or set profile to meshnet"
+    hint = PROFILE_HINT
     needs_route_localnet = spec.inbound.connect_to == "loopback" and spec.inbound.original_source
     unsupported = (
         ("sidecar.mark", spec.sidecar.mark is not None, "identifies the sidecar only by uid and gid"),

@@ -194,6 +194,8 @@ def _describe_syntax_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int,
         return (line, "tab in indentation", "YAML must be indented with spaces")
     if "nesting depth" in reason:  # libyaml's own depth limit can trigger before the MAX_DEPTH check
         return line, *TOO_DEEP
+    if "scanning an alias" in reason:
+        return (line, "invalid YAML (an unquoted * starts an alias)", 'write "*" with the quotes')
     if "node content" in reason:  # PyYAML's wording for "expected a value"
         return (
             line,

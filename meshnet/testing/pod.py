@@ -71,6 +71,7 @@ class CallResult:
 
 def from_client(port: int = 80, *, family: Family = 4) -> tuple[Family, Step]:
     """Return a flow from the client to one of the pod's ports."""
+    _check_family(family)
     return family, Step(name="call", port=port)
 
 
@@ -83,7 +84,13 @@ def from_pod(
     """
     if to not in ("remote", "client", "pod", "loopback"):
         raise UsageError(f"unknown destination {to!r}", hint="use 'remote', 'client', 'pod' or 'loopback'")
+    _check_family(family)
     return family, Step(name="call", origin="pod", target=to, port=port, uid=uid)
+
+
+def _check_family(family: object) -> None:
+    if family not in (4, 6):
+        raise UsageError(f"invalid argument family={family!r}", hint="use family=4 or family=6")
 
 
 class Pod:
@@ -157,6 +164,11 @@ class Pod:
         Raises UsageError if no spec has been applied, and ToolError if the proxy fails to start.
         """
         proxy = Path(kind) if isinstance(kind, str | Path) and Path(kind).is_file() else kind
+        looks_like_path = isinstance(kind, Path) or (
+            isinstance(kind, str) and kind.endswith((".yaml", ".yml", ".json"))
+        )
+        if looks_like_path and not Path(str(kind)).is_file():
+            raise UsageError(f"Envoy configuration file not found: {kind}")
         if isinstance(proxy, str) and proxy not in ("auto", "envoy", "embedded"):
             hint = "pass 'auto', 'envoy', 'embedded', the path of an Envoy configuration file, or a command as a list"
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)

@@ -14,7 +14,7 @@ from meshnet.model.ports import parse_decimal, parse_port, parse_port_range
 from meshnet.model.spec import NODE, Dns, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec
 from meshnet.model.value import replace, value
 from meshnet.spec import scalars
-from meshnet.spec.check import find_conflicts
+from meshnet.spec.check import command_line_hint, find_conflicts
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, parse_go_bool
 
 TYPE_CHECKING = False
@@ -80,7 +80,7 @@ def spec_from_options(
             path_without_index, _, _ = conflict.path.partition("[")
             option = OPTION_BY_FIELD.get(path_without_index, "")
             location = reader.label(option) if option else conflict.path
-            reader.problems.append(f"{location}: {conflict.message}: {conflict.hint}")
+            reader.problems.append(f"{location}: {conflict.message}: {command_line_hint(conflict)}")
     if reader.problems:
         raise SpecError(reader.problems)
     return spec

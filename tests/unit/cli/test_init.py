@@ -256,3 +256,9 @@ def test_no_command_line_ends_in_a_traceback(arguments: list[str], variables: di
     command_line: Any = ["--print-spec", "--native-nftables=false", "--cleanup-only=false", *arguments]
     command_line += ["--print-spec", "--cleanup-only=false", "--network-namespace", "/proc/self/ns/net"]
     assert init.main(command_line, variables) in (0, 2, 3, 4)
+
+
+@pytest.mark.parametrize("flags", ["--exclude-sources 10.0.0.1", "--connect-to loopback -b 80 -m TPROXY"])
+def test_profile_hint_names_the_flag(spec: Callable[..., Spec], flags: str) -> None:
+    with pytest.raises(AssertionError, match="use --profile meshnet"):
+        spec(IPV4, *flags.split())

@@ -259,4 +259,4 @@ def test_report_directory_is_checked_before_running(
 
 def test_shell_without_lab_suggests_up(run_cli: Any) -> None:
     code, _, err = run_cli("lab", "shell", "--prefix", "no-such-lab-")
-    assert code == 3 and "start a lab with: meshnet lab up SPEC" in err
+    assert code == 3 and "start a lab with: meshnet lab up SPEC --prefix no-such-lab-" in err

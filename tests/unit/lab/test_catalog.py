@@ -46,6 +46,7 @@ def test_selection_keeps_order_and_drops_duplicates(lab):
     [("source-keptt", "did you mean source-kept?"), ("zzz", "run 'meshnet lab list' to see the scenarios")],
 )
 def test_unknown_scenario(lab, name, hint):
+    lab.setattr(catalog.conformance, "scenarios", lambda: (scenario("current"),))
     with pytest.raises(UsageError) as caught:
         catalog.select_scenarios(["source-kept", name])
     assert (name in caught.value.message, caught.value.hint) == (True, hint)
@@ -68,3 +69,9 @@ def test_skip_reason_names_missing_requirement(lab):
 def test_a_namespace_with_one_user(monkeypatch, text, expected):
     monkeypatch.setattr(catalog.Path, "read_text", lambda *_, **__: text)
     assert catalog.is_single_user_namespace() is expected
+
+
+def test_unknown_scenario_mentions_missing_conformance_files(lab):
+    with pytest.raises(UsageError) as caught:
+        catalog.select_scenarios(["connmark"])
+    assert "MESHNET_CONFORMANCE" in caught.value.hint

@@ -72,7 +72,7 @@ def test_invalid_change_is_reported_once_and_ignored(tmp_path: Path) -> None:
     assert policy.rules().check_host("a.example", 80).verdict == "refused"
     assert policy.rules().check_host("a.example", 80).verdict == "refused"
     assert [str(error) for error in errors] == [
-        "policy line 2: unknown keyword permit: start the line with `allow` or `deny`; keeping the previous rules",
+        "policy line 2: unknown keyword 'permit': start the line with `allow` or `deny`; keeping the previous rules",
         f"cannot read the policy file {path}: No such file or directory; keeping the previous rules",
     ]
     write_policy(path, "allow *\ndeny c.example")
@@ -151,7 +151,7 @@ def test_every_invalid_line_is_reported() -> None:
         parse_policy(b"allow\nAllow a\ndeny b\xfcc.example\nallow http://a", "policy")
     assert [problem.partition(",")[0] for problem in caught.value.problems] == [
         "policy line 1: allow: expected at least one host",
-        "policy line 2: unknown keyword Allow: start the line with `allow` or `deny`",
+        "policy line 2: unknown keyword 'Allow': start the line with `allow` or `deny`",
         "policy line 3: deny b\ufffdc.example: invalid host name: use a name",
         "policy line 4: allow http://a: expected a host",
     ]

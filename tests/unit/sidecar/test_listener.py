@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from meshnet.model.ports import PortRange
+from meshnet.sidecar import __main__ as program
 from meshnet.sidecar import listener
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import close_all, create_listener, open_listeners
@@ -93,3 +94,11 @@ def test_close_all(fake_listeners):
     fake = fake_listeners()
     close_all(open_listeners(settings(families=(4,))))
     assert fake.closed == 3
+
+
+def test_port_in_use_is_reported_without_errno(fake_listeners, monkeypatch, capsys):
+    fake_listeners((4, 15007))
+    monkeypatch.setattr(program, "_fit_open_file_limit", lambda _: settings())
+    monkeypatch.setattr(program, "_drop_root_and_listen", open_listeners)
+    assert program.main([]) == program.EXIT_FAILED
+    assert capsys.readouterr().err.startswith("sidecar: cannot listen on IPv4 port 15007")

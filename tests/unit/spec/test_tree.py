@@ -79,3 +79,8 @@ def test_depth_limit():
     deep = "[" * (MAX_DEPTH - 1) + "]" * (MAX_DEPTH - 1)
     assert parse_tree(f"a: {deep}\n", "x")
     assert "nested" in parse_errors(f"a: [{deep}]\n")[0]
+
+
+@pytest.mark.parametrize("text", ["ports: *\n", "ports: [*]"])
+def test_unquoted_asterisk_suggests_quotes(text):
+    assert 'write "*"' in parse_errors(text)[0]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshnet.model.errors import SpecError, UsageError
-from meshnet.testing import from_client
+from meshnet.testing import from_client, from_pod
 from meshnet.testing.pod import Pod
 
 
@@ -27,5 +27,14 @@ def test_assert_captured_rejects_an_invalid_by() -> None:
 def test_unknown_sidecar_is_rejected() -> None:
     """Falling back to the embedded proxy would let a test pass without ever loading its Envoy configuration."""
     kind: Any = "envoy.yaml"
-    with pytest.raises(UsageError, match=r"unknown sidecar 'envoy\.yaml'"):
+    with pytest.raises(UsageError, match=r"file not found: envoy\.yaml"):
         Pod.start_sidecar(object.__new__(Pod), kind)
+
+    with pytest.raises(UsageError, match="unknown sidecar 'envoi'"):
+        Pod.start_sidecar(object.__new__(Pod), "envoi")
+
+
+@pytest.mark.parametrize("make_flow", [from_client, from_pod])
+def test_invalid_family_is_rejected(make_flow: Any) -> None:
+    with pytest.raises(UsageError, match="invalid argument family='ipv6'"):
+        make_flow(family="ipv6")
