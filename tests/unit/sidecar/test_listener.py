@@ -100,5 +100,5 @@ def test_port_in_use_is_reported_without_errno(fake_listeners, monkeypatch, caps
     fake_listeners((4, 15007))
     monkeypatch.setattr(program, "_fit_open_file_limit", lambda _: settings())
     monkeypatch.setattr(program, "_drop_root_and_listen", open_listeners)
-    assert program.main([]) == program.EXIT_FAILED
+    assert program.main([settings().to_json()]) == program.EXIT_FAILED
     assert capsys.readouterr().err.startswith("sidecar: cannot listen on IPv4 port 15007")
