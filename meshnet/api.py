@@ -13,7 +13,7 @@ from pathlib import Path
 
 from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
 from meshnet.model.cidr import parse_address
-from meshnet.model.errors import BusyError, UnsupportedError, UsageError
+from meshnet.model.errors import BusyError, ToolError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
+_FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"
 
 
 def load(file: File) -> Spec:
@@ -384,7 +385,7 @@ def watch(
     if set("{};\n\"'\\#") & set(nft_filter):
         raise UsageError(
             f"invalid filter {nft_filter!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
-            hint="use a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))",
+            hint=_FILTER_HINT,
         )
     return _watch_packets(nft_filter, family, netns, pid)
 
@@ -395,9 +396,17 @@ def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int 
 
     with _open_for_tracing(netns, pid) as namespace:
         loaded_rules, active_rules = _read_namespace(namespace, for_tracing=True)
-        yield from watch_packets(
-            namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family)
-        )
+        try:
+            yield from watch_packets(
+                namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family)
+            )
+        except ToolError as error:
+            # nft quotes the line that failed. "Could not process rule" means that it parsed, but the kernel refused it.
+            if nft_filter and nft_filter in error.detail and "Could not process rule" not in error.detail:
+                raise UsageError(
+                    f"invalid filter {nft_filter!r}: nft rejected it", hint=_FILTER_HINT, detail=error.detail
+                ) from error
+            raise
 
 
 def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[str, str]:

@@ -6,7 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
-from meshnet.cli.options import spec_argument
+from meshnet.cli.options import PORT, spec_argument
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,14 +27,14 @@ PATCH_INSTRUCTIONS = (
     "--http",
     "http",
     multiple=True,
-    type=click.IntRange(1, 65535),
+    type=PORT,
     help="Declare an application port that serves HTTP. Can be repeated.",
 )
 @click.option(
     "--tcp",
     "tcp",
     multiple=True,
-    type=click.IntRange(1, 65535),
+    type=PORT,
     help="Declare an application port that serves plain TCP. Can be repeated.",
 )
 @click.option(

@@ -60,9 +60,17 @@ class Groups(click.ParamType[tuple[int, ...]]):
         )
 
 
+class NamedRange(click.IntRange):
+    """An integer range that help and error messages call by a name, such as "port"."""
+
+    def __init__(self, name: str, minimum: int, maximum: int) -> None:
+        super().__init__(minimum, maximum)
+        self.name = name
+
+
 SECONDS = Seconds()
-PORT = click.IntRange(1, 65535)
-ID = click.IntRange(0, 4294967294)
+PORT = NamedRange("port", 1, 65535)
+ID = NamedRange("ID", 0, 4294967294)
 
 
 def with_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
@@ -128,7 +136,7 @@ netns_options = with_options(
         help="Network namespace, as a name from `ip netns` or a path.  [default: the current namespace]",
     ),
     click.option(
-        "--pid", type=click.IntRange(1, 4194304), help="Use the network namespace of this process.", metavar="PID"
+        "--pid", type=NamedRange("PID", 1, 4194304), help="Use the network namespace of this process.", metavar="PID"
     ),
 )
 
@@ -142,7 +150,9 @@ packet_options = with_options(
         "--dst", metavar="ADDRESS", help="Destination address.  [default: the pod for --in, a remote server for --out]"
     ),
     click.option(
-        "--dport", type=click.IntRange(0, 65535), help="Destination port, or ICMP type.  [default: 80, or echo request]"
+        "--dport",
+        type=NamedRange("port", 0, 65535),
+        help="Destination port, or ICMP type.  [default: 80, or echo request]",
     ),
     click.option("--sport", type=PORT, help="Source port.  [default: 40000; random for trace]"),
     click.option(

@@ -90,8 +90,10 @@ class Comparison:
         return self.equal
 
     def __str__(self) -> str:
-        lines = []
+        lines: list[str] = []
         for result in self.families:
+            if lines and not self.equal:
+                lines.append("")
             difference = result.difference
             if difference is None:
                 lines.append(f"IPv{result.family}: the same for every packet ({result.packet_classes} cases checked)")

@@ -206,7 +206,7 @@ def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodS
     best = traces[best_localnet]
     notes = [*_notes(loaded_rules, packet.family), sidecar_note]
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
-        notes.append(f"with route_localnet={int(best_localnet)} the result is {best.disposition}: {best.summary}")
+        notes.append(f"with route_localnet={int(best_localnet)}, {best.summary} (the result is {best.disposition})")
     steps = tuple(describe_trace(step.trace, loaded_rules, step.title) for step in worst.steps)
     app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
     return Explanation(

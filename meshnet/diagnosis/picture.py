@@ -23,6 +23,7 @@ WIDTH, MARGIN, PADDING, ARROW_LENGTH = 480, 12, 10, 20
 FONT_SIZE, CHARACTER_WIDTH, LINE_HEIGHT = 13, 7.9, 18
 FONT = "ui-monospace, 'DejaVu Sans Mono', Menlo, Consolas, monospace"
 BLACK, GREY, RED, GREEN = "#1d2129", "#646a75", "#c22d2d", "#1f7a45"
+STEPS_AFTER_SYN = 2  # the SYN-ACK and the ACK
 
 
 class _Canvas:
@@ -71,9 +72,11 @@ def draw_explanation(explanation: Explanation) -> str:
     canvas = _Canvas()
     canvas.add_text(explanation.headline(), colour, bold=True)
     canvas.add_text(f"packet: {explanation.flow}", BLACK)
+    deciding_step = len(explanation.steps)  # the simulation stops at the first failure
+    if explanation.result == "loop" and deciding_step > STEPS_AFTER_SYN:
+        deciding_step -= STEPS_AFTER_SYN  # a loop is detected only after the redirected connection's handshake
     for number, step in enumerate(explanation.steps, 1):
-        # The simulation stops at the first failure, so only the last step can have failed.
-        step_colour = colour if number == len(explanation.steps) else BLACK
+        step_colour = colour if number == deciding_step else BLACK
         canvas.y += LINE_HEIGHT
         if step.title:
             canvas.add_text(f"{number}. {step.title}", step_colour, bold=True)

@@ -175,7 +175,7 @@ class _Conversation:
         self._record_step(f"the server at {self._format_endpoint(destination, port)} replies", reply_result)
         if reply_result.sock is not client.sock:
             raise ConversationEnded(
-                f"the reply from the server never reaches {client.name}: it {reply_result.reason}", "lost-reply"
+                f"the reply from the server never reaches {client.name}. It {reply_result.reason}", "lost-reply"
             )
         return leg
 
@@ -193,7 +193,7 @@ class _Conversation:
         reaches_client = leaves_pod if client_is_remote else result.sock is client.sock
         if not reaches_client:
             raise ConversationEnded(
-                f"the reply from {leg.server_name} never reaches {client.name}: it {result.reason}", "lost-reply"
+                f"the reply from {leg.server_name} never reaches {client.name}. It {result.reason}", "lost-reply"
             )
         if not client_is_remote:
             return
@@ -270,7 +270,7 @@ class _Conversation:
             )
         self._attempts.append(attempt)
         sock = Sock(
-            "the sidecar",
+            "sidecar",
             self._family,
             protocol,
             source,

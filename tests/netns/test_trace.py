@@ -245,6 +245,7 @@ def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None
         (("--in", "--dst", POD[4]), "requires --peer"),
         (("--filter", "tcp dport 80"), "--filter requires --follow"),
         (("--follow", "--filter", "tcp dport 80; drop"), "invalid filter"),
+        (("--follow", "--filter", "port 80"), "--filter takes a plain nft match"),
         (("--proto", "icmp"), "first packet of a TCP or UDP connection"),
     ],
 )

@@ -108,3 +108,7 @@ def test_ipsets_are_compared_with_nftables_sets(run_cli: Any, tmp_path: Path) ->
     assert run_cli("compare", spec, write_file(tmp_path, "long.nft", table))[0] == 0
     assert run_cli("compare", spec, write_file(tmp_path, "less.nft", table.replace("20100, ", "")))[0] == 1
     assert run_cli("doctor", spec)[0] == run_cli("doctor", spec, "--backend", "nftables")[0] == 0
+
+
+def test_blank_line_separates_families_that_differ(run_cli: Any) -> None:
+    assert "\n\nIPv6: " in run_cli("compare", "docs/examples/minimal.yaml", "docs/examples/selected.yaml")[1]

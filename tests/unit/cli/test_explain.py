@@ -6,6 +6,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from meshnet.diagnosis.picture import RED
 from tests import conformance
 from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.simulate.pods import table
@@ -384,3 +385,16 @@ def test_scenario_with_an_invalid_client_address(run_cli: Any, tmp_path: Path, c
     path = tmp_path / "cases.json"
     path.write_text(json.dumps({"topology": {"client": client, "pod": "10.9.0.10/24"}, "cases": []}))
     assert run_cli("explain", "--scenario", str(path))[0] == 2
+
+
+@pytest.mark.parametrize(("option", "name"), [("--dport", "port"), ("--sport", "port"), ("--uid", "ID")])
+def test_invalid_number_names_the_expected_value(run_cli: Any, option: str, name: str) -> None:
+    assert f"'http' is not a valid {name}." in run_cli("explain", option, "http")[2]
+
+
+def test_redirect_loop_wording_and_red_step(run_cli: Any, tmp_path: Path) -> None:
+    picture = tmp_path / "loop.svg"
+    _, out, err = run_cli("explain", "--rules", "docs/scenario/marked.rules", "--conversation", "--svg", str(picture))
+    assert "(the sidecar)" not in out
+    assert "with route_localnet=0, the reply" in err
+    assert f'fill="{RED}" font-weight="bold">4. the sidecar' in picture.read_text()

@@ -45,7 +45,7 @@ def test_lost_reply_names_the_outgoing_interface() -> None:
         pod(table("nat", REDIRECT_INBOUND), pod_host=HOST), inbound_flow(), PRESERVES_SOURCE
     )
     assert (conversation.disposition, conversation.app_sees) == ("lost-reply", None)
-    assert conversation.summary == "the reply from the application never reaches the sidecar: it leaves via eth0"
+    assert conversation.summary == "the reply from the application never reaches the sidecar. It leaves via eth0"
 
 
 def test_restoring_the_mark_returns_replies_to_the_sidecar() -> None:
