@@ -140,7 +140,7 @@ class Draft:
         from meshnet.rules.extensions.conntrack import in_state
 
         family = None if len(without_redirect) == len(self.families) else without_redirect[0]  # None means all
-        # Matching on the conntrack state is what makes this rule depend on conntrack.
+        # The state match exists only to make the kernel keep conntrack on.
         rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), origin="families", family=family)
         output_rules = chains.get(("nat", OUTPUT_CHAIN), [])
         return {**chains, ("nat", OUTPUT_CHAIN): [*output_rules, rule]}

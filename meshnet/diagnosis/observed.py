@@ -204,7 +204,10 @@ class ObservedPod:
         return self.trace_outbound(family, process.uid, process.gid, process.groups, mark)
 
     def interceptions(self, family: Family) -> tuple[Interception, ...]:
-        """Return one intercepted sample connection per proxy port, direction and interface."""
+        """Return examples of connections that the rules intercept, found by simulating traffic.
+
+        There is one inbound example for each pair of interface and proxy port, and at most one outbound example.
+        """
         return self._interceptions[family]
 
     @cached_property

@@ -35,6 +35,10 @@ RULE_PRIORITY = 32765
 """The default priority of ``ip rule add``, just before the rule for the main table."""
 
 HINT = "see docs/guides/explain.md for the format of a scenario file"
+TOPOLOGY_FORMAT = 'client as "IP", pod as "IP/PREFIX", policy_routing as an ip rule command, and cases as a list'
+CASE_FORMAT = (
+    'proxy.dials as "IP:PORT", proxy.bind as "IP" or null, measured as a list, and numeric ids, ports and mark'
+)
 
 
 @value
@@ -208,7 +212,10 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
     except InvalidValue as error:
         raise UsageError(f"{file_name}: {location}: {error}", hint=HINT) from error
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise UsageError(f"{file_name}: {location}: a field has the wrong type or format", hint=HINT) from error
+        expected = TOPOLOGY_FORMAT if location == "topology" else CASE_FORMAT
+        raise UsageError(
+            f"{file_name}: {location}: a field has the wrong type or format (expected {expected})", hint=HINT
+        ) from error
     return tuple(cases)
 
 

@@ -120,7 +120,7 @@ def _mark_unsupported_variants(states: dict[tuple[Family, Variant], VariantState
         installed = {key: state for key, state in states.items() if state.variant == variant and state.installed}
         if not installed:
             continue
-        # iptables-save only ran, producing text or an error, if the kernel has tables for this variant.
+        # iptables-save is skipped when the kernel has no tables, so any output or error means that tables exist.
         kernel_has_tables = any(state.text or state.problem for state in installed.values())
         if kernel_has_tables:  # so the modules are already loaded
             return

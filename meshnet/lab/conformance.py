@@ -1,4 +1,7 @@
-"""Build lab scenarios from the conformance files: 20 historical rule sets, and the outcomes measured with them.
+"""Build lab scenarios that check the lab's results against reference measurements.
+
+The reference data (the "conformance files") has 20 rule sets from past attempts to preserve the client's address
+through a sidecar. For each rule set, it records the address that the application saw.
 
 Each scenario connects to the pod twice: once from the client, and once from the pod itself. The outcome is ``loop``
 if either connection causes a redirect loop. See docs/guides/lab.md for details.

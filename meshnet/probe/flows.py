@@ -191,8 +191,8 @@ class FlowGenerator:
             from_excluded_user = replace(to_outside, uid=exclusion.uids[-1].last)
             ports = (self.unlisted_port,) if exclusion.ports == "*" else boundary_ports(exclusion.ports)
             for port in ports:
-                yield f"outbound: excluded users {index}, port {port}", replace(from_excluded_user, port=port)
-            yield f"outbound: excluded users {index}, unlisted port", from_excluded_user
+                yield f"outbound: excludeUsers entry {index}, port {port}", replace(from_excluded_user, port=port)
+            yield f"outbound: excludeUsers entry {index}, unlisted port", from_excluded_user
         if outbound.groups != "*":
             for group in sample(outbound.groups):
                 yield f"outbound: listed group {group}", replace(to_outside, gid=group)
@@ -253,7 +253,7 @@ class FlowGenerator:
                     yield f"DNS over {transport}: sidecar {name}", replace(query, **identity)
                 for index, entry in enumerate(sample(self.spec.outbound.exclude_users)):
                     excluded_query = replace(query, uid=entry.uids[0].first)
-                    yield f"DNS over {transport}: excluded users {index}", excluded_query
+                    yield f"DNS over {transport}: excludeUsers entry {index}", excluded_query
             unlisted_query = self._dns_query(self.layout.main.remote_address[self.family], transport)
             yield f"DNS over {transport}: another resolver", unlisted_query
 

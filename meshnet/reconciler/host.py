@@ -158,7 +158,7 @@ class KernelAccess:
                 return ipsets.begin_restore(step.text)
             case "ipset destroy":
                 return deferred_task(lambda: self._destroy_sets(step.names))
-            case "drop":
+            case "drop":  # deletes whole tables; unrelated to the DROP verdict
                 return deferred_task(lambda: self._delete_tables(step))
             case _:
                 assert_never(step.tool)

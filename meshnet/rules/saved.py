@@ -1,7 +1,9 @@
 """Split the output of ``iptables-save -c`` into tables, chains and rules, without interpreting the rules.
 
 The input is untrusted: comments and the names of chains, interfaces and sets can contain any bytes, including line
-breaks. A line therefore counts as a rule only if it starts with counters, and a comment runs to its closing quote.
+breaks. A line therefore counts as a rule only if it starts with counters.
+
+A quoted comment can span several lines, and ends at its closing quote.
 Any other line inside a table is a stray line, and is appended to the previous rule. Parsing never fails.
 """
 

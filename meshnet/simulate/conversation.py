@@ -188,7 +188,7 @@ class _Conversation:
         result = self._pod.send(Packet(*header, flags, sock.mark), sock)
         self._record_step(step_title, result)
         packet = result.packet
-        leaves_pod = result.end in ("left", "forwarded")
+        leaves_pod = result.end in ("left", "forwarded")  # the outcome: it left the pod, or was forwarded out
         client_is_remote = client.sock is None
         reaches_client = leaves_pod if client_is_remote else result.sock is client.sock
         if not reaches_client:
@@ -265,7 +265,7 @@ class _Conversation:
             description = "the sidecar's own connection" if self._is_from_sidecar(leg) else "the same connection"
             raise ConversationEnded(
                 f"{description} is redirected back to {leg.server_name} "
-                f"(redirect loop detected after {count} connection{'s' if count > 1 else ''})",
+                f"(redirect loop detected after {count} sidecar connection{'s' if count > 1 else ''})",
                 "loop",
             )
         self._attempts.append(attempt)

@@ -249,7 +249,7 @@ def _check_loopback_ports(spec: Spec) -> Iterator[Conflict]:
     for index, intercepted_range in enumerate(spec.outbound.loopback_ports):
         for path, proxy_port in proxy_ports.items():
             if proxy_port is not None and _ports_overlap(intercepted_range, proxy_port):
-                message = f"{intercepted_range} overlaps {path}, so the proxy would connect to itself"
+                message = f"{intercepted_range} overlaps {proxy_port} ({path}), so the proxy would connect to itself"
                 involved = ("outbound.loopbackPorts", path)
                 yield Conflict(
                     f"outbound.loopbackPorts[{index}]",

@@ -44,9 +44,11 @@ class Owner(Match):
         # No option changes this, so self.ownerless must agree with it.
         iptables_matches_ownerless = self.negated and not self.groups
         if self.ownerless != iptables_matches_ownerless:
+            required, actual = ("match", "skip") if self.ownerless else ("skip", "match")
             raise UnsupportedError(
                 f"cannot convert this {self.field} match to iptables: "
-                "-m owner treats packets without a socket owner differently"
+                f"it must {required} packets that have no socket owner, but -m owner would {actual} them. "
+                "Use the nftables backend"
             )
         option = f"-m owner {iptables_negation(self.negated)}--{self.field}-owner"
         groups = " --suppl-groups" if self.groups else ""

@@ -85,11 +85,11 @@ def test_networks_and_users_have_probes() -> None:
         "network br0: inside 172.17.0.0/16": "inbound-proxy",
         "network br0: DNS over udp inside 172.17.0.0/16": "dns-proxy",
         "network br0: DNS over tcp inside 172.17.0.0/16": "inbound-proxy",
-        "outbound: excluded users 0, port 443": "direct",
-        "outbound: excluded users 0, unlisted port": "outbound-proxy",
-        "outbound: excluded users 1, port 80": "direct",
-        "DNS over udp: excluded users 0": "dns-proxy",
-        "DNS over udp: excluded users 1": "direct",
+        "outbound: excludeUsers entry 0, port 443": "direct",
+        "outbound: excludeUsers entry 0, unlisted port": "outbound-proxy",
+        "outbound: excludeUsers entry 1, port 80": "direct",
+        "DNS over udp: excludeUsers entry 0": "dns-proxy",
+        "DNS over udp: excludeUsers entry 1": "direct",
     }
     assert {name: probes.get(name) for name in expected} == expected
 

@@ -94,7 +94,8 @@ NO_IDENTITY = "sidecar: {uids: [], gids: []}\n"
         ),
         (
             "outbound: {loopbackPorts: [80, 15000-15009]}\ninbound: {mode: none}\n",
-            "3: outbound.loopbackPorts[1]: 15000-15009 overlaps outbound.port, so the proxy would connect to itself: "
+            "3: outbound.loopbackPorts[1]: 15000-15009 overlaps 15001 (outbound.port), "
+            "so the proxy would connect to itself: "
             "remove 15001 from outbound.loopbackPorts",
         ),
         (
