@@ -43,8 +43,10 @@ REQUEST_PATTERN = re.compile(r"Received connection request from /?\[?([0-9a-f.:]
 def run_ensemble(testbed: Testbed) -> str:
     """Start the members and return the outcome.
 
-    The outcome is the string "no quorum" if the election fails, and "each other" if the members see each other's real
-    addresses. Otherwise it lists the wrong addresses that they see.
+    Returns:
+        ``"no quorum"``: The election failed.
+        ``"each other"``: Every member sees the real addresses of its peers.
+        A comma-separated list of addresses: The members see these instead of the real ones.
     """
     children = {pod: _start_member(testbed, number, pod) for number, pod in enumerate(testbed.pods, start=1)}
     for pod, child in children.items():

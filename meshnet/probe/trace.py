@@ -282,7 +282,7 @@ def _find_peer_interface(namespace: Namespace, flow: Flow, peer: Namespace) -> s
         if address.is_global and not address.on_loopback and address.subnet in pod_subnets:
             return address.link
     raise UsageError(
-        f"peer namespace {peer.ref} has no interface on the same subnet as the pod's {flow.interface}",
+        f"the peer ({peer.ref}) does not share a subnet with the pod's {flow.interface}",
         hint="set --iface to the pod interface that is connected to the peer",
     )
 

@@ -95,7 +95,7 @@ def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseExcept
             hint="run `meshnet diff` to see the current state, then run apply or remove again",
             detail="\n".join([*cause_lines, "the rollback also failed:", *rollback_error.lines()]),
         )
-        error.outcome = " and could not be rolled back"
+        error.outcome = " and could not be rolled back"  # appended to the message
         raise error from cause
     if isinstance(cause, MeshnetError):
         cause.outcome = "; all changes were rolled back" + (f", but {' and '.join(losses)} were lost" if losses else "")

@@ -36,7 +36,7 @@ class Settings:
         connect_to: Where inbound connections go: their ``original`` destination, or the same port on ``loopback``.
         loopback_ports: The only ports that may be forwarded to loopback. Other localhost services must stay private.
         guests: Also accept outbound connections from guests (VMs or nested containers).
-        client_address: The mode for finding the client's address: from the ``connection`` or a load balancer's header.
+        client_address: Where to get the client's address: ``connection``, ``proxy-protocol`` or ``x-forwarded-for``.
         trusted_peers: The load balancers that may report a client address.
         max_connections: Limit on open connections per direction.
         max_per_client: Limit on open inbound connections per client.

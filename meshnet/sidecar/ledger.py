@@ -20,7 +20,7 @@ class Ledger:
         self.accepted: dict[Direction, int] = {"inbound": 0, "outbound": 0}
         # Each counter is a number of connections.
         self.loops_refused = 0
-        self.direct_refused = 0  # addressed to the proxy's own port, or sent to loopback by a remote client
+        self.direct_refused = 0  # tried to reach the proxy itself, or a localhost-only service from outside the pod
         self.limit_refused = 0  # over the connection limit
         self.headers_refused = 0  # invalid or late PROXY protocol or X-Forwarded-For header
         self.without_client_address = 0  # the load balancer reported no client address

@@ -115,7 +115,9 @@ def egress_interfaces(left: Side, right: Side) -> list[str]:
 
 
 class Exploration:
-    """An exhaustive comparison for one direction, with the default route pointing to one interface.
+    """An exhaustive comparison of two rule sets, for either inbound or outbound traffic.
+
+    Rules can match on the outgoing interface, so ``egress_interface`` selects which one the default route uses.
 
     Each rule set is simulated twice. A WatchedPod runs an optimised copy of the rules to search for differences.
     A plain Pod runs the original rules to produce the traces that the user sees.

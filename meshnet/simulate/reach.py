@@ -4,7 +4,7 @@
 2. Disable the terminal rules (ACCEPT, RETURN, REDIRECT and so on) that might be blockers, and simulate again.
 
 A disabled rule still matches but lets the packet continue. If a packet now gets to the unreachable rule, the first
-disabled rule that it matched is a blocker. Each matched rule is recorded as a hop in the packet's path.
+disabled rule that it matched is a blocker. It is looked up in the packet's hops (the list of rules that it matched).
 """
 
 from __future__ import annotations

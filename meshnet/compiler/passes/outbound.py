@@ -64,9 +64,9 @@ def add_loopback_rules(draft: Draft) -> None:
                 )
     cidrs_by_family = draft.group_by_family(intercepted_loopback_cidrs(draft.spec))
     if any(family == 4 for family, _ in cidrs_by_family):
-        # Exclude outbound.loopbackCidr (127.0.0.1 by default), even if outbound.cidrs covers it.
-        to_loopback_cidr: list[Match] = [destination((outbound.loopback_cidr,))]
-        draft.add(chain, "out.loopback.application", to_loopback_cidr, Return(), "outbound.loopbackCidr", family=4)
+        # One range is exempt from the redirects below: outbound.loopbackCidr (127.0.0.1 by default).
+        to_exempt_cidr: list[Match] = [destination((outbound.loopback_cidr,))]
+        draft.add(chain, "out.loopback.application", to_exempt_cidr, Return(), "outbound.loopbackCidr", family=4)
     for family, cidrs in cidrs_by_family:
         for id_suffix, transport, redirect in _redirect_targets(draft):
             matches: list[Match] = [destination(cidrs), TO_LOOPBACK_INTERFACE, transport]

@@ -151,7 +151,7 @@ def _build_outbound(reader: _OptionReader) -> Outbound:
 def drop_ineffective_cidrs(outbound: Outbound) -> Outbound:
     """Return ``outbound`` without the ``cidrs`` that are never intercepted: excluded CIDRs and loopback addresses.
 
-    Istio tolerates such entries, but they fail validation in the meshnet profile.
+    Istio tolerates such entries, but a spec with ``profile: meshnet`` is invalid if it contains them.
     """
     if outbound.cidrs == "*":
         return outbound
