@@ -186,7 +186,7 @@ def test_meshnet_profile() -> None:
         ),
         (
             {"r": "254"},
-            "--istio-inbound-tproxy-route-table (-r, ISTIO_INBOUND_TPROXY_ROUTE_TABLE): table 254 is the kernel's",
+            "--istio-inbound-tproxy-route-table (-r, ISTIO_INBOUND_TPROXY_ROUTE_TABLE): 254 is reserved",
         ),
         ({"k": "lo"}, "--kube-virt-interfaces (-k, KUBE_VIRT_INTERFACES): name matches the loopback interface (lo): "),
         (
