@@ -1,9 +1,14 @@
-"""Lay out tables and paragraphs so that they fit the terminal."""
+"""Lay out tables and paragraphs so that they fit the terminal.
+
+Control characters are escaped, because the text can include chain names and rules from a pod.
+"""
 
 from __future__ import annotations
 
 import textwrap
 from contextvars import ContextVar
+
+from meshnet.model.text import printable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,6 +28,7 @@ def wrap(text: str, width: int) -> list[str]:
 
 def paragraph(text: str, prefix: str = "") -> str:
     """Return ``prefix`` followed by the wrapped text. Continuation lines are indented to the end of the prefix."""
+    text = printable(text, max_length=len(text))
     width = line_width.get()
     lines = [text] if width is None else wrap(text, max(width - len(prefix), MIN_COLUMN_WIDTH))
     return prefix + ("\n" + " " * len(prefix)).join(lines)
@@ -30,7 +36,7 @@ def paragraph(text: str, prefix: str = "") -> str:
 
 def table(header: Sequence[str], rows: Iterable[Sequence[object]], indent: str = "") -> str:
     """Return rows as aligned columns, wrapping the cells if the table is too wide. ``header`` may be empty."""
-    text_rows = [[str(cell) for cell in row] for row in (header, *rows) if row]
+    text_rows = [[printable(cell, max_length=len(cell)) for cell in map(str, row)] for row in (header, *rows) if row]
     widths = _column_widths(list(zip(*text_rows, strict=True)), len(indent))
     lines = []
     for row in text_rows:

@@ -8,7 +8,7 @@ from meshnet.kernel import links
 from meshnet.kernel.tracing import Tracer
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
-from meshnet.model.layout import table
+from meshnet.model.layout import paragraph, table
 from meshnet.model.value import value
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.reject import Reject
@@ -100,7 +100,8 @@ class TraceResult:
         listener_line = f"\naccepted by {self.listener}" if self.listener else ""
         if self.refused_port:
             listener_line = f"\nNOTHING LISTENS on port {self.refused_port}: the connection fails (see meshnet doctor)"
-        return f"{self.flow}\n\n{rule_table}\n\npredicted {self.result}: {self.prediction}\n{verdict}{listener_line}"
+        prediction = paragraph(f"predicted {self.result}: {self.prediction}")
+        return f"{self.flow}\n\n{rule_table}\n\n{prediction}\n{verdict}{listener_line}"
 
     def _rows(self) -> Iterator[tuple[MatchedRule | None, MatchedRule | None]]:
         """Yield aligned (predicted, real) pairs. One side is None if a rule appears in only one of the paths."""
@@ -137,7 +138,7 @@ class LivePacket:
 
     def __str__(self) -> str:
         clock = time.strftime("%H:%M:%S", time.localtime(self.time)) + f".{int(self.time * 1000) % 1000:03}"
-        heading = f"{clock}  {self.source} > {self.destination}  {self.result}"
+        heading = paragraph(f"{clock}  {self.source} > {self.destination}  {self.result}")
         rows = [
             (f"  {matched}", "?" if matched.mark is None else f"{matched.mark:#x}", matched.rule)
             for matched in self.rules

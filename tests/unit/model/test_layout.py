@@ -47,3 +47,7 @@ def test_a_tiny_terminal_loses_no_text():
 def test_a_paragraph_continues_below_its_prefix():
     with terminal(14):
         assert paragraph("one two three", "fix: ") == "fix: one two\n     three"
+
+
+def test_control_characters_are_escaped():
+    assert table((), [("A\x1b[2J",)]) == paragraph("A\x1b[2J") == "A\\x1b[2J"
