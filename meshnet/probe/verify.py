@@ -51,6 +51,9 @@ Conntrack entries last two minutes (nf_conntrack_tcp_timeout_time_wait). A run t
 inherit the previous run's NAT. At this rate, the range takes more than two minutes to wrap around.
 """
 
+CAPTURE_BUFFER_BYTES = 4 * 1024 * 1024
+"""All probes are sent before any frame is read, and the default buffer holds only about 250 frames."""
+
 ETH_P_ALL = 3
 
 
@@ -217,6 +220,7 @@ class ProbeRun:
                 raw_socket = socket.socket(
                     socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(ETH_P_ALL)
                 )
+                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CAPTURE_BUFFER_BYTES)
                 raw_socket.bind((veth.peer_interface, ETH_P_ALL))
                 self._veth_by_socket[raw_socket] = veth
                 self._selector.register(raw_socket, selectors.EVENT_READ, self._on_frame)
