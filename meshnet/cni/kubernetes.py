@@ -10,6 +10,7 @@ import os
 import time
 
 from meshnet.cni.protocol import NOT_AVAILABLE, TRY_LATER
+from meshnet.kernel import libc
 from meshnet.kernel.run import DEFAULT_TIMEOUT, start_fork
 from meshnet.model.errors import ApiError, CniError, DeadlineExceeded
 from meshnet.model.value import value
@@ -346,7 +347,7 @@ def _tls_context(credentials: Credentials) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_NONE
     if credentials.certificate:
         # ssl loads keys only from files. An in-memory file keeps the private key off the disk.
-        fd = os.memfd_create("meshnet-credential")
+        fd = libc.memfd_create("meshnet-credential")
         try:
             os.write(fd, f"{credentials.certificate}\n{credentials.key}".encode())
             context.load_cert_chain(f"/proc/self/fd/{fd}")

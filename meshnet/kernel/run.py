@@ -13,6 +13,7 @@ import select
 import sys
 import time
 
+from meshnet.kernel import libc
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.value import value
 
@@ -178,7 +179,7 @@ class ChildProcess:
                 stdin_fd, _, _ = self._streams
                 _write_text(stdin_fd, text)
                 self._pid = spawn(self._streams)
-                self._pidfd = posix.pidfd_open(self._pid)
+                self._pidfd = libc.pidfd_open(self._pid)
         except ProcessLookupError as error:  # the child has already exited and been reaped
             self._pid = 0
             self.stop()
@@ -304,7 +305,7 @@ def _is_executable_file(path: str) -> bool:
 
 def _create_memfd(name: str) -> int:
     """Create a memfd whose descriptor is above the standard streams (0 to 2)."""
-    fd = posix.memfd_create(f"meshnet-{name}")
+    fd = libc.memfd_create(f"meshnet-{name}")
     if fd > 2:
         return fd
     # Some daemons start meshnet with its standard streams closed. A memfd numbered 0, 1 or 2 could be overwritten

@@ -8,7 +8,7 @@ from __future__ import annotations
 import _struct as struct
 import posix
 
-from meshnet.kernel import netns, nft_table
+from meshnet.kernel import libc, netns, nft_table
 from meshnet.kernel.netlink import NETFILTER, PROTOCOL_FAMILY, Netlink, attribute, nfgenmsg, text_attribute
 from meshnet.kernel.run import run, start
 from meshnet.kernel.tasks import deferred_task, process_task, run_task
@@ -148,7 +148,7 @@ class Xtables:
         timeout = LOCK_TIMEOUT_SECONDS + 30.0
         if netns.in_initial_namespace():
             return start(argv, text=text, timeout=timeout)
-        lock = posix.memfd_create("meshnet-xtables-lock")
+        lock = libc.memfd_create("meshnet-xtables-lock")
         try:
             env = {"XTABLES_LOCKFILE": f"/proc/self/fd/{lock}"}
             return start(argv, text=text, timeout=timeout, env=env, keep_fds=(lock,))

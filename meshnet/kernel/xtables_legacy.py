@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from meshnet.kernel import netns
+from meshnet.kernel import libc, netns
 from meshnet.kernel.locks import acquire_lock
 from meshnet.kernel.run import DEFAULT_TIMEOUT, pip_install_hint, start_fork
 from meshnet.kernel.tasks import deferred_task, process_task
@@ -119,7 +119,7 @@ def _child_main(operation: Callable[[], str], result_fd: int, stderr_fd: int) ->
     """
     code, output = EXIT_CRASHED, ""
     try:
-        os.dup2(os.memfd_create("meshnet-printed"), 1)
+        os.dup2(libc.memfd_create("meshnet-printed"), 1)
         os.dup2(stderr_fd, 2)
         output = operation()
         code = 0

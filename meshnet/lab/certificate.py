@@ -9,6 +9,7 @@ import os
 import ssl
 from functools import cache
 
+from meshnet.kernel import libc
 from meshnet.kernel.run import run
 from meshnet.lab.installed import openssl_binary
 from meshnet.model.errors import ToolError
@@ -55,7 +56,7 @@ def client_context(*, with_certificate: bool) -> ssl.SSLContext:
     context.check_hostname = False
     if not with_certificate:
         return context
-    fd = os.memfd_create("certificate")  # the ssl module can load keys only from files
+    fd = libc.memfd_create("certificate")  # the ssl module can load keys only from files
     try:
         os.write(fd, certificate().encode())
         context.load_cert_chain(f"/proc/self/fd/{fd}")

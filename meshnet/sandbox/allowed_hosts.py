@@ -11,6 +11,8 @@ import sys
 
 import pytest
 
+from meshnet.kernel import libc
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, NoReturn
@@ -88,7 +90,7 @@ def _allow_only(hosts: Any) -> AccessRules:
 
 def _run_in_sandbox(function: pytest.Function, rules: AccessRules) -> tuple[dict[str, str], list[str]]:
     """Run a test in a sandbox. Return its outcome and the ``host:port`` of each refused destination."""
-    outcome_fd, refusals_fd = (os.memfd_create(name) for name in ("outcome", "refusals"))
+    outcome_fd, refusals_fd = (libc.memfd_create(name) for name in ("outcome", "refusals"))
     sys.stdout.flush()
     sys.stderr.flush()
     pid = os.fork()

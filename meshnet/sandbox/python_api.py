@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 
+from meshnet.kernel import libc
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 from meshnet.sandbox.error_json import error_from_json
@@ -73,7 +74,7 @@ def run(
         "ca_file": ca,
         "user": user,
     }
-    log_fd, error_fd = os.memfd_create("connections"), os.memfd_create("failure")
+    log_fd, error_fd = libc.memfd_create("connections"), os.memfd_create("failure")
     options = {
         "allow": None if allow is None else _as_list(allow),
         "deny": _as_list(deny),

@@ -11,6 +11,7 @@ import socket
 import sys
 from importlib import import_module
 
+from meshnet.kernel import libc
 from meshnet.kernel.run import SignalsBlocked
 from meshnet.kernel.sockets import processes_in, socket_namespace
 from meshnet.model import errors
@@ -208,11 +209,11 @@ def _lock_down_imports() -> None:
 
 def _forward_signals(pid: int) -> None:
     """Forward signals to the child. Ignore SIGINT and SIGQUIT, which the child gets directly from the terminal."""
-    pidfd = os.pidfd_open(pid)  # unlike a pid, a pidfd cannot be reused by another process
+    pidfd = libc.pidfd_open(pid)  # unlike a pid, a pidfd cannot be reused by another process
 
     def forward(signum: int, _: object) -> None:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(pidfd, signum)
+            libc.pidfd_send_signal(pidfd, signum)
 
     for signum in (signal.SIGINT, signal.SIGQUIT):
         signal.signal(signum, signal.SIG_IGN)
@@ -227,7 +228,7 @@ def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
     async def serve_and_wait() -> None:
         loop = asyncio.get_running_loop()
         exited = asyncio.Event()
-        pidfd = os.pidfd_open(pid)
+        pidfd = libc.pidfd_open(pid)
         loop.add_reader(pidfd, exited.set)
         serve_task = loop.create_task(serve(sockets))
         exit_task = loop.create_task(exited.wait())

@@ -12,6 +12,7 @@ import select
 import signal
 import time
 
+from meshnet.kernel import libc
 from meshnet.kernel.sockets import listening_sockets
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.ports import PortRange
@@ -116,7 +117,7 @@ def wait_for_listener(pid: int, namespace: Namespace, program: str) -> int:
     Raises ToolError, naming ``program``, if process ``pid`` exits first or the wait times out.
     """
     exit_poll = select.poll()
-    pidfd = os.pidfd_open(pid)
+    pidfd = libc.pidfd_open(pid)
     exit_poll.register(pidfd, select.POLLIN)
     started = time.monotonic()
     notice_printed = False
@@ -146,7 +147,7 @@ def wait_for_listener(pid: int, namespace: Namespace, program: str) -> int:
 def stop(pid: int, timeout: float = 5.0) -> None:
     """Stop the proxy with SIGTERM so that it can flush its files, or with SIGKILL after ``timeout`` seconds."""
     with contextlib.suppress(ProcessLookupError, ChildProcessError):
-        pidfd = os.pidfd_open(pid)
+        pidfd = libc.pidfd_open(pid)
         try:
             os.kill(pid, signal.SIGTERM)
             poll = select.poll()

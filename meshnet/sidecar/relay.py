@@ -30,6 +30,7 @@ MAX_CHUNKS_PER_CALL = 4
 MAX_EVENTS = 256
 """Maximum number of sockets to serve before yielding to the event loop."""
 
+TCP_NOTSENT_LOWAT = 25  # some builds of Python lack this constant
 MAX_UNSENT_BYTES = 256 * 1024
 """Limit on the data that the kernel queues for a slow reader. The default is up to 4 MiB (tcp_wmem in tcp(7))."""
 
@@ -209,7 +210,7 @@ def configure_socket(sock: socket.socket) -> None:
     """
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
