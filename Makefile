@@ -1,4 +1,4 @@
-# Each target installs its own dependencies. Run as root on Debian 12 or 13.
+# Each target installs its own dependencies. `demo` and `test` work for any user; most others need root.
 PYTHON := .venv/bin/python
 # Two workers per core, because the tests spend about half their time waiting for the kernel.
 WORKERS ?= $(shell expr 2 \* $$(nproc))

@@ -3,6 +3,7 @@
 #   setup.sh demo   meshnet, iptables, Envoy and scapy: enough for every command except `meshnet lab`
 #   setup.sh lab    also the servers that the lab runs
 #   setup.sh test   also everything that the tests and linters need (the default)
+# Only Python and meshnet itself are required. The demo and the tests do without whatever else can't be installed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,7 +19,7 @@ python=demo extras=probe
 case $stage in
 demo) ;;
 lab) packages+=("${lab[@]}") ;;
-test) packages+=("${lab[@]}" "${test[@]}") python=test extras=probe,libiptc,dev ;;
+test) packages+=("${lab[@]}" "${test[@]}") python=test extras=probe,dev ;;
 *)
     echo "usage: setup.sh [demo|lab|test]" >&2
     exit 2
@@ -67,10 +68,10 @@ install_packages() {
         [[ $installed == *" installed:$package "* ]] || missing+=("$package")
     done
     [ "${#missing[@]}" -gt 0 ] || return 0
-    if [ "$(id -u)" -ne 0 ]; then
-        say "Debian packages are missing. Install them as root, then run this again:"
+    if [ "$(id -u)" -ne 0 ] || [ ! -w /usr/sbin ]; then
+        say "continuing without some Debian packages, which only root can install:"
         say "  apt-get install --no-install-recommends ${missing[*]}"
-        exit 4
+        return 0
     fi
     export DEBIAN_FRONTEND=noninteractive
     say "reading Debian's package lists"
@@ -83,8 +84,50 @@ install_packages() {
         chmod +x "$policy"
     fi
     say "installing Debian packages: ${missing[*]}"
-    quietly apt-get -o DPkg::Lock::Timeout=600 install -y --no-install-recommends "${missing[@]}" ||
-        failed "apt-get could not install the packages"
+    apt_install "${missing[@]}" && return 0
+    tail -n 10 "$log" >&2
+    # One package that this system doesn't offer must not keep out the others.
+    local offered=() absent=()
+    for package in "${missing[@]}"; do
+        if quietly apt-get --simulate install "$package"; then offered+=("$package"); else absent+=("$package"); fi
+    done
+    ((${#offered[@]} && ${#absent[@]})) && apt_install "${offered[@]}" || absent=("${missing[@]}")
+    say "continuing without the packages that apt-get could not install: ${absent[*]}"
+}
+
+apt_install() {
+    quietly apt-get -o DPkg::Lock::Timeout=600 install -y --no-install-recommends "$@"
+}
+
+# Debian's interpreter starts faster than most other builds. Set MESHNET_PYTHON to use a different one.
+find_python() {
+    local candidates=(/usr/bin/python3 python3 python3.{15..11})
+    [ -z "${MESHNET_PYTHON:-}" ] || candidates=("$MESHNET_PYTHON")
+    for interpreter in "${candidates[@]}"; do
+        "$interpreter" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && return 0
+    done
+    say "meshnet needs Python 3.11 or later: install it, or set MESHNET_PYTHON to its path"
+    exit 4
+}
+
+# Without python3-venv, a new environment has no pip. Any user can download and unpack Debian's.
+unpack_pip() (
+    mkdir -p .venv/apt/lists/partial && cd .venv/apt &&
+        apt=(apt-get -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD" -o "APT::Sandbox::User=$(id -un)") &&
+        "${apt[@]}" update && "${apt[@]}" download python3-pip-whl &&
+        dpkg-deb --fsys-tarfile ./*.deb | tar --extract --no-same-owner &&
+        wheel=$(echo usr/share/python-wheels/pip-*.whl) &&
+        ../bin/python "$wheel/pip" install --no-index "$wheel" && rm -rf ../apt
+)
+
+create_venv() {
+    local interpreter
+    find_python
+    say "creating .venv"
+    quietly "$interpreter" -m venv .venv && return 0
+    quietly "$interpreter" -m venv --without-pip .venv || failed "could not create .venv"
+    quietly "$interpreter" -m pip --python .venv/bin/python install pip || quietly unpack_pip ||
+        failed "could not install pip into .venv; install the package python3-venv"
 }
 
 pip_install() {
@@ -92,11 +135,7 @@ pip_install() {
 }
 
 install_python() {
-    # Debian's interpreter starts faster than most other builds. Set MESHNET_PYTHON to use a different one.
-    if [ ! -x .venv/bin/python ]; then
-        say "creating .venv"
-        quietly "${MESHNET_PYTHON:-/usr/bin/python3}" -m venv .venv || failed "could not create .venv"
-    fi
+    [ -x .venv/bin/python ] && [ -e .venv/bin/pip ] || create_venv
     local stamp=.venv/.installed-$python newest
     newest=$(ls -t pyproject.toml scripts/bin/* | head -n 1) # pip copies the launchers
     if [ "$stamp" -nt "$newest" ] || [ .venv/.installed-test -nt "$newest" ]; then
@@ -111,6 +150,18 @@ install_python() {
     touch "$stamp"
 }
 
+# python-iptables is compiled during installation, and loads iptables' libraries.
+install_libiptc() {
+    [ ! -e .venv/.installed-libiptc ] || return 0
+    if command -v gcc >/dev/null && PATH=$PATH:/usr/sbin:/sbin command -v iptables >/dev/null &&
+        pip_install --editable '.[libiptc]'; then
+        touch .venv/.installed-libiptc
+    else
+        say "continuing without python-iptables, which needs gcc, python3-dev and iptables"
+    fi
+}
+
 umask 022 # the lab's servers run as other users and must be able to read .venv
 install_packages
 install_python
+[ "$stage" != test ] || install_libiptc

@@ -1,4 +1,4 @@
-"""Load the shared conformance files from ../shared/conformance, or from $MESHNET_CONFORMANCE if it is set."""
+"""Load other projects' files from $MESHNET_CONFORMANCE. CONTRIBUTING.md says where they come from."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import os
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDER = Path(os.environ.get("MESHNET_CONFORMANCE") or ROOT.parent / "shared" / "conformance")
+FOLDER = Path(os.environ.get("MESHNET_CONFORMANCE") or "/nonexistent")
 
 
 def present() -> bool:
-    return FOLDER.is_dir()
+    """A wrong path counts as present, so that its tests fail instead of being skipped."""
+    return bool(os.environ.get("MESHNET_CONFORMANCE"))
 
 
 def files(directory: str, pattern: str = "*") -> list[Path]:

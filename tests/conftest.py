@@ -7,7 +7,7 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import conformance
+from tests import prerequisites
 from tests.combinations import mark_redundant_combinations
 from tests.sweep import sweep
 
@@ -23,30 +23,20 @@ def pytest_configure(config: pytest.Config) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ:
         # An xdist worker has a second thread, which makes fork() warn. In production, meshnet has only one thread.
         config.addinivalue_line("filterwarnings", "ignore:This process .* is multi-threaded:DeprecationWarning")
-    config.addinivalue_line("markers", "conformance: reads the shared conformance files")
+    config.pluginmanager.register(prerequisites)
 
 
 @pytest.hookimpl(tryfirst=True)  # before ``-m`` is applied
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the long tests. Outside CI, also deselect the conformance tests if their files are missing."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     mark_redundant_combinations(items)
-    if conformance.present() or os.environ.get("CI") == "true":
-        return
-    conformance_tests = [item for item in items if item.get_closest_marker("conformance")]
-    if conformance_tests:
-        config.hook.pytest_deselected(items=conformance_tests)
-        items[:] = [item for item in items if item not in conformance_tests]
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if not conformance.present() and os.environ.get("CI") != "true":
-        reason = f"no conformance files in {conformance.FOLDER}"
-        terminalreporter.write_line(f"{reason}: their tests were skipped (set MESHNET_CONFORMANCE to run them)")
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _remove_leftovers():
     """Delete the namespaces of runs that were killed."""
-    sweep()
+    may_delete = prerequisites.available(prerequisites.ROOT)
+    if may_delete:
+        sweep()
     yield
-    sweep()
+    if may_delete:
+        sweep()

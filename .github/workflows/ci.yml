@@ -19,5 +19,9 @@ jobs:
       # Network namespaces, netfilter and sysctls; the tests run as root.
       options: --privileged --user root
     steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git make python3
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: bash .ci/run

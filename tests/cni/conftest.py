@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.kernel import netns
+from tests.prerequisites import NETFILTER
 from tests.scratch import require
 from tests.scratch import scratch as scratch
 
@@ -20,18 +21,7 @@ if TYPE_CHECKING:
     from tests.netns.pods import Scratch
 
 
-TOOLS = (
-    "podman",
-    "runc",
-    "conmon",
-    "iptables-nft-restore",
-    "iptables-legacy-restore",
-    "ip",
-    "unshare",
-    "nsenter",
-    "gcc",
-)
-SYSTEM_PLUGINS = ("bridge", "ptp", "portmap", "tuning", "firewall", "host-local")
+TOOLS = (*NETFILTER, "unshare", "nsenter")
 
 
 def podman_supports_cni() -> bool:
@@ -45,7 +35,7 @@ collect_ignore = [] if shutil.which("podman") is None or podman_supports_cni() e
 
 @pytest.fixture(scope="session", autouse=True)
 def _require_tools() -> None:
-    require(TOOLS, *(name for name in SYSTEM_PLUGINS if not Path("/usr/lib/cni", name).exists()))
+    require(TOOLS)
 
 
 @pytest.fixture
