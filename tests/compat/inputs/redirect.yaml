@@ -1,0 +1,5 @@
+apiVersion: meshnet/v1
+kind: Interception
+families: [ipv4, ipv6]
+inbound: {mode: redirect, originalSource: false}
+dns: {capture: all}
