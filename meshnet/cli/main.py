@@ -78,8 +78,11 @@ class LazyGroup(click.Group):
             return None
         from importlib import import_module
 
+        from meshnet.cli.deprecated_flags import add_deprecated_flags
+
         module, name, _ = COMMANDS[cmd_name]
         command: click.Command = getattr(import_module(module), name)
+        add_deprecated_flags(command, cmd_name)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -127,9 +130,6 @@ def run_command_line(arguments: list[str] | None = None) -> int:
     try:
         code: Any = meshnet.main(argv, prog_name="meshnet", standalone_mode=False)
         return code if isinstance(code, int) else 0
-    except click.exceptions.NoArgsIsHelpError as error:
-        output.print_stderr(error.format_message())
-        return EXIT_USAGE
     except click.ClickException as error:
         error.show()
         return EXIT_USAGE

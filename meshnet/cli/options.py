@@ -35,7 +35,7 @@ class Seconds(click.FloatRange):
         return seconds
 
 
-class Number(click.ParamType[int]):
+class Number(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.1
     """An unsigned 32-bit number, in decimal or hexadecimal."""
 
     name = "number"
@@ -49,7 +49,7 @@ class Number(click.ParamType[int]):
             self.fail(f"{value} is not a number from 0 to 0xffffffff, such as 1337 or 0x539.", param, ctx)
 
 
-class Groups(click.ParamType[tuple[int, ...]]):
+class Groups(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.1
     """A comma-separated list of group IDs."""
 
     name = "groups"

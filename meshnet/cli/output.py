@@ -6,6 +6,8 @@ import sys
 
 import click
 
+from meshnet.compat import with_old_keys
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -33,7 +35,9 @@ def print_result(result: Any, output_format: str, text: object = None, **extra_k
         import json
 
         data = to_json_value(result)
-        click.echo(json.dumps(data | extra_keys if extra_keys else data, indent=2))
+        context = click.get_current_context(silent=True)
+        command = context.find_root().invoked_subcommand if context else None
+        click.echo(json.dumps(with_old_keys(command or "", data | extra_keys if extra_keys else data), indent=2))
     elif rendered := str(result if text is None else text).rstrip("\n"):
         click.echo(rendered)
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, get_args
 
-from meshnet.lab import scenario
+from meshnet.lab import old_format, scenario
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
 from meshnet.lab.topology import ADDRESSES, Layout, Shape
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace
 from meshnet.sidecar.envoy import ClientHeader, DeclaredPort, Protocol
+from meshnet.spec.decode import Decoder
 from meshnet.spec.fields import (
     BOOL,
     CONNECT_TO,
@@ -28,6 +29,7 @@ from meshnet.spec.fields import (
 )
 from meshnet.spec.load import load_document
 from meshnet.spec.scalars import choice
+from meshnet.spec.tree import parse_tree
 
 SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
 
@@ -82,6 +84,7 @@ SIDECAR = _fields(
     addressHeader=SingleValue(_literal_type(ClientHeader)),
     uid=SingleValue(ID),
     gid=SingleValue(ID),
+    originalSource=SingleValue(BOOL),
     requireClientCertificate=SingleValue(BOOL),
 )
 APPLICATION = _fields(
@@ -131,7 +134,7 @@ def bundled_scenarios() -> tuple[Scenario, ...]:
 def parse_scenario(text: str, name: str) -> Scenario:
     """Parse the YAML text of a scenario. Raises SpecError if it is invalid."""
     try:
-        fields = load_document(Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS)), text, name)
+        fields = _decode(text, name)
         about, symptom, fix = (fields.pop(key, "") for key in ("about", "symptom", "fix"))
         layout = fields.pop("topology", Layout())
         overrides = fields.pop("variants", ())
@@ -142,6 +145,17 @@ def parse_scenario(text: str, name: str) -> Scenario:
         return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
+
+
+def _decode(text: str, name: str) -> Any:
+    schema = Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS))
+    if "cure" not in text or not old_format.is_old_format(parse_tree(text, name)):
+        return load_document(schema, text, name)
+    decoder = Decoder(name)
+    fields = decoder.decode_document(schema, old_format.convert(text, name))
+    if decoder.problems:  # a converted file has no line numbers
+        raise SpecError([f"{name}: {each.path}: {each.message}: {each.hint}" for each in decoder.problems])
+    return fields
 
 
 def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:

@@ -82,6 +82,8 @@ class Sidecar:
     def has_identity(self) -> bool:
         return bool(self.uids or self.gids or self.mark is not None)
 
+    known = has_identity  # deprecated
+
 
 @value
 class Inbound:
@@ -185,6 +187,8 @@ class Interfaces:
         """All interfaces that lead to guests (VMs or nested containers), whose traffic is treated as outbound."""
         return (*self.guest, *(network.interface for network in self.networks))
 
+    capturing = all_guests  # deprecated
+
 
 @value
 class Passthrough:
@@ -195,6 +199,8 @@ class Passthrough:
 
     def for_family(self, family: Family) -> Cidr:
         return self.ipv4 if family == 4 else self.ipv6
+
+    of = for_family  # deprecated
 
 
 @value

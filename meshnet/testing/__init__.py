@@ -6,6 +6,12 @@ It provides the fixtures ``pod``, ``client``, ``sidecar``, ``make_pod`` and ``ma
 
 from __future__ import annotations
 
+from functools import wraps
+from typing import Any
+
+from meshnet import compat
+from meshnet.kernel.netns import Namespace
+from meshnet.lab.arrows import Arrow
 from meshnet.testing.fixtures import (
     client,
     make_namespace,
@@ -18,6 +24,7 @@ from meshnet.testing.fixtures import (
 from meshnet.testing.pod import CallResult, Pod, from_client, from_pod
 
 __all__ = [
+    "Answered",
     "CallResult",
     "Pod",
     "client",
@@ -30,3 +37,17 @@ __all__ = [
     "pytest_addoption",
     "sidecar",
 ]
+
+Answered = CallResult  # deprecated
+
+
+def _add_deprecated_names(pod_class: Any) -> None:
+    compat.add_old_attributes(CallResult, compat.CALL_ATTRIBUTES)
+    compat.add_old_attributes(Arrow, compat.PACKET_ATTRIBUTES)
+    compat.add_old_attributes(Namespace, compat.NAMESPACE_ATTRIBUTES)
+    addresses, who_answers = pod_class.addresses, pod_class.who_answers
+    pod_class.addresses = addresses | {old: addresses[new] for old, new in compat.ADDRESS_NAMES.items()}
+    pod_class.who_answers = wraps(who_answers)(lambda *args, **kwargs: compat.Responder(who_answers(*args, **kwargs)))
+
+
+_add_deprecated_names(Pod)

@@ -1,0 +1,142 @@
+"""Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md."""
+
+from typing import Any
+
+# command: {flag: what to use instead}
+FLAGS = {
+    "envoy": {"--dials": "inbound.connectTo in the spec", "--carries": "--address-header"},
+    "sidecar": {"--dials": "inbound.connectTo in the spec"},
+    "cni install": {"--service-account": "cni watch --daemon-set"},
+    "cni watch": {"--service-account": "--daemon-set", "--uninstall-at-end": "--daemon-set"},
+}
+
+_PATH = {"disposition": "result"}
+_RULE = {"place": "location"}
+_PACKET = {
+    key: f"packet.{key}" for key in ("src", "dst", "sport", "dport", "proto", "iface", "uid", "gid", "groups", "state")
+}
+
+# command: {key that holds the object or a list of them, or "" for the whole document: {old key: today's key}}
+JSON_KEYS: dict[str, dict[str, dict[str, str]]] = {
+    "compile": {"": {"aside": "ignored"}},
+    "explain": {
+        "": {**_PATH, "sentence": "summary"},
+        "steps": _PATH,
+        "hops": _RULE,
+        "cases": {"because": "reason", "call": "connection"},
+    },
+    "compare": {
+        "families": {"kinds": "packet_classes"},
+        "difference": {
+            "what": "aspect",
+            "more": "assumptions",
+            "way": "packet.direction",
+            "sender_mark": "packet.mark",
+            **_PACKET,
+        },
+        "a": _PATH,
+        "b": _PATH,
+        "hops": _RULE,
+    },
+    "doctor": {
+        "findings": {"what": "summary", "where": "culprit", "why": "details", "taken_by": "shadowed_by", "next": "fix"},
+        "culprit": _RULE,
+        "shadowed_by": _RULE,
+        "steps": _PATH,
+        "hops": _RULE,
+    },
+    "trace": {"": _PATH},
+    "verify": {"probes": {"seen": "observed", "because": "spec_field"}},
+    "demo": {"rows": {"seen": "measured", "through_sidecar": "proxied_requests"}},
+    "lab": {
+        "": {"left_out": "skipped", "places": "hosts"},
+        "scenarios": {"rows": "runs", "cure": "fix", "why_not": "skip_reason"},
+        "runs": {"trouble": "error", "tracked": "conntrack", "left_out": "omitted"},
+        "arrows": {"at": "time_ms", "wrong": "problem"},
+    },
+    "sidecar": {"stats": {"full_refused": "limit_refused"}},
+    "meshnet-init": {"families": {"said": "message"}},
+}
+
+# Attributes of the objects that the pytest fixtures return.
+CALL_ATTRIBUTES = {"who": "answered_by", "saw": "app_sees", "arrows": "packets"}
+PACKET_ATTRIBUTES = {"at": "time_ms", "wrong": "problem"}
+NAMESPACE_ATTRIBUTES = {"where": "ref"}
+
+# old key or attribute: {today's value: its value under the old name}
+VALUES = {"disposition": {"redirected": "captured"}, "call": {"pod": "own"}, "who": {"failed": "nobody"}}
+
+# The states that the meshnet_cni_pods metric lists even if no pod is in them.
+POD_STATES = ("captured", "drifted", "repaired", "labelled", "deleted", "unknown")
+
+ADDRESS_NAMES = {"pod-guests": "guest-gateway"}
+SCENARIO_NAMES = {"second-card": "second-interface"}
+SCENARIO_KEYS = {
+    "file": {"cure": "fix"},
+    "with": {"second-card": "secondInterface", "third-pod": "thirdPod"},
+    "sidecar": {"dials": "connectTo", "carries": "addressHeader", "keeps": "originalSource"},
+    "application": {"behind": "trustedHeader"},
+    "step": {
+        "say": "name",
+        "sees": "expect",
+        "from": "origin",
+        "to": "target",
+        "by": "transport",
+        "held": "connection",
+        "source-port": "sourcePort",
+    },
+}
+SCENARIO_ACTIONS = {
+    "call": "request",
+    "hold": "open",
+    "ask": "reuse",
+    "stray": "out-of-window",
+    "dns": "dns",
+    "ports": "share-source-port",
+    "apply": "apply",
+    "remove": "remove",
+    "pin": "keep-conntrack",
+    "members": "start-ensemble",
+}
+
+
+def with_old_keys(command: str, data: Any, parent_key: str = "") -> Any:
+    """Return a command's JSON data with its deprecated keys added. Existing keys keep their values."""
+    if command not in JSON_KEYS:
+        return data
+    if isinstance(data, list | tuple):
+        return [with_old_keys(command, element, parent_key) for element in data]
+    if not isinstance(data, dict):
+        return data
+    # An empty key, such as the name of a lab run, must not be taken for the whole document.
+    result = {key: with_old_keys(command, value, key or "-") for key, value in data.items()}
+    for old, path in JSON_KEYS[command].get(parent_key, {}).items():
+        holder, _, key = path.rpartition(".")
+        source = result.get(holder, {}) if holder else result
+        if key in source:
+            result.setdefault(old, _old_value(old, source[key]))
+    return result
+
+
+def add_old_attributes(cls: type, attributes: dict[str, str]) -> None:
+    def alias(old: str, new: str) -> property:
+        return property(lambda self: _old_value(old, getattr(self, new)), doc=f"Deprecated: use ``{new}``.")
+
+    for old, new in attributes.items():
+        setattr(cls, old, alias(old, new))
+
+
+def _old_value(name: str, value: Any) -> Any:
+    return VALUES[name].get(value, value) if name in VALUES else value
+
+
+class Responder(str):
+    """A result of ``Pod.who_answers`` that also equals its old spelling, because tests compare it with either."""
+
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return other in (str(self), _old_value("who", str(self)))
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
