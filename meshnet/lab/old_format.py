@@ -10,18 +10,18 @@ from meshnet.model.errors import InvalidValue
 from meshnet.spec.dump import to_document
 from meshnet.spec.fields import HEADER
 from meshnet.spec.load import load_text
-from meshnet.spec.nodes import Mapping, Node, Scalar, to_node
+from meshnet.spec.nodes import Mapping, Scalar
 
 Table = dict[str, Any]
 HINT = "a file with the key 'cure' must use the old format throughout; see docs/reference/upgrading.md"
 
 
-def is_old_format(tree: Node) -> bool:
+def is_old_format(tree: object) -> bool:
     """The old format required the key ``cure``, and today's doesn't have it."""
     return isinstance(tree, Mapping) and any(isinstance(key, Scalar) and key.text == "cure" for key, _ in tree.entries)
 
 
-def convert(text: str, name: str) -> Node:
+def convert(text: str, name: str) -> Table:
     """Return the scenario in today's format. Raises InvalidValue or SpecError."""
     try:
         document = _renamed(yaml.safe_load(text), "file")
@@ -35,7 +35,7 @@ def convert(text: str, name: str) -> Node:
         {"name": str(title), **_variant(_typed(variant, dict, f"variants.{title}"), document, name)}
         for title, variant in _typed(document.pop("variants", None), dict, "variants").items()
     ]
-    return to_node(_variant(document, {}, name) | {"topology": shape | extras, "variants": variants})
+    return _variant(document, {}, name) | {"topology": shape | extras, "variants": variants}
 
 
 def _variant(old: Table, base: Table, name: str) -> Table:

@@ -64,7 +64,7 @@ def names():
                 yield from signature(name, thing)
             elif inspect.isclass(thing) and issubclass(thing, Exception):
                 yield from ((name, f"is={base.__name__}") for base in thing.__mro__[1:-3])
-                yield from ((name, f"{key}={getattr(thing, key)}") for key in ("kind", "exit_code"))
+                yield from ((name, f"{key}={getattr(thing.__new__(thing), key)}") for key in ("kind", "exit_code"))
             elif name in ("Packet", "PodSettings", "Spec"):
                 yield from ((name, f"{field}:{position}") for position, field in enumerate(thing.__match_args__))
             elif name == "Pod":

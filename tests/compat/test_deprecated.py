@@ -46,6 +46,7 @@ def test_unsafe_combination_is_refused(bench, line, replacement):
     assert replacement in result.stderr.splitlines()[-1]
 
 
+@pytest.mark.long
 @pytest.mark.root
 def test_uninstall_at_end(bench):
     bench.write_entry()

@@ -107,7 +107,7 @@ def test_scenario_files_and_names(bench, stored):
     for name in stored["scenarios"]:
         assert runs[f"old-{name}"] == stored["runs"][name]
     # The first unknown name is reported before anything runs.
-    assert "no-such-one" in bench.run(f"meshnet lab run {' '.join(stored['scenarios'])} no-such-one").stderr
+    assert "no-such-one" in bench.run(f"meshnet lab run {' '.join(stored['runs'])} no-such-one").stderr
 
 
 @pytest.mark.long
