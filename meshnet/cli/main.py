@@ -98,7 +98,21 @@ class LazyGroup(click.Group):
             similar = get_close_matches(args[0], COMMANDS, n=1)
             suggestion = f" Did you mean {similar[0]}?" if similar else ""
             raise click.UsageError(f"No such command: {args[0]}.{suggestion}", ctx)
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if isinstance(command, click.Group) and not ctx.resilient_parsing:
+            _require_subcommand(click.Context(command, ctx, name), rest)
+        return name, command, rest
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            _require_subcommand(ctx, args)
+        return super().parse_args(ctx, args)
+
+
+def _require_subcommand(ctx: click.Context, args: list[str]) -> None:
+    if not args:  # click 8.1 would print the help and report success
+        click.echo(ctx.get_help(), err=True)
+        ctx.exit(click.UsageError.exit_code)
 
 
 @click.group(

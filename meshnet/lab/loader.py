@@ -28,7 +28,7 @@ from meshnet.spec.fields import (
     SingleValue,
 )
 from meshnet.spec.load import load_document
-from meshnet.spec.nodes import to_node
+from meshnet.spec.nodes import Mapping, to_node
 from meshnet.spec.scalars import choice
 from meshnet.spec.tree import parse_tree
 
@@ -153,7 +153,9 @@ def _decode(text: str, name: str) -> Any:
     if "cure" not in text or not old_format.is_old_format(parse_tree(text, name)):
         return load_document(schema, text, name)
     decoder = Decoder(name)
-    fields = decoder.decode_document(schema, to_node(old_format.convert(text, name)))
+    tree = to_node(old_format.convert(text, name))
+    assert isinstance(tree, Mapping)
+    fields = decoder.decode_document(schema, tree)
     if decoder.problems:  # a converted file has no line numbers
         raise SpecError([f"{name}: {each.path}: {each.message}: {each.hint}" for each in decoder.problems])
     return fields

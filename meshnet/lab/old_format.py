@@ -95,6 +95,6 @@ def _renamed(old: object, section: str) -> Table:
 
 def _typed(value: object, expected: type, key: str) -> Any:
     if value is not None and not isinstance(value, expected):
-        description = {dict: "a mapping", list: "a list", str: "a string"}[expected]
+        description = {"dict": "a mapping", "list": "a list", "str": "a string"}[expected.__name__]
         raise InvalidValue(f"{key}: expected {description}", HINT)
     return value or expected()
