@@ -112,12 +112,11 @@ def generators(bench):
 def init_flags(bench):
     flags = re.findall(r"(?m)^ {1,6}(?:(-\w), )?(--[\w-]+)", bench.output("meshnet-init --help"))
     yield from (("flags", flag) for pair in flags for flag in pair if flag)
-    for line in ("--print-spec", "--dry-run", "-p none"):
-        yield from outcome(line, bench.run(f"meshnet-init -b * -i * --output json {line}"))
 
 
 def init(bench):
-    for line in ("--run-validation --skip-rule-apply --probe-timeout 1s", "", "--run-validation", "--cleanup-only"):
+    failing_validation = "--run-validation --skip-rule-apply --probe-timeout 1s"
+    for line in ("--print-spec", "--dry-run", "-p none", failing_validation, "", "--run-validation", "--cleanup-only"):
         result = bench.run(f"meshnet-init -b * -i * --output json {line}", inside=bench.pod)
         yield from outcome(line or "apply", result)
 

@@ -10,7 +10,7 @@ from tests.compat.surface import OBSERVERS, ROOT_OBSERVERS
 
 # The releases contradict each other here, and the later one wins. docs/reference/upgrading.md lists these.
 SUPERSEDED = {"d04878e": ("doctor --rules shadowed.rules", "trace --follow")}
-LONG = ("demo", "follow", "lab", "pod_results", "init")
+LONG = ("demo", "follow", "lab", "pod_results")
 
 
 def lost_facts(part, facts):
