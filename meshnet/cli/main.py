@@ -78,8 +78,11 @@ class LazyGroup(click.Group):
             return None
         from importlib import import_module
 
+        from meshnet.cli.deprecated_flags import add_deprecated_flags
+
         module, name, _ = COMMANDS[cmd_name]
         command: click.Command = getattr(import_module(module), name)
+        add_deprecated_flags(command, cmd_name)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -95,7 +98,21 @@ class LazyGroup(click.Group):
             similar = get_close_matches(args[0], COMMANDS, n=1)
             suggestion = f" Did you mean {similar[0]}?" if similar else ""
             raise click.UsageError(f"No such command: {args[0]}.{suggestion}", ctx)
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if isinstance(command, click.Group) and not ctx.resilient_parsing:
+            _require_subcommand(click.Context(command, ctx, name), rest)
+        return name, command, rest
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            _require_subcommand(ctx, args)
+        return super().parse_args(ctx, args)
+
+
+def _require_subcommand(ctx: click.Context, args: list[str]) -> None:
+    if not args:  # click 8.1 would print the help and report success
+        click.echo(ctx.get_help(), err=True)
+        ctx.exit(click.UsageError.exit_code)
 
 
 @click.group(
@@ -127,9 +144,6 @@ def run_command_line(arguments: list[str] | None = None) -> int:
     try:
         code: Any = meshnet.main(argv, prog_name="meshnet", standalone_mode=False)
         return code if isinstance(code, int) else 0
-    except click.exceptions.NoArgsIsHelpError as error:
-        output.print_stderr(error.format_message())
-        return EXIT_USAGE
     except click.ClickException as error:
         error.show()
         return EXIT_USAGE
