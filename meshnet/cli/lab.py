@@ -34,10 +34,9 @@ def lab() -> None:
 @output_option
 def list_command(output_format: str) -> None:
     """List the scenarios, and report any that cannot run on this machine."""
-    from meshnet.lab.catalog import list_scenarios, missing_conformance_notice
+    from meshnet.lab.catalog import list_scenarios
     from meshnet.model.layout import table
 
-    output.print_notes(filter(None, [missing_conformance_notice()]))
     scenarios = list_scenarios()
     lines = [(scenario.name, scenario.runs, scenario.about) for scenario in scenarios]
     output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "runs", "about"), lines))
@@ -75,8 +74,6 @@ def run(
             "specify either scenario names or --all", hint="run 'meshnet lab list' to see the scenarios"
         )
     scenarios, skipped = catalog.select_scenarios(names)
-    if run_all and (notice := catalog.missing_conformance_notice()):
-        output.print_notes([notice])
     output.print_notes(f"skipping {name}: {reason}" for name, reason in skipped.items())
     require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     directory = _create_report_directory(report) if report is not None else None

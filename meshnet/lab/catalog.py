@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import os
 from pathlib import Path
 
 from meshnet.lab import conformance
@@ -52,22 +51,7 @@ def list_scenarios() -> tuple[ScenarioSummary, ...]:
 
 
 def all_scenarios() -> tuple[Scenario, ...]:
-    """Return the bundled scenarios, plus the conformance scenarios if their optional data files are present."""
     return (*bundled_scenarios(), *conformance.scenarios())
-
-
-def missing_conformance_notice() -> str:
-    """Return a notice if the optional conformance test data is missing, otherwise "".
-
-    Raises UnsupportedError if the data is missing in a CI job.
-    """
-    if conformance.scenarios():
-        return ""
-    directory = conformance.conformance_directory() / conformance.SUBDIRECTORY
-    text = f"cannot run the conformance scenarios: {directory} not found"
-    if os.environ.get("CI") == "true":
-        raise UnsupportedError([text], hint="set MESHNET_CONFORMANCE to the directory with the conformance files")
-    return f"{text} (set MESHNET_CONFORMANCE to use another directory)"
 
 
 def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[str, str]]:
@@ -80,8 +64,6 @@ def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[s
         if name not in by_name:
             suggestions = difflib.get_close_matches(name, by_name, n=1)
             hint = f"did you mean {suggestions[0]}?" if suggestions else "run 'meshnet lab list' to see the scenarios"
-            if not suggestions and not conformance.scenarios():
-                hint += "; the conformance scenarios' files were not found (set MESHNET_CONFORMANCE to their directory)"
             raise UsageError(f"unknown scenario {name}", hint=hint)
     selected = [by_name[name] for name in dict.fromkeys(names or by_name)]
     skip_reasons = {scenario.name: reason for scenario in selected if (reason := skip_reason(scenario))}

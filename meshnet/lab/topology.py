@@ -41,7 +41,7 @@ ADDRESSES: dict[str, dict[Family, str]] = {
     "loopback": {4: "127.0.0.1", 6: "::1"},
     "passthrough": {4: "127.0.0.6", 6: "::6"},
 }
-"""The lab's addresses by name. The client and the pod have the same addresses as in the conformance files."""
+"""The lab's addresses by name. The outcomes in history.yaml contain some of them."""
 
 GUEST_CIDR: dict[Family, str] = {4: "172.30.9.0/24", 6: "fd00:30:9::/64"}
 EXTERNAL_NAMES: tuple[str, ...] = ("remote", "resolver")

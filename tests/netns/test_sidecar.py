@@ -13,76 +13,55 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.lab import conformance
 from meshnet.lab.process import Child, start_application, start_sidecar
+from meshnet.lab.scenario import Run
+from meshnet.lab.testbed import sidecar_settings
 from meshnet.model.ports import PortRange
+from meshnet.model.value import replace
 from meshnet.sidecar.config import Settings
 from tests.combinations import sample
 from tests.netns.proxied import CLIENT, OUTSIDE, POD, Pod, read_all, rules, wait_for_stats
 from tests.netns.proxied import pod as pod
 
-ROOT = Path(__file__).resolve().parents[2]
-CONFORMANCE = Path(os.environ.get("MESHNET_CONFORMANCE") or ROOT.parent / "shared" / "conformance")
-CASES = CONFORMANCE / "original-source" / "cases.json"
 PAYLOAD_BYTES = 5 << 20
+HISTORICAL_RUNS = [run for scenario in conformance.scenarios() for run in scenario.runs]
 
 
-def load_measurements() -> list[tuple[str, dict[str, int | str]]]:
-    if not CASES.exists():
-        return [("absent", {"proxy_uid": 0, "route_localnet": 0})]
-    return [(case["name"], row) for case in json.loads(CASES.read_text())["cases"] for row in case["measured"]]
+def run_id(run: Run) -> str:
+    return f"{run.scenario.name}-uid{run.variant.sidecar.uid}-localnet{run.variant.rules.route_localnet:d}"
 
 
-def measurement_id(measurement: tuple[str, dict[str, int | str]]) -> str:
-    name, row = measurement
-    return f"{name}-uid{row['proxy_uid']}-localnet{row['route_localnet']}"
-
-
-def settings_for_case(case: dict, uid: int) -> Settings:
-    proxy = case["proxy"]
-    return Settings(
-        inbound_mode="tproxy" if proxy["transparent"] else "redirect",
-        original_source=proxy["original_src"],
-        inbound_mark=proxy["original_src_mark"] or 0,
-        connect_to="loopback" if proxy["dials"] == "127.0.0.1:80" else "original",
-        loopback_ports=(PortRange(80, 80),),
-        guests=True,  # some of these rules bring connections to the outbound port by TPROXY
-        uid=uid,
-        gid=proxy["gid"],
-        families=(4,),
-        connect_seconds=1.0,
-    )
-
-
-@pytest.mark.conformance
-@pytest.mark.parametrize("measurement", sample(load_measurements(), every=9, name=measurement_id))
-def test_outcomes_match_the_measurements(pod: Pod, measurement: tuple[str, dict[str, int | str]]) -> None:
-    name, row = measurement
-    case = next(case for case in json.loads(CASES.read_text())["cases"] if case["name"] == name)
-    if not case["policy_routing"]:
+@pytest.mark.parametrize("run", sample(HISTORICAL_RUNS, every=9, name=run_id))
+def test_outcomes_match_the_measurements(pod: Pod, run: Run) -> None:
+    rule_set, expected = run.variant.rules, run.expected[conformance.CLIENT_STEP]
+    if not rule_set.policy_routing:
         pod.pod.run("ip", "rule", "del", "fwmark", "1337", "lookup", "133")
-    pod.route_localnet(int(row["route_localnet"]))
-    pod.load(4, (CASES.parent / case["rules"]).read_text())
-    settings = settings_for_case(case, int(row["proxy_uid"]))
+    pod.route_localnet(int(rule_set.route_localnet))
+    pod.load(4, rule_set.text)
+    # Some of these rules bring connections to the outbound port by TPROXY.
+    settings = replace(sidecar_settings(run), guests=True)
     with start_application(pod.pod, uid=1000), start_sidecar(settings, pod.pod) as sidecar:
         outcome = pod.get(4)
         stats = wait_for_stats(sidecar)
         assert stats["open"] == 0 and sidecar.running
-        if row["outcome"] != "loop":
-            assert (outcome, stats["loops_refused"]) == (row["outcome"], 0), f"{stats} {sidecar.stderr}"
+        if expected != "loop":
+            assert (outcome, stats["loops_refused"]) == (expected, 0), f"{stats} {sidecar.stderr}"
             return
         # Without loop detection, one request causes over 500 connections. The sidecar refuses the first that loops.
         assert outcome == "reset", stats
-        assert stats["loops_refused"] == (0 if is_syn_ack_lost(name, row) else 1), stats
+        assert stats["loops_refused"] == (0 if is_syn_ack_lost(run) else 1), stats
         assert stats["accepted_inbound"] + stats["accepted_outbound"] <= 3, stats
 
 
-def is_syn_ack_lost(name: str, row: dict[str, int | str]) -> bool:
+def is_syn_ack_lost(run: Run) -> bool:
     """Return whether the loop breaks before it is detected, because the listener's SYN-ACK is lost.
 
     The SYN-ACK is unmarked when it is routed. From the pod's address, it leaves via eth0 for the real client, which
     does not expect it. From 127.0.0.1, where nat OUTPUT sent the SYN, it has no route without route_localnet.
     """
-    if row["proxy_uid"] == 0:
+    name = run.scenario.name
+    if run.variant.sidecar.uid == 0:
         return name.startswith("first-fix-meets-pod-ip")
     always_lost = ("connmark-no-restore", "connmark-no-save")
     lost_without_localnet = (
@@ -91,7 +70,7 @@ def is_syn_ack_lost(name: str, row: dict[str, int | str]) -> bool:
         "connmark",
         "connmark-no-mark-return",
     )
-    return name in always_lost or (name in lost_without_localnet and row["route_localnet"] == 0)
+    return name in always_lost or (name in lost_without_localnet and not run.variant.rules.route_localnet)
 
 
 @pytest.mark.parametrize("family", [4, 6])

@@ -32,7 +32,6 @@ class FakeLab:
 
     def __init__(self) -> None:
         self.reasons: dict[str, str] = {}
-        self.note = ""
         self.results: dict[str, ScenarioResult] = {}
         self.run_arguments: dict[str, Any] = {}
 
@@ -55,18 +54,17 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     fake = FakeLab()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
     monkeypatch.setattr(catalog, "all_scenarios", lambda: ALL)
-    monkeypatch.setattr(catalog, "missing_conformance_notice", lambda: fake.note)
     monkeypatch.setattr(catalog, "skip_reason", fake.skip_reason)
     monkeypatch.setattr(runner, "run_scenarios", fake.run)
     return fake
 
 
 def test_list_reports_unavailable_scenarios(run_cli: Any, lab: FakeLab) -> None:
-    lab.reasons, lab.note = {"two": "nginx is not installed"}, "left out"
+    lab.reasons = {"two": "nginx is not installed"}
     code, out, err = run_cli("lab", "list")
     assert code == 0
     assert [line.split()[0] for line in out.splitlines()] == ["scenario", "one", "two", "three"]
-    assert err.splitlines() == ["note: left out", "note: two can't run here: nginx is not installed"]
+    assert err.splitlines() == ["note: two can't run here: nginx is not installed"]
     parsed = parse_json(run_cli("lab", "list", "-o", "json")[1])["scenarios"]
     assert [(item["runs"], item["skip_reason"]) for item in parsed] == [(2, ""), (2, "nginx is not installed"), (2, "")]
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.lab import catalog
-from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
+from meshnet.model.errors import MissingToolError, UsageError
 from tests.unit.lab.runs import scenario
 
 ALL = (scenario("source-hidden"), scenario("source-kept"))
@@ -18,21 +18,12 @@ def lab(monkeypatch):
     monkeypatch.setattr(catalog, "bundled_scenarios", lambda: ALL)
     monkeypatch.setattr(catalog.conformance, "scenarios", lambda: ())
     monkeypatch.setattr(catalog, "is_single_user_namespace", lambda: False)
-    monkeypatch.delenv("CI", raising=False)
     return monkeypatch
 
 
 def test_conformance_scenarios_follow_bundled_ones(lab):
     lab.setattr(catalog.conformance, "scenarios", lambda: (scenario("current"),))
     assert [item.name for item in catalog.all_scenarios()] == ["source-hidden", "source-kept", "current"]
-    assert catalog.missing_conformance_notice() == ""
-
-
-def test_missing_conformance_files_fail_only_in_ci(lab):
-    assert "MESHNET_CONFORMANCE" in catalog.missing_conformance_notice()
-    lab.setenv("CI", "true")
-    with pytest.raises(UnsupportedError):
-        catalog.missing_conformance_notice()
 
 
 def test_selection_keeps_order_and_drops_duplicates(lab):
@@ -69,9 +60,3 @@ def test_skip_reason_names_missing_requirement(lab):
 def test_a_namespace_with_one_user(monkeypatch, text, expected):
     monkeypatch.setattr(catalog.Path, "read_text", lambda *_, **__: text)
     assert catalog.is_single_user_namespace() is expected
-
-
-def test_unknown_scenario_mentions_missing_conformance_files(lab):
-    with pytest.raises(UsageError) as caught:
-        catalog.select_scenarios(["connmark"])
-    assert "MESHNET_CONFORMANCE" in caught.value.hint

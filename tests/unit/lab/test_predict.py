@@ -24,7 +24,6 @@ def test_predictions_match_expectations(scenario: Scenario) -> None:
     assert disagreements(scenario) == []
 
 
-@pytest.mark.conformance
 @pytest.mark.parametrize("number", range(20))
 def test_predictions_match_measurements(number: int) -> None:
     scenario = conformance.scenarios()[number]
