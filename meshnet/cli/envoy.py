@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import click
+from click.core import ParameterSource
 
 import meshnet
 from meshnet.cli import output
@@ -18,8 +19,24 @@ PATCH_INSTRUCTIONS = (
 )
 
 
+def _print_binary(context: click.Context, _option: click.Parameter, is_requested: bool) -> None:
+    if is_requested and not context.resilient_parsing:
+        from meshnet.lab.installed import envoy_binary
+
+        click.echo(envoy_binary())
+        context.exit()
+
+
 @click.command()
 @spec_argument
+@click.option(
+    "--locate",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_binary,
+    help="Print the path of the Envoy binary and exit.",
+)
 @click.option(
     "--envoyfilter", "print_envoyfilter", is_flag=True, help="Print an EnvoyFilter and a pod patch for Istio instead."
 )
@@ -70,19 +87,23 @@ def envoy(spec: str, print_envoyfilter: bool, output_format: str, **options: Any
     """Print an Envoy bootstrap configuration with inbound and outbound listeners that match SPEC.
 
     Envoy listens on both IPv4 and IPv6 unless the spec sets `families`. Run it as the spec's sidecar user or group,
-    with a unique --base-id and with CAP_NET_ADMIN. For a non-root user, the capability must be ambient.
+    or its own connections loop back to it. It needs CAP_NET_ADMIN as an ambient capability. The first example does
+    both, from a root shell in the pod. Settings that the output cannot honour get a warning on stderr.
 
     \b
     Examples:
-      meshnet envoy pod.yaml --http 80 >bootstrap.yaml && envoy -c bootstrap.yaml --base-id 7
+      setpriv --reuid 1337 --regid 1337 --clear-groups --inh-caps +net_admin --ambient-caps +net_admin \\
+        "$(meshnet envoy --locate)" --disable-hot-restart --config-yaml "$(meshnet envoy pod.yaml --http 80)"
       meshnet envoy pod.yaml --envoyfilter | kubectl apply -f -
     """
     from meshnet.sidecar.envoy import build_bootstrap, options_from_spec
+    from meshnet.sidecar.envoy_warnings import bootstrap_warnings, envoyfilter_warnings, unused_by_envoyfilter
     from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
 
     loaded_spec = meshnet.load(spec)
     if print_envoyfilter:
         resource, patch = envoyfilter(loaded_spec), pod_patch(loaded_spec)
+        warnings = [*envoyfilter_warnings(loaded_spec), *map(unused_by_envoyfilter, _explicit_flags(options))]
         commented_patch = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
         output.print_result(
             [resource, patch],
@@ -90,5 +111,16 @@ def envoy(spec: str, print_envoyfilter: bool, output_format: str, **options: Any
             f"{output.yaml_text([resource])}---\n{PATCH_INSTRUCTIONS}{commented_patch}",
         )
     else:
-        bootstrap = build_bootstrap(options_from_spec(loaded_spec, **options))
+        envoy_options = options_from_spec(loaded_spec, **options)
+        bootstrap = build_bootstrap(envoy_options)
+        warnings = list(bootstrap_warnings(loaded_spec, envoy_options))
         output.print_result(bootstrap, output_format, output.yaml_text([bootstrap]))
+    for warning in warnings:
+        output.print_log(f"warning: {warning}")
+
+
+def _explicit_flags(options: dict[str, Any]) -> list[str]:
+    """Return the flags of those ``options`` that appear on the command line."""
+    context = click.get_current_context()
+    names = {name for name in options if context.get_parameter_source(name) is ParameterSource.COMMANDLINE}
+    return [parameter.opts[0] for parameter in context.command.params if parameter.name in names]

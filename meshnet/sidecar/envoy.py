@@ -17,6 +17,7 @@ from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import parse_port
 from meshnet.model.value import value
 from meshnet.sidecar.config import settings_from_spec
+from meshnet.sidecar.envoy_log import access_logger
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -269,7 +270,6 @@ def _tcp_proxy_filter(stat_prefix: str, cluster: str) -> Config:
 
 def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
     """Return an HTTP connection manager filter that routes every request to ``cluster``."""
-    log = {"@type": TYPE_URL_PREFIX + "extensions.access_loggers.file.v3.FileAccessLog", "path": options.access_log}
     route = {"match": {"prefix": "/"}, "route": {"cluster": cluster, "timeout": "0s"}}
     router = {"@type": TYPE_URL_PREFIX + "extensions.filters.http.router.v3.Router"}
     append_xff = options.address_header == "x-forwarded-for"  # send the header to the application
@@ -279,7 +279,7 @@ def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
         # use_remote_address makes Envoy trust the peer's address rather than a header that the client could forge.
         "use_remote_address": append_xff,
         "skip_xff_append": not append_xff,
-        "access_log": [{"name": "envoy.access_loggers.file", "typed_config": log}],
+        "access_log": [access_logger(options.access_log)],
         "route_config": {
             "name": cluster,
             "virtual_hosts": [{"name": "inbound", "domains": ["*"], "routes": [route]}],

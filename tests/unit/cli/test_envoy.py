@@ -80,3 +80,27 @@ def test_invalid_options(run_cli: Any, spec_file: str, args: tuple[str, ...], me
     code, out, err = run_cli("envoy", spec_file, *args)
     assert (code, out) == (2, "")
     assert message in err
+
+
+@pytest.mark.parametrize(
+    ("text", "args", "settings"),
+    [
+        ("outbound: {excludePorts: [5432]}", "--http 80 --access-log /log", []),
+        ("", "--envoyfilter", []),
+        ("outbound: {udpPort: 15002}\ndns: {capture: all}", "", ["outbound.udpPort", "dns.capture"]),
+        ("outbound: {udpPort: 15002}\ndns: {capture: all}", "--envoyfilter", ["outbound.udpPort", "dns.capture"]),
+        ("inbound: {ports: [80]}", "--http 80 --tcp 81", ["--tcp"]),
+        ("", "--tcp 15020 --access-log /log", ["--tcp", "--access-log"]),
+        ("inbound: {mode: none}", "--http 80 --address-header proxy-protocol", ["--address-header", "--http"]),
+        ("inbound: {tunnelPort: 9}\npassthrough: {ipv4: 127.0.0.9}", "", ["passthrough", "inbound.tunnelPort"]),
+        ("inbound: {clientAddress: x-forwarded-for, trustedPeers: [10.0.0.1]}", "--http 80", ["inbound.clientAddress"]),
+        ("inbound: {clientAddress: x-forwarded-for, trustedPeers: [10.0.0.1], ports: [80]}", "--http 80", []),
+        ("inbound: {port: 9}", "--envoyfilter --http 80 --connections 5", ["inbound.port", "--http", "--connections"]),
+    ],
+)
+def test_settings_without_effect_get_a_warning(run_cli, tmp_path, text, args, settings):
+    path = tmp_path / "pod.yaml"
+    path.write_text(HEAD + text)
+    code, out, err = run_cli("envoy", str(path), *args.split(), "-o", "json")
+    assert code == 0 and parse_json(out)
+    assert [line.removeprefix("meshnet: warning: ").split()[0] for line in err.splitlines()] == settings
