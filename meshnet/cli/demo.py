@@ -23,13 +23,24 @@ def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) 
 
     Creates a client and a pod with an HTTP application and a proxy. It then tries four setups: no rules, REDIRECT,
     TPROXY, and TPROXY with the client's address preserved. Each setup gets one request over IPv4 and one over IPv6, and
-    its rules are checked with test packets. Needs root. Everything happens in two temporary network namespaces.
+    its rules are checked with test packets. Everything happens in two temporary network namespaces.
+
+    Without privileges, the demo runs in a user namespace. If that is forbidden, or ip or the netfilter tools are
+    missing, it shows the simulator's prediction instead and lists what is missing.
     """
     from meshnet.kernel.run import pip_install_hint
-    from meshnet.lab.demo import can_probe, run
+    from meshnet.lab.access import can_switch_users, obtain_access
+    from meshnet.lab.demo import can_probe, predict, run
 
+    if missing := obtain_access():
+        prediction = predict(missing)
+        output.print_result(prediction, output_format)
+        return EXIT_OK if prediction.ok else EXIT_NEGATIVE
     proxy_kind = choose_sidecar(sidecar)
-    if not can_probe():
+    if not can_switch_users():
+        output.print_stderr("sending real traffic with a single uid: the rules identify the proxy by its mark")
+        output.print_stderr("skipping the test packets: they need several uids")
+    elif not can_probe():
         output.print_stderr(f"skipping the test packets: scapy is not installed ({pip_install_hint('scapy')})")
     result = run(backend, proxy_kind, lambda name: output.print_stderr(f"… {name}"))
     output.print_result(result, output_format)

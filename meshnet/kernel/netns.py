@@ -10,7 +10,7 @@ import fcntl
 import posix
 
 from meshnet.kernel.run import run
-from meshnet.model.errors import NamespaceError, PermissionMissing, UsageError
+from meshnet.model.errors import MeshnetError, NamespaceError, PermissionMissing, UsageError
 from meshnet.model.value import value
 
 TYPE_CHECKING = False
@@ -40,6 +40,7 @@ NAMESPACE_TYPES = {
 
 CAPABILITIES = {
     "CAP_DAC_OVERRIDE": 1,
+    "CAP_KILL": 5,
     "CAP_SETGID": 6,
     "CAP_SETUID": 7,
     "CAP_NET_BIND_SERVICE": 10,
@@ -48,6 +49,7 @@ CAPABILITIES = {
     "CAP_SYS_MODULE": 16,
     "CAP_SYS_PTRACE": 19,
     "CAP_SYS_ADMIN": 21,
+    "CAP_SETFCAP": 31,
 }
 """Bit numbers from linux/capability.h."""
 
@@ -246,6 +248,29 @@ def require_capabilities(required: tuple[str, ...], action: str) -> None:
         )
 
 
+def _advice_for_root(message: str) -> str:
+    """Return what root can do about the permission error ``message``, or "" if this process is not root."""
+    if posix.geteuid() != 0:
+        return ""
+    is_file_error = "Permission denied" in message  # EACCES, whereas other capability checks fail with EPERM
+    usual = ("CAP_DAC_OVERRIDE",) if is_file_error else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+    required = tuple(name for name in CAPABILITIES if name in message) or usual
+    try:
+        missing = missing_capabilities(required)
+    except OSError:  # /proc is not mounted
+        missing = required
+    if not missing:
+        return "this process is already root; check whether a user namespace, seccomp, AppArmor or SELinux confines it"
+    flags = " ".join(f"--cap-add {name.removeprefix('CAP_')}" for name in missing)
+    return (
+        f"this process is root but lacks {' and '.join(missing)}; "
+        f"start its container with `{flags}`, or use securityContext.capabilities in Kubernetes"
+    )
+
+
+MeshnetError.advice_for_root = _advice_for_root
+
+
 def create(name: str) -> None:
     """Create a named network namespace with ``ip netns add``. Raises NamespaceError if the name is taken."""
     ref = NamespaceRef("name", name)
@@ -268,7 +293,9 @@ def create_anonymous() -> Namespace:
         finally:
             setns(previous_fd, CLONE_NEWNET)
     except PermissionError as error:
-        raise PermissionMissing("creating a network namespace needs CAP_SYS_ADMIN", hint="run as root") from error
+        raise PermissionMissing(
+            "creating a network namespace needs CAP_SYS_ADMIN", hint="run meshnet as root"
+        ) from error
     finally:
         posix.close(previous_fd)
 

@@ -1,4 +1,4 @@
-"""Find and enter the user namespace that owns a network namespace.
+"""Create a user namespace, or find and enter the one that owns a network namespace.
 
 If a pod has its own user namespace, meshnet must enter that too. The kernel rejects ``-m owner`` rules that are added
 from any other user namespace (owner_check in net/netfilter/xt_owner.c).
@@ -6,10 +6,11 @@ from any other user namespace (owner_check in net/netfilter/xt_owner.c).
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 
-from meshnet.kernel.netns import CLONE_NEWNET, setns
+from meshnet.kernel.netns import CLONE_NEWNET, missing_capabilities, setns, unshare
 from meshnet.model.errors import NamespaceError, PermissionMissing
 
 TYPE_CHECKING = False
@@ -65,6 +66,40 @@ def enter_as_root(userns_fd: int, namespace: Namespace) -> None:
         raise NamespaceError(
             f"cannot enter {namespace.ref}: setns succeeded, but meshnet is still in another network namespace"
         )
+
+
+def unshare_as_root() -> None:
+    """Become root of new user and network namespaces with a single uid, like ``unshare -rn``.
+
+    This cannot be undone. Raises PermissionMissing if the system forbids it.
+    """
+    uid, gid = os.geteuid(), os.getegid()
+    lacks_setfcap = uid == 0 and missing_capabilities(("CAP_SETFCAP",))
+    try:
+        unshare(CLONE_NEWUSER | CLONE_NEWNET)
+    except OSError as error:
+        if error.errno == errno.ENOSPC:
+            raise PermissionMissing("user.max_user_namespaces or user.max_net_namespaces allows no more") from error
+        raise PermissionMissing(f"unshare: {error.strerror}") from error
+    try:
+        for name, text in (("setgroups", "deny"), ("uid_map", f"0 {uid} 1"), ("gid_map", f"0 {gid} 1")):
+            with open(f"/proc/self/{name}", "wb", buffering=0) as file:
+                file.write(text.encode())
+    except OSError as error:
+        cause = "root needs CAP_SETFCAP for it" if lacks_setfcap else error.strerror
+        raise PermissionMissing(f"cannot map uid {uid}: {cause}") from error
+
+
+def allows_ids(*ids: int) -> bool:
+    """Return whether the current user namespace lets a process switch to each of ``ids``, as a uid and as a gid."""
+    if not os.path.exists(CURRENT_USERNS_PATH):  # the kernel has no user namespaces
+        return True
+    for name in ("uid_map", "gid_map"):
+        with open(f"/proc/self/{name}", encoding="ascii") as file:
+            ranges = [range(int(first), int(first) + int(count)) for first, _, count in map(str.split, file)]
+        if not all(any(number in mapped for mapped in ranges) for number in ids):
+            return False
+    return _may_set_groups()
 
 
 def _become_root() -> None:

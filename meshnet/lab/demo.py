@@ -7,12 +7,15 @@ from importlib.util import find_spec
 
 from meshnet.compiler.pipeline import resolve
 from meshnet.lab import servers
+from meshnet.lab.access import can_switch_users
 from meshnet.lab.client import Endpoints, HttpConnection
+from meshnet.lab.predict import simulate_step
 from meshnet.lab.process import start_application
-from meshnet.lab.scenario import APPLICATION_UID
+from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
 from meshnet.lab.topology import ADDRESSES, FAMILIES, Layout, Topology
+from meshnet.model.cidr import format_address
 from meshnet.model.layout import table
-from meshnet.model.spec import Inbound, Spec
+from meshnet.model.spec import Inbound, Sidecar, Spec
 from meshnet.model.value import value
 from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session
@@ -37,6 +40,9 @@ TABLE_HEADER = (
     "test packets OK",
     "as expected",
 )
+MARKED_SIDECAR = Sidecar(uids=(), gids=(), mark=0x700)
+"""Identifies the proxy if it has to share its uid with the application."""
+
 WITHOUT_RULES = "without rules"
 SETUPS: tuple[tuple[str, Inbound | None], ...] = (
     (WITHOUT_RULES, None),
@@ -78,6 +84,8 @@ class DemoResult:
 
     sidecar: ProxyKind
     rows: tuple[SetupResult, ...]
+    mode: str = "measured"
+    missing: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -99,6 +107,75 @@ class DemoResult:
         return f"{intro}\n\n{table(TABLE_HEADER, lines)}\n\nFor more, see: meshnet lab list"
 
 
+@value
+class PredictedSetup:
+    """The simulator's answer for one pod setup. It has the fields of SetupResult too, which stay empty."""
+
+    name: str
+    expected: dict[str, str]
+    predicted: dict[str, str]
+    measured: dict[str, str] = {}
+    proxied_requests: int = 0
+    probes: int = 0
+    probes_ok: int = 0
+
+    @property
+    def ok(self) -> bool:
+        return self.predicted == self.expected
+
+
+@value
+class DemoPrediction:
+    """The outcome of a demo without traffic. ``missing`` lists what this machine lacks for real traffic."""
+
+    rows: tuple[PredictedSetup, ...]
+    missing: tuple[str, ...]
+    mode: str = "predicted"
+    sidecar: str = "none"
+
+    @property
+    def ok(self) -> bool:
+        return all(row.ok for row in self.rows)
+
+    def __str__(self) -> str:
+        header = ("rules in the pod", "app would see (IPv4)", "app would see (IPv6)", "as expected")
+        lines = [(row.name, *row.predicted.values(), "yes" if row.ok else "NO") for row in self.rows]
+        return "\n".join(
+            (
+                "PREDICTION by meshnet's simulator: no traffic was sent.",
+                f"The client's addresses are {' and '.join(CLIENT_ADDRESSES.values())}.",
+                f"\n{table(header, lines)}\n",
+                "Real traffic needs:",
+                *(f"  - {requirement}" for requirement in self.missing),
+            )
+        )
+
+
+def predict(missing: tuple[str, ...]) -> DemoPrediction:
+    """Simulate the client's request through each setup's rules. Needs no privileges or programs."""
+    rows = []
+    for name, inbound in SETUPS:
+        variant = Variant(spec=_spec(inbound, Sidecar()))
+        scenario = Scenario(name, about="", symptom="", fix="", variants=(variant,))
+        addresses = {}
+        for family in FAMILIES:
+            trace = simulate_step(Run(scenario, variant, family, "iptables-nft"), Step("request"))
+            assert trace is not None  # a request from the client can always be simulated
+            addresses[f"ipv{family}"] = (
+                trace.disposition if trace.app_sees is None else format_address(family, trace.app_sees)
+            )
+        rows.append(PredictedSetup(name, _expected_addresses(inbound), addresses))
+    return DemoPrediction(tuple(rows), missing)
+
+
+def _spec(inbound: Inbound | None, sidecar: Sidecar) -> Spec | None:
+    return None if inbound is None else Spec(name="demo", families=FAMILIES, sidecar=sidecar, inbound=inbound)
+
+
+def _expected_addresses(inbound: Inbound | None) -> dict[str, str]:
+    return CLIENT_ADDRESSES if inbound is None or inbound.original_source else PASSTHROUGH_ADDRESSES
+
+
 def can_probe() -> bool:
     """Return whether scapy, which the probes need, is installed."""
     return find_spec("scapy") is not None
@@ -107,7 +184,7 @@ def can_probe() -> bool:
 def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
     """Create a client and a pod, and measure each setup. ``progress`` is called with each setup's name as it starts.
 
-    Needs root. If scapy is installed, the rules are also checked with test packets.
+    Needs root, at least in a user namespace. With scapy and several uids, the rules are also checked with test packets.
 
     Raises UnsupportedError if the backend is unavailable, and ToolError if a server fails to start.
     """
@@ -115,7 +192,7 @@ def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str],
     with Topology(Layout()) as topology:
         for name, inbound in SETUPS:
             progress(name)
-            spec = None if inbound is None else Spec(name="demo", families=FAMILIES, inbound=inbound)
+            spec = _spec(inbound, Sidecar() if can_switch_users() else MARKED_SIDECAR)
             rows.append(_measure_setup(name, spec, topology, backend, proxy_kind))
     return DemoResult(proxy_kind, tuple(rows))
 
@@ -125,15 +202,16 @@ def _measure_setup(
 ) -> SetupResult:
     """Apply ``spec``, send probes and HTTP requests, then remove the rules. If ``spec`` is None, only send requests."""
     pod = topology.pod
+    uid = APPLICATION_UID if can_switch_users() else None
     probes: tuple[ProbeResult, ...] = ()
     if spec is not None:
         with Session(pod.fd_ref, backend) as session:
             session.apply(spec)
             resolved_spec, families = resolve(spec, session.facts)
-            if can_probe():
+            if can_probe() and uid is not None:
                 probes = verify(session.namespace, resolved_spec, families, peer=topology.client).probes
     with contextlib.ExitStack() as stack:
-        stack.enter_context(start_application(pod, uid=APPLICATION_UID, gid=APPLICATION_UID))
+        stack.enter_context(start_application(pod, uid=uid, gid=uid))
         if spec is None:
             return SetupResult(name, expected=CLIENT_ADDRESSES, measured=_fetch_client_addresses(topology))
         config = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
@@ -142,7 +220,7 @@ def _measure_setup(
         proxied_requests = sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
-    expected = CLIENT_ADDRESSES if spec.inbound.original_source else PASSTHROUGH_ADDRESSES
+    expected = _expected_addresses(spec.inbound)
     return SetupResult(name, expected, addresses, proxied_requests, len(probes), sum(probe.ok for probe in probes))
 
 

@@ -11,7 +11,7 @@ import sys
 
 sys.path.insert(0, sys.argv[1])
 
-from meshnet.kernel.mounts import SHARED_MEMORY, mount_private_shared_memory
+from meshnet.kernel.mounts import SHARED_MEMORY, make_reachable, mount_private_shared_memory
 from meshnet.kernel.netns import missing_capabilities
 from meshnet.sidecar.privilege import (
     CAP_DAC_OVERRIDE,
@@ -33,6 +33,9 @@ def main(config: dict) -> None:  # type: ignore[type-arg]
         os.makedirs(os.path.dirname(path), exist_ok=True)
         with open(path, "w", encoding="utf-8") as file:
             file.write(text)
+    if config["uid"]:
+        for path in config["reachable"]:
+            make_reachable(path, config["uid"], os.getgid() if config["gid"] is None else config["gid"])
     os.chdir(config["cwd"])
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     soft = config["max_open_files"] if hard == resource.RLIM_INFINITY else min(config["max_open_files"], hard)

@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import IO, Any, Protocol
 
-from meshnet.model.errors import ToolError
+from meshnet.model.errors import MAX_TOOL_OUTPUT_LINES, ToolError
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.process import module_command, module_environment
 
@@ -170,6 +171,12 @@ def wait_until_ready(child: Child, ready: Callable[[Child], bool], seconds: floa
         if time.monotonic() > deadline:
             raise ToolError(f"{child.name} was not ready within {seconds:g} s", detail=child.stderr)
         time.sleep(POLL_SECONDS)
+
+
+def stderr_excerpt(stderr: str) -> str:
+    """Return the last lines of a server's output, which usually say why it exited, for appending to a message."""
+    lines = stderr.strip().expandtabs().splitlines()[-MAX_TOOL_OUTPUT_LINES:]
+    return "".join(f"\n  stderr: {printable(line, MAX_DISPLAY_LENGTH)}" for line in lines)
 
 
 def _describe_exit(code: int) -> str:

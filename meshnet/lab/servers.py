@@ -20,9 +20,10 @@ from meshnet.kernel import netns
 from meshnet.kernel.container_files import read_file
 from meshnet.kernel.mounts import SHARED_MEMORY
 from meshnet.kernel.run import find_program
+from meshnet.lab.access import can_switch_users
 from meshnet.lab.certificate import require_mutual_tls
 from meshnet.lab.installed import envoy_binary, nginx_binary
-from meshnet.lab.process import Child, start, start_sidecar
+from meshnet.lab.process import Child, start, start_sidecar, stderr_excerpt
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.value import value
 from meshnet.sidecar.config import Settings
@@ -139,12 +140,21 @@ def start_custom_proxy(
         argv,
         namespace,
         cwd=str(Path.cwd()),
+        reachable=_paths_used_by(argv),
         uid=settings.uid,
         gid=settings.gid,
         capabilities=(CAP_NET_ADMIN, CAP_NET_BIND_SERVICE),
         ready=ready,
     )
     return Sidecar("other", child, read_counts)
+
+
+def _paths_used_by(argv: Sequence[str]) -> list[str]:
+    """Return the paths that a command is likely to read: its arguments, the current directory, and this Python."""
+    option_values = (argument.partition("=")[2] for argument in argv)
+    candidates = (*argv, *option_values, os.curdir, sys.executable, meshnet.__file__, *sys.path)
+    paths = [path for path in candidates if os.access(path, os.F_OK)]
+    return sorted({*map(os.path.abspath, paths), *map(os.path.realpath, paths)})
 
 
 def _start_envoy(
@@ -174,10 +184,13 @@ def detect_sidecar() -> tuple[ProxyKind, str]:
 
     This needs permission to create a network namespace.
     """
+    settings = Settings() if can_switch_users() else Settings(uid=None, gid=None)
+    if settings.uid and netns.missing_capabilities(("CAP_SYS_PTRACE",)):
+        return "embedded", "reading Envoy's counters needs CAP_SYS_PTRACE"
     try:
         with (
             netns.create_anonymous() as namespace,
-            start_proxy("envoy", EnvoyOptions(Settings(), admin=ADMIN_SOCKET), namespace),
+            start_proxy("envoy", EnvoyOptions(settings, admin=ADMIN_SOCKET), namespace),
         ):
             return "envoy", ""
     except ToolError as error:
@@ -266,6 +279,7 @@ def launch_server(
     files: Mapping[str, str] = {},
     directories: Sequence[str] = (),
     cwd: str = SHARED_MEMORY,
+    reachable: Sequence[str] = (),
     uid: int | None = None,
     gid: int | None = None,
     capabilities: Sequence[int] = (),
@@ -273,14 +287,15 @@ def launch_server(
 ) -> Child:
     """Start a program via ``launch.py`` and wait until ``ready`` returns true.
 
-    ``files`` (name to content) and ``directories`` are created in its private /dev/shm. Raises ToolError if it exits
-    early or is not ready within ``timeout`` seconds.
+    ``files`` (name to content) and ``directories`` are created in its private /dev/shm. It can get to the ``reachable``
+    paths even below a private directory. Raises ToolError if it exits early or is not ready within ``timeout`` seconds.
     """
     config = {
         "argv": list(argv),
         "files": dict(files),
         "directories": list(directories),
         "cwd": cwd,
+        "reachable": list(reachable),
         "max_open_files": MAX_OPEN_FILES,
         "uid": uid,
         "gid": gid,
@@ -328,6 +343,8 @@ def _envoy_counts(child: Child) -> Counts:
 
     Envoy does not count redirect loops. A loop shows up as an overflow of Envoy's connection limit.
     """
+    if not child.running:
+        raise ToolError(f"envoy is no longer running{stderr_excerpt(child.stderr)}")
     stats = json.loads(_admin_get(child, "/stats?format=json&type=Counters&usedonly"))["stats"]
     counters = {stat["name"]: int(stat["value"]) for stat in stats if "value" in stat}
     failure_counters = (".upstream_cx_connect_fail", ".upstream_cx_connect_timeout")

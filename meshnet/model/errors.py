@@ -30,7 +30,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from meshnet.model.flow import Disposition
 
@@ -43,6 +43,8 @@ EXIT_UNAVAILABLE = 4  # this host lacks a program, permission or kernel feature
 MAX_PROBLEMS = 100
 """Limit on the problems in one error. Untrusted input can contain any number of them."""
 MAX_TOOL_OUTPUT_LINES = 20
+BECOME_ROOT = ("run meshnet as root", "run this command as root", "run as root, or", "run: sudo meshnet")
+"""Start a step of a hint with one of these to ask for root. Users who are already root get other advice instead."""
 
 
 class MeshnetError(Exception):
@@ -55,6 +57,8 @@ class MeshnetError(Exception):
     """
 
     exit_code = EXIT_FAILED
+    # Set by kernel/netns.py, because this package cannot inspect the process.
+    advice_for_root: Callable[[str], str] | None = None
 
     def __init__(self, message: str | Sequence[str], hint: str = "", *, detail: str = "") -> None:
         super().__init__(message)
@@ -91,8 +95,15 @@ class MeshnetError(Exception):
         output = self.detail.strip().expandtabs().splitlines()[:MAX_TOOL_OUTPUT_LINES] if with_detail else []
         # Escape control characters, because the tool's output can contain untrusted text.
         output_lines = [f"  output: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]
-        steps = [f"  next: {step}" for step in self.hint.splitlines()]
+        steps = [f"  next: {step}" for step in self._steps()]
         return [*self.problems[:-1], self.problems[-1] + self.outcome, *output_lines, *steps]
+
+    def _steps(self) -> list[str]:
+        advise = MeshnetError.advice_for_root
+        return [
+            (advise(f"{self.message} {step}") or step) if advise and step.startswith(BECOME_ROOT) else step
+            for step in self.hint.splitlines()
+        ]
 
 
 class UsageError(MeshnetError):
@@ -161,7 +172,7 @@ class PermissionMissing(MeshnetError):
     def lines(self, *, with_detail: bool = True) -> list[str]:
         """Return the message and the hint as a single line."""
         del with_detail  # a permission error has no tool output
-        return [f"{self.message}: {self.hint}" if self.hint else self.message]
+        return [f"{self.message}: {'; '.join(self._steps())}" if self.hint else self.message]
 
 
 class UnsupportedError(MeshnetError):

@@ -16,12 +16,12 @@ from meshnet.lab.arrows import SidecarTraits, build_arrows
 from meshnet.lab.capture import Capture
 from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.installed import has_envoy
-from meshnet.lab.process import start_application
+from meshnet.lab.process import start_application, stderr_excerpt
 from meshnet.lab.scenario import APPLICATION_UID, Application, Run, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
 from meshnet.lab.topology import ADDRESSES, Layout, Topology
 from meshnet.model.cidr import format_address
-from meshnet.model.errors import MeshnetError, UsageError
+from meshnet.model.errors import MeshnetError, ToolError, UsageError
 from meshnet.model.value import replace, value
 from meshnet.reconciler.counters import sum_by_rule_id
 from meshnet.reconciler.session import Session
@@ -169,22 +169,26 @@ class Pod:
         )
         if looks_like_path and not Path(str(kind)).is_file():
             raise UsageError(f"Envoy configuration file not found: {kind}")
-        if isinstance(proxy, str) and proxy not in ("auto", "envoy", "embedded"):
+        if not proxy or (isinstance(proxy, str) and proxy not in ("auto", "envoy", "embedded")):
             hint = "pass 'auto', 'envoy', 'embedded', the path of an Envoy configuration file, or a command as a list"
             raise UsageError(f"unknown sidecar {kind!r}", hint=hint)
         if self.spec is None:
             raise UsageError("cannot start a sidecar before a spec is applied", hint="call pod.apply(spec) first")
-        settings = replace(settings_from_spec(self.spec), **SIDECAR_OVERRIDES)
+        try:
+            self.sidecar = self._stack.enter_context(self._start_proxy(proxy, self.spec))
+        except ToolError as error:
+            error.outcome = stderr_excerpt(error.detail)  # a traceback shows only the message
+            raise
+        return self.sidecar
+
+    def _start_proxy(self, proxy: str | Path | Sequence[str], spec: Spec) -> servers.Sidecar:
+        settings = replace(settings_from_spec(spec), **SIDECAR_OVERRIDES)
         if isinstance(proxy, str):
             resolved_kind: ProxyKind = "envoy" if proxy == "envoy" or (proxy == "auto" and has_envoy()) else "embedded"
             options = EnvoyOptions(settings, admin=servers.ADMIN_SOCKET, max_connections=MAX_CONNECTIONS)
-            sidecar = servers.start_proxy(resolved_kind, options, self.namespace)
-        else:
-            sidecar = servers.start_custom_proxy(
-                proxy, settings, self.namespace, read_counts=lambda _: self._count_redirected()
-            )
-        self.sidecar = self._stack.enter_context(sidecar)
-        return self.sidecar
+            return servers.start_proxy(resolved_kind, options, self.namespace)
+        custom = proxy if isinstance(proxy, Path) else [str(argument) for argument in proxy]
+        return servers.start_custom_proxy(custom, settings, self.namespace, lambda _: self._count_redirected())
 
     def _count_redirected(self) -> servers.Counts:
         """Count the packets that the rules redirected to the sidecar. Used for proxies that provide no statistics."""
@@ -249,6 +253,8 @@ class Pod:
         if by not in (None, *PROXY_RESPONDERS):
             raise UsageError(f"invalid argument by={by!r}", hint=f"use {' or '.join(PROXY_RESPONDERS)}")
         result = self.call(flow)
+        if result.app_sees in CONNECTION_FAILURES and self._exit_notice():  # the rules count it even without a proxy
+            self._fail("expected the sidecar to intercept the connection, but it failed", flow, result)
         expected = (by,) if by is not None else PROXY_RESPONDERS
         if result.answered_by not in expected:
             self._fail(
@@ -266,7 +272,7 @@ class Pod:
     def _fail(self, message: str, flow: tuple[Family, Step], result: CallResult) -> None:
         """Raise AssertionError with the simulator's prediction and the captured packets."""
         lines = [
-            message,
+            message + self._exit_notice(),
             "",
             "predicted by the simulator:",
             *self._format_prediction(flow),
@@ -275,6 +281,11 @@ class Pod:
             *_format_packets_and_counters(result),
         ]
         raise AssertionError("\n".join(lines))
+
+    def _exit_notice(self) -> str:
+        if self.sidecar is None or self.sidecar.child.running:
+            return ""
+        return f"\nthe sidecar is no longer running{stderr_excerpt(self.sidecar.child.stderr)}"
 
     def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
         """Return lines that describe the path the simulator predicts for a flow."""

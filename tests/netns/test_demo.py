@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -62,3 +65,47 @@ def test_json_output(capsys: pytest.CaptureFixture[str]) -> None:
     assert [row["measured"] == row["expected"] for row in report["rows"]] == [True] * 4
     assert all(row["probes"] == row["probes_ok"] for row in report["rows"])
     assert [row["probes"] > 0 for row in report["rows"]] == [False, True, True, True]
+
+
+WITHOUT_ADMIN = ("setpriv", "--bounding-set", "-net_admin,-sys_admin")
+# The limit belongs to the new user namespace, so the host's stays as it is.
+NO_USER_NAMESPACES = ("unshare", "-Urn", "sh", "-c", 'echo 0 >/proc/sys/user/max_user_namespaces && exec "$@"', "sh")
+
+
+def run_under(wrapper, *arguments):
+    command = [*wrapper, sys.executable, "-m", "meshnet", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+
+
+@pytest.mark.parametrize(
+    "wrapper",
+    [WITHOUT_ADMIN, *(pytest.param(("unshare", flags), marks=pytest.mark.long) for flags in ("-Urnm", "-Ur", "-Uc"))],
+    ids=" ".join,
+)
+def test_real_traffic_without_privileges(wrapper):
+    result = run_under(wrapper, "demo", "-o", "json")
+    assert result.returncode == 0, result.stderr
+    report = json.loads(result.stdout)
+    assert (report["mode"], [row["proxied_requests"] for row in report["rows"]]) == ("measured", [0, 2, 2, 2])
+    assert [row["measured"] for row in report["rows"]] == [row.predicted for row in demo.predict(()).rows]
+
+
+def test_prediction_if_user_namespaces_are_forbidden():
+    result = run_under((*NO_USER_NAMESPACES, *WITHOUT_ADMIN), "demo", "-o", "json")
+    report = json.loads(result.stdout)
+    assert (result.returncode, report["mode"]) == (0, "predicted")
+    assert "CAP_NET_ADMIN and CAP_SYS_ADMIN" in report["missing"][0]
+
+
+def test_a_failing_tool_is_not_hidden_by_a_prediction(tmp_path, monkeypatch):
+    (tmp_path / "ip").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    result = run_under(WITHOUT_ADMIN, "demo", "--sidecar", "embedded")
+    assert (result.returncode, result.stdout) == (3, "")
+
+
+@pytest.mark.parametrize("arguments", [("remove",), ("run", "--user", "nobody", "--", "true")], ids=" ".join)
+def test_root_is_told_which_capability_it_lacks(arguments):
+    result = run_under(("unshare", "-n", "setpriv", "--bounding-set", "-all"), *arguments)
+    assert "--cap-add NET_ADMIN" in result.stderr
+    assert "as root" not in result.stderr

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
+import venv
 from typing import TYPE_CHECKING
 
 import pytest
 
+import meshnet
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.spec import Inbound, Spec
 from meshnet.model.value import replace
@@ -65,3 +68,29 @@ def test_start_failures_are_reported(tmp_path: Path) -> None:
             pod.start_sidecar(broken)
         with pytest.raises(MissingToolError, match="command not found: no-such-proxy"):
             pod.start_sidecar(["no-such-proxy"])
+
+
+def test_command_below_a_private_directory(tmp_path, monkeypatch):
+    tmp_path.chmod(0o700)
+    venv.create(tmp_path / "venv", symlinks=True)
+    shutil.copytree(meshnet.__path__[0], tmp_path / "checkout" / "meshnet")
+    monkeypatch.chdir(tmp_path / "checkout")
+    monkeypatch.setenv("PYTHONPATH", ":".join(sys.path))
+    settings = replace(settings_from_spec(Spec()), uid=None, gid=None)
+    with Pod() as pod:
+        pod.apply(Spec())
+        pod.start_application()
+        sidecar = pod.start_sidecar([tmp_path / "venv/bin/python", "-m", "meshnet.sidecar", settings.to_json()])
+        pod.assert_app_sees("client")
+        assert tmp_path.stat().st_mode & 0o777 == 0o700
+        sidecar.stop()
+        with pytest.raises(AssertionError, match=r"(?s)no longer running.*stderr: .*stats"):
+            pod.assert_captured(from_pod())
+
+
+def test_error_shows_the_end_of_stderr_and_private_files_stay_private(tmp_path):
+    (tmp_path / "key").touch(mode=0o600)
+    with Pod() as pod:
+        pod.apply(Spec())
+        with pytest.raises(ToolError, match=r"(?s)exited with code 1.*key: Permission denied"):
+            pod.start_sidecar(["sh", "-c", 'seq 50 >&2; LC_ALL=C cat "$0"', tmp_path / "key"])

@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.lab import demo, servers
+from meshnet.lab import access, demo, servers
 from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, DemoResult, SetupResult
+from meshnet.model.spec import Inbound
 from meshnet.model.value import replace
 from tests.unit.cli.commands import parse_json
 
@@ -40,6 +41,8 @@ def fake_demo(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
             return replace(result, sidecar=kind)
 
         monkeypatch.setattr(demo, "run", run)
+        monkeypatch.setattr(access, "obtain_access", tuple)
+        monkeypatch.setattr(access, "can_switch_users", lambda: True)
         monkeypatch.setattr(servers, "detect_sidecar", lambda: ("embedded", "envoy was killed by SIGILL"))
         return arguments
 
@@ -109,3 +112,19 @@ def test_json_output(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
     first, second, *_ = result["rows"]
     assert (first["probes"], first["measured"]) == (0, CLIENT_ADDRESSES)
     assert (second["probes"], second["probes_ok"], second["proxied_requests"]) == (2, 1, 2)
+
+
+@pytest.mark.parametrize(("installed", "package"), [({"ip"}, "iptables or nftables"), ({"nft"}, "iproute2")])
+def test_prediction_names_the_missing_package(run_cli, monkeypatch, installed, package):
+    monkeypatch.setattr(access, "find_program", installed.__contains__)
+    code, out, _ = run_cli("demo")
+    assert code == 0
+    assert out.startswith("PREDICTION") and f"the {package} package" in out
+
+
+def test_prediction_follows_the_rules(run_cli, monkeypatch):
+    monkeypatch.setattr(access, "obtain_access", lambda: ("CAP_NET_ADMIN",))
+    monkeypatch.setattr(demo, "SETUPS", (("no ports", Inbound(ports=(), original_source=False)),))
+    code, out, _ = run_cli("demo", "-o", "json")
+    (row,) = parse_json(out)["rows"]
+    assert (code, row["predicted"], row["measured"]) == (1, CLIENT_ADDRESSES, {})
