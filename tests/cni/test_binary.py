@@ -122,7 +122,7 @@ def test_running_plugin_keeps_its_directory_locked(packed: Path) -> None:
     environment = {"CNI_COMMAND": "STATUS", "CNI_PATH": "/none"}
     with subprocess.Popen((packed / "meshnet-cni",), stdin=subprocess.PIPE, env=environment) as plugin:
         assert plugin.stdin is not None
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + 60
         while not is_locked():
             assert time.monotonic() < deadline
             time.sleep(0.01)

@@ -16,6 +16,7 @@ from meshnet.cni import entry
 from meshnet.cni.limits import MAX_MEMORY_BYTES
 from tests.cni.api import injected_pod
 from tests.cni.conftest import netns_path
+from tests.cni.deadlines import NEVER, expire_while_waiting
 from tests.cni.runner import MESHNET_CNI, PluginError, call, run_plugin
 from tests.netns.commands import ROOT
 from tests.netns.snapshot import run, snapshot
@@ -87,10 +88,11 @@ def test_oversized_annotations_are_rejected(
 
 @pytest.fixture
 def call_with_short_timeout(
-    config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch
+    config: ConfigFactory, pod: Namespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Callable[..., dict[str, Any]]:
-    """Call the plugin in this process, with a deadline of a second."""
-    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 1.0)
+    """Call the plugin in this process. Its deadline expires once a fake tool has created the file ``once``."""
+    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", NEVER)
+    expire_while_waiting(monkeypatch, lambda argv: (tmp_path / argv[0]).exists() and (tmp_path / "once").exists())
 
     def invoke(verb: str, variables: dict[str, str]) -> dict[str, Any]:
         for name, setting in variables.items():
@@ -111,7 +113,8 @@ def test_hanging_tool_is_killed(call_with_short_timeout: Callable[..., Any], pod
     """iptables-nft-save restarts whenever the rules change, so a pod can keep it running forever."""
     run(pod, "iptables-nft", "-A", "OUTPUT", "-j", "ACCEPT")
     reply = call_with_short_timeout(
-        "ADD", fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; exec sleep 300")
+        "ADD",
+        fake_tool(tmp_path, "iptables-nft-save", f"echo $$ > {tmp_path}/pid; touch {tmp_path}/once; exec sleep 300"),
     )
     assert (reply["code"], reply["details"]) == (11, "while waiting for iptables-nft-save")
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
@@ -160,13 +163,18 @@ def test_unresponsive_name_server_times_out(tmp_path: Path) -> None:
     """getaddrinfo() queries three servers twice for each search domain, and a signal cannot interrupt it."""
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n" * 3 + "search a.example b.example c.example\n")
     program = (
-        "import socket\n"
+        "import signal, socket\n"
         "from meshnet.cni.kubernetes import Credentials, Api\n"
         "from meshnet.cni.limits import Deadline\n"
         "from meshnet.model.errors import CniError\n"
         "server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); server.bind(('127.0.0.1', 53))\n"
+        "from meshnet.kernel.run import ChildProcess\n"
+        "wait = ChildProcess._wait_for_exit\n"
+        "def expire_after_query(process, seconds):\n"
+        "    ChildProcess._wait_for_exit = wait; server.recv(512); signal.raise_signal(signal.SIGALRM)\n"
+        "ChildProcess._wait_for_exit = expire_after_query\n"
         "try:\n"
-        "    with Deadline('ADD', 0.5): Api(Credentials('https://api.example')).pod('shop', 'web')\n"
+        "    with Deadline('ADD', 600): Api(Credentials('https://api.example')).pod('shop', 'web')\n"
         "except CniError as error: print(error.code, error.detail)\n"
     )
     script = f'ip link set lo up && mount --bind {tmp_path}/resolv.conf /etc/resolv.conf && exec "$@"'

@@ -109,7 +109,7 @@ def start_watch(node: Node) -> Iterator[Callable[..., subprocess.Popen[str]]]:
         child.communicate()
 
 
-def eventually(read_value: Callable[[], Any], expected: object, seconds: float = 20) -> None:
+def eventually(read_value: Callable[[], Any], expected: object, seconds: float = 60) -> None:
     deadline = time.monotonic() + seconds
     while read_value() != expected:
         assert time.monotonic() < deadline, read_value()

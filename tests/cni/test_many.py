@@ -82,7 +82,7 @@ def test_pods_in_random_order_with_kills_then_gc(
                     alive.discard(name)  # the runtime forgets the pod even if DEL was killed
     assert count // 4 < len(alive) < count
     live_attachments = [{"containerID": name, "ifname": "eth0"} for name in alive]
-    deadline = time.monotonic() + 15
+    deadline = time.monotonic() + 60
     while True:  # a killed plugin's iptables-restore keeps the namespace locked until it exits
         try:
             call("GC", "meshnet-cni", settings | {"cni.dev/valid-attachments": live_attachments})

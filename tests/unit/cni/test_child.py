@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from meshnet.cni import child
 from meshnet.cni.child import run_in_child
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import CniError, ToolError
+from tests.cni.deadlines import NEVER, expire
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,7 +61,7 @@ def die() -> list[str]:
 def test_timeout_memory_limit_and_kill_are_reported(
     work: Callable[[], list[str]], code: int, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(child, "DEFAULT_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(child, "DEFAULT_TIMEOUT_SECONDS", 0.1 if work is wait else NEVER)
     with pytest.raises(CniError, match=message) as caught:
         run_in_child("work", work)
     assert caught.value.code == code
@@ -68,10 +70,16 @@ def test_timeout_memory_limit_and_kill_are_reported(
 def test_child_inherits_the_deadline_and_has_time_to_roll_back() -> None:
     def undo() -> list[str]:
         try:
-            time.sleep(30)
+            expire()
         finally:
-            time.sleep(0.2)
+            assert signal.getitimer(signal.ITIMER_REAL)[1] > 0
         return []
 
-    with pytest.raises(CniError, match=r"work timed out after 0\.\d+ s"), Deadline("ADD", 0.2, grace_seconds=1):
-        run_in_child("work", undo)
+    with (
+        pytest.raises(CniError, match=r"work timed out after [56]\d\d(\.\d+)? s"),
+        Deadline("ADD", NEVER, grace_seconds=NEVER),
+    ):
+        try:
+            run_in_child("work", undo)
+        finally:
+            assert signal.getitimer(signal.ITIMER_REAL)[0] > NEVER, "the parent must outlast the child"

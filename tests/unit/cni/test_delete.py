@@ -17,6 +17,7 @@ from meshnet.cni.delete import delete
 from meshnet.cni.log import Logger
 from meshnet.kernel.run import run
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
+from tests.cni.deadlines import NEVER, expire, expire_while_waiting
 from tests.unit.cni.pods import Pods
 
 if TYPE_CHECKING:
@@ -123,12 +124,11 @@ def test_stdin_that_never_closes(node: Node, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_log_that_cannot_be_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def block(*_: object) -> None:
-        time.sleep(30)
+        expire()
 
     for method in ("info", "cni_error"):
         monkeypatch.setattr(Logger, method, block)
-    monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(module, "GRACE_SECONDS", 0.1)
+    monkeypatch.setattr(module, "TIMEOUT_SECONDS", NEVER)
     node.delete()
     assert node.networks == ["second"]
 
@@ -149,7 +149,8 @@ def test_rules_that_cannot_be_removed(node: Node, monkeypatch: pytest.MonkeyPatc
             run(["sleep", "30"])
         raise failure
 
-    monkeypatch.setattr(module, "TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(module, "TIMEOUT_SECONDS", NEVER)
+    expire_while_waiting(monkeypatch, lambda argv: argv[0] == "sleep")
     monkeypatch.setattr(cleanup, "open_pod_netns", fail)
     node.delete(name=..., removeRulesOnDelete=True)
     assert node.networks == []

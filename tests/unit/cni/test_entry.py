@@ -13,6 +13,7 @@ from meshnet.cni.entry import handle_request, read_input
 from meshnet.cni.limits import Deadline
 from meshnet.kernel.run import run
 from meshnet.model.errors import BusyError, CniError, NamespaceError, ToolError
+from tests.cni.deadlines import NEVER, expire_while_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -136,14 +137,15 @@ def test_slow_request_times_out(invoke: Callable[..., Any], monkeypatch: pytest.
         return ""
 
     monkeypatch.setitem(verbs.HANDLERS, "CHECK", slow)
-    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(entry, "TIMEOUT_SECONDS", NEVER)
+    expire_while_waiting(monkeypatch, lambda argv: argv[0] == "sleep")
     assert invoke("CHECK")[1] == {
         "cniVersion": "1.1.0",
         "code": 11,
-        "msg": "CHECK timed out after 0.1 s",
+        "msg": f"CHECK timed out after {NEVER} s",
         "details": "while waiting for sleep",
     }
-    assert "CHECK timed out after 0.1 s" in (tmp_path / "log").read_text()
+    assert f"CHECK timed out after {NEVER} s" in (tmp_path / "log").read_text()
 
 
 def test_tool_output_is_only_logged(

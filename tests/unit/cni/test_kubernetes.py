@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import signal
 import socket
 import threading
 import time
@@ -18,6 +19,7 @@ from meshnet.cni.kubernetes import Api, Credentials, _split_host_port, read_kube
 from meshnet.cni.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
 from tests.cni.api import TOKEN, FakeApi, injected_pod, self_signed_certificate
+from tests.cni.deadlines import NEVER, expire_after_attempts
 
 
 def credentials(api: FakeApi, **extra: Any) -> Credentials:
@@ -44,22 +46,25 @@ def test_permanent_errors_are_not_retried(api: FakeApi, status: int) -> None:
     assert (caught.value.code, len(api.requests)) == (11, 1)
 
 
-def test_retries_stop_at_the_deadline(api: FakeApi) -> None:
-    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
+def test_retries_stop_at_the_deadline(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    expire_after_attempts(monkeypatch, 3)
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(credentials(api)).pod("shop", "not-there")
-    assert (caught.value.code, caught.value.message) == (11, "ADD timed out after 0.5 s")
+    assert (caught.value.code, caught.value.message) == (11, f"ADD timed out after {NEVER} s")
     assert caught.value.detail == "the Kubernetes API request for pod shop/not-there failed: 404 not-there not found"
-    assert 1 < len(api.requests) < 10
+    assert len(api.requests) == 3
 
 
-def test_unreachable_server(api: FakeApi) -> None:
-    with pytest.raises(CniError) as caught, Deadline("ADD", 0.3):
+def test_unreachable_server(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    expire_after_attempts(monkeypatch)
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(Credentials("http://127.0.0.1:1")).pod("shop", "web")
     assert caught.value.code == 11
 
 
-def test_older_pod_with_the_same_name_is_rejected(api: FakeApi) -> None:
-    with pytest.raises(CniError) as caught, Deadline("ADD", 0.3):
+def test_older_pod_with_the_same_name_is_rejected(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    expire_after_attempts(monkeypatch)
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(credentials(api)).pod("shop", "web", "uid-of-the-new-one")
     assert "uid" in caught.value.detail
 
@@ -69,11 +74,12 @@ def test_a_static_pod_has_two_uids(api: FakeApi) -> None:
     assert Api(credentials(api)).pod("shop", "web", "uid-of-kubelet")["metadata"]["uid"] == "uid-web"
 
 
-def test_a_token_is_read_at_each_request(api: FakeApi, tmp_path: Path) -> None:
+def test_a_token_is_read_at_each_request(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The token may be rotated while the plugin is retrying."""
     client = Api(api.kubeconfig(tmp_path))
     api.token = "new"
-    with pytest.raises(CniError), Deadline("ADD", 0.2):
+    expire_after_attempts(monkeypatch)
+    with pytest.raises(CniError), Deadline("ADD", NEVER):
         client.pod("shop", "web")
     (tmp_path / "token").write_text("new\n")
     assert client.pod("shop", "web")
@@ -115,8 +121,13 @@ def test_server_host_name_is_resolved(api: FakeApi) -> None:
     assert Api(Credentials(api.url.replace("127.0.0.1", "localhost"), token=TOKEN)).pod("shop", "web")
 
 
-def test_unresolvable_server_name(api: FakeApi) -> None:
-    with pytest.raises(CniError) as caught, Deadline("ADD", 2.0):
+def test_unresolvable_server_name(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_such_host(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", no_such_host)
+    expire_after_attempts(monkeypatch)
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(Credentials("http://no-such-host.invalid")).pod("shop", "web")
     assert "no-such-host.invalid: " in caught.value.detail
 
@@ -141,6 +152,7 @@ def test_trickling_response_times_out() -> None:
 
     def trickle() -> None:
         connection, _ = listener.accept()
+        signal.setitimer(signal.ITIMER_REAL, 0.2)  # shorten the deadline only once the client has connected
         with connection, contextlib.suppress(OSError):
             while True:
                 connection.sendall(b"H")
@@ -148,7 +160,7 @@ def test_trickling_response_times_out() -> None:
 
     thread = threading.Thread(target=trickle)
     thread.start()
-    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(Credentials(f"http://127.0.0.1:{listener.getsockname()[1]}")).pod("shop", "web")
     thread.join()
     listener.close()
@@ -190,14 +202,17 @@ def tls_files(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return self_signed_certificate(tmp_path_factory.mktemp("tls"))
 
 
-def test_server_certificate_is_verified(api: FakeApi, tls_files: tuple[Path, Path], tmp_path: Path) -> None:
+def test_server_certificate_is_verified(
+    api: FakeApi, tls_files: tuple[Path, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     url = api.enable_tls(*tls_files)
     data = base64.b64encode(tls_files[1].read_bytes()).decode()
     for cluster in ({"certificate-authority": str(tls_files[1])}, {"certificate-authority-data": data}):
         path = kubeconfig(tmp_path, {"server": url, **cluster}, {"token": TOKEN}, as_yaml=False)
         assert Api(read_kubeconfig(path)).pod("shop", "web")
     assert Api(Credentials(url, token=TOKEN, insecure=True)).pod("shop", "web")
-    with pytest.raises(CniError) as caught, Deadline("ADD", 0.5):
+    expire_after_attempts(monkeypatch)
+    with pytest.raises(CniError) as caught, Deadline("ADD", NEVER):
         Api(Credentials(url, token=TOKEN)).pod("shop", "web")
     assert "certificate" in caught.value.detail.lower()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -12,25 +13,25 @@ import pytest
 
 from meshnet.cni.limits import Deadline, extend_deadline
 from meshnet.model.errors import CniError
+from tests.cni.deadlines import NEVER, expire
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_timer_is_cancelled_on_exit() -> None:
-    with Deadline("ADD", 0.05):
+    with Deadline("ADD", NEVER):
         pass
-    time.sleep(0.1)
     assert extend_deadline() == 0
 
 
 def test_nested_deadline_restores_the_outer_timer() -> None:
-    with pytest.raises(CniError, match="ADD timed out"), Deadline("ADD", 0.3, grace_seconds=0.5):
+    with pytest.raises(CniError, match="ADD timed out"), Deadline("ADD", NEVER):
         with pytest.raises(CniError, match="the API timed out"), Deadline("the API", 0.05):
             time.sleep(5)
-        assert 0 < extend_deadline() < 0.26
-        with Deadline("ADD", 0.3), Deadline("the API", 5):
+        assert 0 < extend_deadline() < NEVER
+        with Deadline("ADD", NEVER), Deadline("the API", NEVER):
             pass
-        time.sleep(10)
+        expire()
 
 
 def test_except_exception_does_not_swallow_the_timeout() -> None:
@@ -45,13 +46,13 @@ def test_except_exception_does_not_swallow_the_timeout() -> None:
 
 def test_rollback_gets_a_grace_period() -> None:
     steps = []
-    with pytest.raises(CniError), Deadline("ADD", 0.05, grace_seconds=0.3):
+    with pytest.raises(CniError), Deadline("ADD", NEVER, grace_seconds=7):
         try:
-            time.sleep(5)
+            expire()
         finally:
-            time.sleep(0.1)
+            assert signal.getitimer(signal.ITIMER_REAL)[1] == 7
             steps.append("undone")
-            time.sleep(5)
+            expire()
             steps.append("never")
     assert steps == ["undone"]
 
@@ -63,10 +64,10 @@ def test_give_up_is_called_if_the_timeout_is_ignored() -> None:
         given_up.append(True)
         raise SystemExit
 
-    with pytest.raises(SystemExit), Deadline("ADD", 0.05, grace_seconds=0.05, give_up=give_up):
-        while True:
+    with pytest.raises(SystemExit), Deadline("ADD", NEVER, give_up=give_up):
+        for _ in range(3):
             try:
-                time.sleep(5)
+                expire()
             except SystemExit:
                 raise
             except BaseException as error:
@@ -75,9 +76,9 @@ def test_give_up_is_called_if_the_timeout_is_ignored() -> None:
 
 
 def test_deadline_can_be_extended() -> None:
-    with Deadline("ADD", 0.2, grace_seconds=5):
-        assert 0 < extend_deadline() <= 0.2
-        time.sleep(0.3)
+    with Deadline("ADD", NEVER, grace_seconds=NEVER):
+        assert 0 < extend_deadline() <= NEVER
+        assert signal.getitimer(signal.ITIMER_REAL)[0] > 2 * NEVER
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from meshnet.cni.protocol import Request
 from meshnet.cni.selection import decide, decide_from_manifest, load_configured_spec
 from meshnet.model.errors import CniError
 from tests.cni.api import FakeApi, injected_pod
+from tests.cni.deadlines import NEVER, expire_after_attempts
 
 if TYPE_CHECKING:
     from meshnet.cni.config import Config
@@ -123,7 +124,8 @@ def test_a_pod_outside_the_mesh_starts_without_a_kubeconfig(tmp_path: Path) -> N
 def test_without_the_api_the_annotations_decide(
     kubernetes: dict[str, Any], api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(selection, "API_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(selection, "API_TIMEOUT_SECONDS", NEVER)
+    expire_after_attempts(monkeypatch)
     if fault == "token":
         api.token = "renewed"
     elif fault == "refusal":
