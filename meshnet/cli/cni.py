@@ -65,13 +65,14 @@ def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> i
     By default this changes the network that Kubernetes pods use: the one whose file name sorts first. A podman or
     nerdctl network is changed only if you select it with --network. Exits with code 1 if there is no usable network.
 
-    To copy the plugin to the node too, build it with `make cni-binary` and pass the resulting directory to --packed.
+    The plugin is copied to the node, and started once before any configuration is changed. It uses the node's Python.
+    For a node without Python, build it with `make cni-binary` and pass the resulting directory to --packed.
 
     \b
     Examples:
-      meshnet cni install --packed dist/meshnet-cni --dry-run
-      meshnet cni install --packed dist/meshnet-cni --entry entry.json
-      meshnet cni install --packed dist/meshnet-cni --network podman
+      meshnet cni install --dry-run
+      meshnet cni install --entry entry.json
+      meshnet cni install --network podman
       meshnet cni install --packed dist/meshnet-cni --profile k3s --wait 120
     """
     from meshnet.cni.installer import Installer
@@ -357,9 +358,12 @@ def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredSta
     from meshnet.api import read_text
     from meshnet.cni.installer import DesiredState
     from meshnet.cni.node import parse_entry
+    from meshnet.cni.python_plugin import python_plugin
 
     plugin_config = parse_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
-    return DesiredState(resolve_paths(**options), plugin_config, build_dir=packed.rstrip("/"))
+    paths = resolve_paths(**options)
+    build_dir = packed.rstrip("/") if packed else click.get_current_context().with_resource(python_plugin(paths))
+    return DesiredState(paths, plugin_config, build_dir)
 
 
 def _stop_event() -> Event:

@@ -49,6 +49,7 @@ from meshnet.cni.node_files import (
     version_in_use,
 )
 from meshnet.cni.paths import containerd_bin_dirs
+from meshnet.cni.trial import require_working_plugin
 from meshnet.model.errors import InvalidValue, NotReady, PermissionMissing, ToolError
 from meshnet.model.value import replace, value
 
@@ -74,7 +75,7 @@ class DesiredState:
     """Desired state of the plugin on a node.
 
     ``entry``: the plugin's configuration, without ``type`` and the kubeconfig path.
-    ``build_dir``: the directory built by ``make cni-binary``, or "" if the binary is already on the node.
+    ``build_dir``: the directory with the plugin's files, or "" if the binary is already on the node.
     ``service_account_dir``: the directory with the token, or "" if the plugin does not use the Kubernetes API.
     """
 
@@ -160,12 +161,14 @@ class Installer:
         Raises NotReady if the plugin's entry cannot be added yet, for example because the node has no network. By
         default, nothing is changed in that case. With ``allow_partial``, the support files are still installed.
 
-        Raises ToolError or PermissionMissing if a file cannot be changed.
+        Raises ToolError or PermissionMissing if a file cannot be changed, and ToolError if the plugin doesn't start.
         """
         try:
             with lock_directory(self._conf_dir):
                 plan = self.plan()
                 if plan.blocker is None:
+                    if plan.entry_steps and not any(isinstance(step, CopyPlugin) for step in plan.support_steps):
+                        self._check_plugin(f"{self._mounted_bin_dir}/{BINARY_NAME}")
                     self._execute((*plan.support_steps, *plan.entry_steps))
                     return plan
                 if allow_partial:
@@ -268,8 +271,11 @@ class Installer:
 
     def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
-            execute_step(step)
+            execute_step(step, self._check_plugin)
             self._log(step.description)
+
+    def _check_plugin(self, path: str) -> None:
+        require_working_plugin(path, self._paths.root)
 
     def _binary_steps(self) -> tuple[Step, ...]:
         """Return the step that copies the plugin binary, or () if no copy is needed."""
@@ -391,7 +397,8 @@ class Installer:
             return None
         return NotReady(
             f"plugin binary {self._mounted_bin_dir}/{BINARY_NAME} not found",
-            "build it with `make cni-binary`, then install it with --packed dist/meshnet-cni",
+            "install Python 3.11 or later on the node, and run this command again\n"
+            "or build the plugin with `make cni-binary`, then install it with --packed dist/meshnet-cni",
         )
 
     def _notices(self, network: Network) -> tuple[str, ...]:

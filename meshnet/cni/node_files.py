@@ -20,7 +20,7 @@ from meshnet.model.value import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 BINARY_NAME = "meshnet-cni"
 VERSION_DIR_PREFIX = ".meshnet-cni-"
@@ -79,8 +79,11 @@ class CopyPlugin:
 Step = Write | Rename | Remove | CopyPlugin
 
 
-def execute_step(step: Step) -> None:
-    """Execute a step. Raises NotReady if the file has changed since planning, and OSError on I/O errors."""
+def execute_step(step: Step, check_plugin: Callable[[str], None] | None = None) -> None:
+    """Execute a step. Raises NotReady if the file has changed since planning, and OSError on I/O errors.
+
+    ``check_plugin`` gets the path of a copied plugin, and can raise an error to keep it from being activated.
+    """
     match step:
         case Write():
             _write(step)
@@ -90,7 +93,7 @@ def execute_step(step: Step) -> None:
         case Remove():
             _remove(step.path, wait_seconds=MAX_PLUGIN_RUN_SECONDS)  # a running plugin may still need these files
         case CopyPlugin():
-            _copy_plugin(step)
+            _copy_plugin(step, check_plugin)
 
 
 def format_diff(step: Step) -> str:
@@ -148,7 +151,7 @@ def directory_digest(directory: str) -> str:
     """Return a 12-digit hex digest of a directory tree: names, contents, symlink targets and executable bits."""
     hasher = hashlib.sha256()
     for parent, subdirectories, files in os.walk(directory):
-        subdirectories.sort()
+        subdirectories[:] = sorted(set(subdirectories) - {"__pycache__"})  # Python adds these when the plugin runs
         for name in sorted(files):
             path = f"{parent}/{name}"
             hasher.update(path.removeprefix(directory).encode() + b"\0")
@@ -184,7 +187,7 @@ def _write(step: Write) -> None:
     _sync(directory)
 
 
-def _copy_plugin(step: CopyPlugin) -> None:
+def _copy_plugin(step: CopyPlugin, check_plugin: Callable[[str], None] | None) -> None:
     """Copy the plugin into a new version directory, switch the symlink to it, and delete old versions.
 
     ``step.path`` is the CNI binary directory. An old version is kept if a process is still running it. The version
@@ -194,7 +197,13 @@ def _copy_plugin(step: CopyPlugin) -> None:
     previous_version = version_in_use(step.path)
     version_dir = tempfile.mkdtemp(prefix=VERSION_DIR_PREFIX, dir=step.path)
     new_version = os.path.basename(version_dir)
-    shutil.copytree(step.build_dir, version_dir, symlinks=True, dirs_exist_ok=True)
+    try:
+        shutil.copytree(step.build_dir, version_dir, symlinks=True, dirs_exist_ok=True)
+        if check_plugin is not None:
+            check_plugin(f"{version_dir}/{BINARY_NAME}")
+    except BaseException:
+        shutil.rmtree(version_dir)
+        raise
     for directory, _, files in os.walk(version_dir):
         for path in (f"{directory}/{name}" for name in files):
             if not os.path.islink(path):

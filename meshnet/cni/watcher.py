@@ -11,6 +11,7 @@ from meshnet.cni.kubernetes import Api, in_cluster_account_dir
 from meshnet.cni.limits import Deadline
 from meshnet.cni.node import credentials_path, installed_config, why_not_ready
 from meshnet.cni.plugin_account import PluginAccount
+from meshnet.cni.trial import BrokenPluginError
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.value import replace, value
 
@@ -183,6 +184,8 @@ class Watcher:
         except MeshnetError as error:
             self._log_once(f"waiting: {error}")
             self._last_fingerprint = fingerprint
+            if isinstance(error, BrokenPluginError):  # each attempt copies the whole plugin
+                self._last_write, self._backoff = now, MAX_BACKOFF_SECONDS
             return False
         self._last_problem = ""
         if wrote_config:

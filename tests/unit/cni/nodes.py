@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CONFLIST = '{"cniVersion": "0.4.0", "name": "n", "plugins": [\n  {"type": "bridge"}\n]}\n'
+PLUGIN = """#!/bin/sh\necho '{"supportedVersions": ["0.4.0"]}'\n# """
 
 
 class Node:
@@ -22,7 +23,8 @@ class Node:
         self.conf_dir.mkdir(parents=True)
         if "build_dir" not in extra:
             self.bin_dir.mkdir(parents=True)
-            (self.bin_dir / "meshnet-cni").write_text("the plugin")
+            (self.bin_dir / "meshnet-cni").write_text(PLUGIN)
+            (self.bin_dir / "meshnet-cni").chmod(0o755)
         self.logged: list[str] = []
         self.paths = NodePaths(root=str(self.root), network=extra.pop("network", ""), **extra.pop("directories", {}))
         self.installer = Installer(

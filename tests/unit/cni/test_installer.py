@@ -15,7 +15,7 @@ from meshnet.cni.agents import Agent
 from meshnet.cni.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
-from tests.unit.cni.nodes import CONFLIST, Node
+from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
 
 SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
 SINGLE_PLUGIN_CONF = '{"cniVersion": "0.4.0", "name": "n", "type": "bridge"}\n'
@@ -101,7 +101,8 @@ def test_interrupted_conversion_to_a_list_is_recoverable(node: Node, monkeypatch
     assert node.installer.install().entry_steps
     assert sorted(os.listdir(node.conf_dir)) == [f"10-a.conf{BACKUP_SUFFIX}", "10-a.conflist"]
     node.installer.uninstall()
-    (node.bin_dir / "meshnet-cni").touch()
+    (node.bin_dir / "meshnet-cni").write_text(PLUGIN)
+    (node.bin_dir / "meshnet-cni").chmod(0o755)
     install_and_be_killed()
     node.installer.uninstall()
     assert node.content() == {"10-a.conf": SINGLE_PLUGIN_CONF.encode()}
@@ -153,7 +154,8 @@ def make_build_dir(directory: Path, text: str) -> str:
     """Create a fake plugin build whose binary contains ``text``, and return its path."""
     path = directory / "packed"
     (path / "lib").mkdir(parents=True, exist_ok=True)
-    (path / "meshnet-cni").write_text(text)
+    (path / "meshnet-cni").write_text(PLUGIN + text)
+    (path / "meshnet-cni").chmod(0o755)
     (path / "lib" / "a").write_text("a")
     (path / "link").unlink(missing_ok=True)
     (path / "link").symlink_to("lib/a")
@@ -180,7 +182,7 @@ def test_partial_install_updates_the_binary_without_a_network(tmp_path: Path) ->
     assert not node.bin_dir.exists()
     with pytest.raises(NotReady):
         node.installer.install(allow_partial=True)
-    assert (node.bin_dir / "meshnet-cni").read_text() == "one"
+    assert (node.bin_dir / "meshnet-cni").read_text() == PLUGIN + "one"
 
 
 def test_missing_binary_blocks_the_install(tmp_path: Path) -> None:
@@ -266,7 +268,7 @@ def test_a_plan_changes_nothing(tmp_path: Path) -> None:
 def test_permission_error_suggests_root(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put("10-a.conflist", CONFLIST)
 
-    def deny_permission(step: object) -> None:
+    def deny_permission(*_: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/cni")
 
     monkeypatch.setattr(module, "execute_step", deny_permission)
@@ -282,7 +284,7 @@ def test_upgrade_keeps_the_previous_version(tmp_path: Path) -> None:
     for text in ("one", "one", "two", "three"):
         make_build_dir(tmp_path, text)
         node.installer.install()
-        assert (node.bin_dir / "meshnet-cni").read_text() == text
+        assert (node.bin_dir / "meshnet-cni").read_text() == PLUGIN + text
         assert (node.bin_dir / "meshnet-cni").resolve().with_name("link").read_text() == "a"
         directories.add((node.bin_dir / "meshnet-cni").readlink().parent)
     assert len(directories) == 3
@@ -336,7 +338,7 @@ def test_concurrent_reinstall_keeps_the_binary(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(module.time, "sleep", lambda _: node.installer.install())
     with pytest.raises(NotReady, match="has just reinstalled meshnet-cni"):
         node.installer.uninstall()
-    assert (node.bin_dir / "meshnet-cni").read_text() == "one"
+    assert (node.bin_dir / "meshnet-cni").read_text() == PLUGIN + "one"
 
 
 def test_running_version_is_not_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
