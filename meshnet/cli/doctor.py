@@ -15,7 +15,7 @@ from meshnet.cli.options import (
     rules_backend_option,
     rules_options,
 )
-from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
+from meshnet.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def doctor(
     With FILE, doctor checks a spec or the saved output of iptables-save, iptables -S, iptables -L -n -v or
     nft list ruleset. This does not need root.
 
-    Exit code 1 means that traffic is lost or bypasses the proxy.
+    Exit code 1 means that traffic is lost or bypasses the proxy, and 3 that the pod's rules can't be read.
 
     \b
     Examples:
@@ -63,5 +63,7 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
+    if diagnosis.with_severity("unknown") and not diagnosis.with_severity("error"):
+        return EXIT_FAILED
     has_failed = (not diagnosis.healthy) if strict else bool(diagnosis.with_severity("error"))
     return EXIT_NEGATIVE if has_failed else EXIT_OK

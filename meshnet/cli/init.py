@@ -182,7 +182,7 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
     with _open_session(settings, namespace_ref, request) as session:  # also sets request.spec
         request.print_warnings()
         if dry_run:
-            changes = session.changes(request.spec)
+            changes = session.preview(request.spec)
             _log_session_info(session)
             report = _report_dry_run(session.backend, changes, output_format) | _session_info(session)
         else:

@@ -13,7 +13,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from meshnet.model.spec import Spec
     from meshnet.reconciler.changes import Changes
+    from meshnet.reconciler.session import BackendOption
 
 dry_run_options = with_options(
     click.option("-n", "--dry-run", is_flag=True, help="Print the changes without making them."),
@@ -42,7 +44,7 @@ def apply(spec: str, dry_run: bool, verbose: bool, output_format: str, **options
     """
     loaded_spec = meshnet.load(spec)
     if dry_run:
-        return _print_dry_run(meshnet.diff(loaded_spec, **options), output_format, "apply", verbose=verbose)
+        return _print_dry_run(_preview(loaded_spec, **options), output_format, "apply", verbose=verbose)
     changes = meshnet.apply(loaded_spec, **options)
     source = "the spec" if spec == "-" else spec
     return _print_outcome(changes, output_format, f"applied {source} to {changes.namespace}")
@@ -57,7 +59,7 @@ def diff(spec: str, output_format: str, **options: Any) -> int:
     """Show the differences between SPEC and a network namespace.
 
     Lines that start with + are missing from the namespace, and lines that start with - should not be there. The exit
-    code is 1 if there are differences.
+    code is 1 if there are differences, and 3 if the rules can't be read.
 
     \b
     Example:
@@ -107,6 +109,16 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_fo
     if dry_run:
         return _print_dry_run(changes, output_format, "remove", verbose=verbose)
     return _print_outcome(changes, output_format, f"removed meshnet's rules from {changes.namespace}")
+
+
+def _preview(spec: Spec, netns: str | None, pid: int | None, backend: BackendOption) -> Changes:
+    """Return what ``apply`` would do. Unlike a diff, this is known even if the old rules can't be read."""
+    from meshnet.kernel.netns import namespace_ref
+    from meshnet.reconciler.changes import describe_changes
+    from meshnet.reconciler.session import Session
+
+    with Session(namespace_ref(netns, pid), backend) as session:
+        return describe_changes(session, session.preview(spec))
 
 
 def _print_dry_run(changes: Changes, output_format: str, command: str, *, verbose: bool) -> int:

@@ -32,7 +32,7 @@ def format_metrics(reports: Sequence[PodReport] | None, node: str) -> str:
     ]
     if reports is not None:
         lines += [
-            "# HELP meshnet_cni_pod_captured 1 if the pod is intercepted as configured, otherwise 0.",
+            "# HELP meshnet_cni_pod_captured 1 if the pod is known to be intercepted as configured, otherwise 0.",
             "# TYPE meshnet_cni_pod_captured gauge",
         ]
     for report in reports or ():

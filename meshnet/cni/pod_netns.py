@@ -122,6 +122,8 @@ def _preload_modules() -> None:
     import meshnet.reconciler.host
     import meshnet.reconciler.managed_rules
     import meshnet.reconciler.restorable
+    import meshnet.reconciler.unreadable
+    import meshnet.render.ipset
     import meshnet.render.iptables
     import meshnet.render.plan
     import meshnet.render.rewrite

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from meshnet.cni import traffic
 from meshnet.cni.child import run_in_child
 from meshnet.cni.evictions import Evictor
 from meshnet.cni.kubernetes import Api
@@ -52,8 +53,8 @@ STATES_WITH_CORRECT_RULES = ("captured", "repaired")
 class PodReport:
     """The result of checking one pod that should be intercepted.
 
-    ``state`` is "captured" if the pod's rules match its spec, and "drifted" if they do not. ``details`` summarises the
-    differences, or explains why the state is "unknown".
+    ``state`` is "captured" if the pod's rules treat traffic as its spec says, and "drifted" if they do not. ``details``
+    summarises the differences, or explains why the state is "unknown".
     """
 
     namespace: str
@@ -112,13 +113,18 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
         pod_sandboxes = sandbox_index.find(f"{namespace}/{name}", uid)
         if not pod_sandboxes:
             return replace(report, state="unknown", details="network namespace not found in the runtime's records")
-        drift = _run_in_sandboxes(sandbox_index, pod_sandboxes, lambda session: _differences(session, spec))
+        drift: list[str] = []
+        drifted_sandboxes = []
+        for sandbox in pod_sandboxes:
+            if lines := _run_in_sandboxes(sandbox_index, [sandbox], lambda session: _differences(session, spec)):
+                drift += lines
+                drifted_sandboxes.append(sandbox)
         if not drift:
             return report
         state: State = "drifted"
         if apply:
             remaining_drift = _run_in_sandboxes(
-                sandbox_index, pod_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
+                sandbox_index, drifted_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
             )
             if remaining_drift:
                 drift = remaining_drift
@@ -191,8 +197,9 @@ def _run_in_sandboxes(
 
 
 def _differences(session: Session, spec: Spec) -> list[str]:
-    """Return one line for each difference between the namespace's rules and the spec."""
-    return list(session.changes(spec).differences[:MAX_DIFFERENCES])
+    """Return one line for each difference from the spec, or [] if the differences don't affect traffic."""
+    lines = list(session.changes(spec).differences[:MAX_DIFFERENCES])
+    return lines if lines and traffic.treats_traffic_differently(session, spec) else []
 
 
 def _apply_and_diff(session: Session, spec: Spec) -> list[str]:

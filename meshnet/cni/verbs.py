@@ -68,7 +68,7 @@ def add(request: Request, config: Config, logger: Logger) -> str:
 
 
 def check(request: Request, config: Config, logger: Logger) -> str:
-    """Handle CHECK: raise CniError (DRIFTED) listing the differences from the spec that ADD applied, if any."""
+    """Handle CHECK: raise CniError (DRIFTED) if the pod treats traffic unlike the spec that ADD applied."""
     result.require_prev_result(config.raw)
     store = AttachmentStore(config.state_dir)
     record = store.find(config.network, request.container, request.interface)
@@ -84,6 +84,12 @@ def check(request: Request, config: Config, logger: Logger) -> str:
             )
         _reject_namespace_of_other_container(request, config, store, namespace)
         drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
+        if drift:
+            from meshnet.cni import traffic  # loads the simulator, which a pod with unchanged rules doesn't need
+
+            drift = run_in_netns(
+                namespace, lambda session: drift if traffic.treats_traffic_differently(session, spec) else []
+            )
     if drift:
         count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
         lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]

@@ -12,7 +12,7 @@ from meshnet.diagnosis.checks.redirection import check_redirection
 from meshnet.diagnosis.checks.two_backends import check_backends
 from meshnet.diagnosis.checks.unreachable_rule import check_unreachable_rules
 from meshnet.diagnosis.context import CheckContext
-from meshnet.diagnosis.finding import Diagnosis, with_command_prefix
+from meshnet.diagnosis.finding import Diagnosis, Finding, with_command_prefix
 from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_network
@@ -25,7 +25,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from meshnet.diagnosis.finding import Finding
     from meshnet.diagnosis.observed import ObservedPod
     from meshnet.diagnosis.subject import LoadedRules
     from meshnet.model.cidr import Family
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
 POD_CHECKS = (check_listeners, check_redirection, check_identities, check_marks, check_conntrack_usage)
 """Checks for a running pod, ordered so that the most likely root cause is reported first."""
 
-SEVERITIES = ("error", "warning", "note")
+SEVERITIES = ("error", "unknown", "warning", "note")
 
 
 def diagnose(loaded_rules: LoadedRules, settings: PodSettings, *, thorough: bool = False) -> Diagnosis:
@@ -58,16 +57,19 @@ def diagnose(loaded_rules: LoadedRules, settings: PodSettings, *, thorough: bool
 def diagnose_pod(
     pod: ObservedPod,
     settings: PodSettings,
-    mesh_rule_counts: Mapping[Family, Mapping[str, int]],
+    mesh_rule_counts: Mapping[Family, Mapping[str, int | None]],
     *,
     thorough: bool = False,
     prefix: str = "",
 ) -> Diagnosis:
     """Check a running pod and return the findings.
 
-    ``mesh_rule_counts`` is the number of mesh rules per family and backend. ``prefix``, such as ``ip netns exec pod``,
-    is prepended to suggested commands so that they run in the pod's namespace.
+    ``mesh_rule_counts`` is the number of mesh rules per family and backend, or None if they could not be read.
+    ``prefix``, such as ``ip netns exec pod``, is prepended to suggested commands so that they run in the pod.
     """
+    unreadable = {name for counts in mesh_rule_counts.values() for name, count in counts.items() if count is None}
+    if unreadable:
+        return _diagnose_without_rules(pod, sorted(unreadable))
     findings = [finding for check in POD_CHECKS for finding in check(pod)]
     findings += check_backends(mesh_rule_counts)
     notes = list(pod.loaded_rules.notes)
@@ -84,6 +86,19 @@ def diagnose_pod(
         notes += family_notes
     findings = [with_command_prefix(finding, prefix) for finding in findings]
     return _build_diagnosis(pod.loaded_rules, findings, notes, describe_setup(pod))
+
+
+def _diagnose_without_rules(pod: ObservedPod, backends: list[str]) -> Diagnosis:
+    """Run only the checks that need no rules. Any unread rule could cause or cure what the others would find."""
+    unknown = Finding(
+        "unreadable-rules",
+        family=None,
+        summary=f"cannot read the rules in {' and '.join(backends)}",
+        details=("the pod may be healthy or broken",),
+        fix="run doctor with nft and iptables at least as new as those that wrote the rules",
+        severity="unknown",
+    )
+    return _build_diagnosis(pod.loaded_rules, [unknown, *check_conntrack_usage(pod)], list(pod.loaded_rules.notes))
 
 
 def _build_diagnosis(

@@ -15,8 +15,11 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.explanation import PacketPath
     from meshnet.model.cidr import Family
 
-    Severity = Literal["error", "warning", "note"]
-    """error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless."""
+    Severity = Literal["error", "unknown", "warning", "note"]
+    """error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless.
+
+    unknown: the rules could not be read.
+    """
 
 
 @value
@@ -118,8 +121,8 @@ class Diagnosis:
 
     @property
     def healthy(self) -> bool:
-        """Whether there are neither errors nor warnings."""
-        return not self.with_severity("error", "warning")
+        """Whether the rules could be read, and there are neither errors nor warnings."""
+        return not self.with_severity("error", "unknown", "warning")
 
     def with_severity(self, *severities: Severity) -> tuple[Finding, ...]:
         """Return the findings that have one of the given severities."""
@@ -136,7 +139,7 @@ class Diagnosis:
 
     def text(self, *, verbose: bool = False) -> str:
         """Format the findings for display. Findings of severity "note" are shown only with ``verbose``."""
-        shown = self.findings if verbose else self.with_severity("error", "warning")
+        shown = self.findings if verbose else self.with_severity("error", "unknown", "warning")
         hidden_count = len(self.findings) - len(shown)
         lines = [f"{self.rules}: {self.setup}\n"] if self.setup else []
         lines += [f"{finding.text(verbose=verbose)}\n" for finding in shown] or ["no problem found"]

@@ -40,19 +40,23 @@ def begin_apply(text: str) -> Task[None]:
     return process_task(start(["nft", "-f", "-"], text=text), lambda result: _check_apply(result, text))
 
 
-def begin_list(name: str) -> Task[str]:
-    """Start listing an inet table with its rule handles.
+def is_safe_table_name(name: str) -> bool:
+    # Table names come from the untrusted pod. nft would treat a name such as "-f" as an option.
+    return name.isascii() and name[:1].isalpha() and name.replace("-", "_").isidentifier()
+
+
+def begin_list(name: str, family: str = "inet") -> Task[str]:
+    """Start listing a table with its rule handles.
 
     The task returns the listing, or "" if the table cannot be listed.
     """
-    # Table names come from the untrusted pod. nft would treat a name such as "-f" as an option.
-    is_safe_name = name.isascii() and name[:1].isalpha() and name.replace("-", "_").isidentifier()
-    if not is_safe_name:
+    if not is_safe_table_name(name):
         return deferred_task(lambda: "")
     try:
         # -a prints rule handles, and -y prints chain priorities as numbers.
-        process = start(["nft", "-a", "-y", "list", "table", "inet", name])
-        return process_task(process, lambda result: result.out if result.ok else "")
+        process = start(["nft", "-a", "-y", "list", "table", family, name])
+        # nft leaves out an expression that it can't decode, reports that on stderr, and still exits with 0.
+        return process_task(process, lambda result: result.out if result.ok and "Error" not in result.err else "")
     except MissingToolError:
         return deferred_task(lambda: "")
 

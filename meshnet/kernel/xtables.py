@@ -122,10 +122,11 @@ class Xtables:
 
     def begin_save(self, family: Family, counters: bool = False) -> Task[str]:
         """Start ``save`` as a task, so that IPv4 and IPv6 can be read in parallel."""
-        if not self.existing_tables(family):
+        tables = self.existing_tables(family)
+        if not tables:
             return deferred_task(lambda: "")
         argv = [tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]
-        return process_task(start(argv), _output_or_raise)
+        return process_task(start(argv), lambda result: _output_or_raise(result, tables))
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
         """Apply ``text`` with ``iptables-restore --noflush``. With ``test``, only validate it.
@@ -163,10 +164,20 @@ class Xtables:
         return self.variant == "nft" and nft_table.delete_empty_table(family, table)
 
 
-def _output_or_raise(result: CommandResult) -> str:
-    """Return the output of iptables-save. Raises ToolError if the command failed."""
+def is_hidden(table: str, text: str) -> bool:
+    """Return whether the output of iptables-nft-save says that it leaves out some or all of a table."""
+    return f"\n# Table `{table}' " in f"\n{text}"
+
+
+def _output_or_raise(result: CommandResult, tables: tuple[str, ...]) -> str:
+    """Return the output of iptables-save. Raises ToolError if it failed or didn't print all of ``tables``."""
     if not result.ok:
         raise ToolError(f"{result.argv[0]} failed", detail=result.err)
+    text = f"\n{result.out}"
+    for table in tables:
+        header = text.find(f"\n*{table}\n")
+        if (header < 0 or text.find("\nCOMMIT\n", header) < 0) and not is_hidden(table, text):
+            raise ToolError(f"{result.argv[0]} did not print all of table {table}", detail=result.err)
     return result.out
 
 

@@ -7,11 +7,13 @@ listed by name but not read.
 from __future__ import annotations
 
 from meshnet.kernel import detect, nft_table
+from meshnet.kernel.xtables import is_hidden
+from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
 from meshnet.model.value import value
-from meshnet.reconciler.nft_observe import UNREADABLE, list_tables
-from meshnet.rules.iptables import hidden_tables, parse_iptables
+from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
+from meshnet.rules.iptables import parse_iptables
 from meshnet.rules.nft_ruleset import rule_numbers, to_rule_sets
 from meshnet.rules.ruleset import RuleSet, merge_by_family
 from meshnet.simulate.chains import find_priority_ties, validate_rules
@@ -20,7 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from meshnet.kernel.detect import FamilyState
+    from meshnet.kernel.detect import FamilyState, VariantState
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
     from meshnet.rules.nftables import ListedTable
@@ -34,6 +36,7 @@ class ActiveRules:
     ``notes``: messages about rules that could not be read.
     ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
     ``interception_counts``: the number of iptables rules or nftables tables that intercept, by family and backend.
+    It is None if some rules of that backend could not be read.
     ``tables``: the nftables tables of meshnet and Istio.
     ``has_legacy_rules``: whether iptables-legacy has any rules.
     ``foreign_tables``: the names of all other nftables tables.
@@ -42,7 +45,7 @@ class ActiveRules:
     rules: tuple[RuleSet, ...]
     notes: tuple[str, ...]
     order_warnings: tuple[str, ...]
-    interception_counts: Mapping[Family, Mapping[str, int]]
+    interception_counts: Mapping[Family, Mapping[str, int | None]]
     tables: tuple[ListedTable, ...]
     has_legacy_rules: bool
     foreign_tables: tuple[str, ...] = ()
@@ -75,20 +78,13 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
         rules.append(merged)
         notes += [*unreadable_notes, *_describe_read_errors(state)]
         order_warnings += [*variant_warnings, *priority_warnings]
-    notes += [
-        f"table inet {printable(listing.table.name)}: {UNREADABLE}"
-        for listing in tables
-        if UNREADABLE in listing.table.extras
-    ]
+    unlisted_notes = describe_unlisted(tables)
+    notes += unlisted_notes
     foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
     notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
-    # Record which backends intercept traffic. For iptables, count meshnet's rules, or else any redirect rules.
-    # For nftables, count tables.
-    interception_counts: dict[Family, dict[str, int]] = {
-        state.family: {
-            f"iptables-{dump.variant}": dump.managed_rules or _count_redirects(dump.text) for dump in state.variants
-        }
-        | {"nftables": len(supported_tables)}
+    interception_counts: dict[Family, dict[str, int | None]] = {
+        state.family: {f"iptables-{dump.variant}": _count_interceptions(dump) for dump in state.variants}
+        | {"nftables": None if unlisted_notes else len(supported_tables)}
         for state in family_states
     }
     has_legacy_rules = any(
@@ -99,8 +95,15 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
     )
 
 
-def _count_redirects(text: str) -> int:
-    return sum(text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
+def _count_interceptions(dump: VariantState) -> int | None:
+    """Count meshnet's rules, or else any redirect rules. Return None if some rules could not be read."""
+    if dump.has_unreadable_tables or (dump.installed and dump.problem) or _hidden_tables(dump):
+        return None
+    return dump.managed_rules or sum(dump.text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
+
+
+def _hidden_tables(dump: VariantState) -> list[str]:
+    return [table for table in BUILT_IN_CHAINS if is_hidden(table, dump.text)]
 
 
 def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
@@ -134,7 +137,8 @@ def _parse_iptables(state: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
     validate_rules(rule_set, label)
     unreadable_notes = [
         f"{label}: iptables-save cannot list table {table}, so its rules were not analysed"
-        for table in hidden_tables(text)
+        for dump in state.variants
+        for table in _hidden_tables(dump)
     ]
     if len(dumps) < 2:
         return rule_set, [], unreadable_notes

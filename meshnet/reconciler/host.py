@@ -41,12 +41,14 @@ class KernelAccess:
     ``dumps``: iptables-save output that the caller already has. The first ``dump_iptables`` call reuses it.
     ``adopting``: treat rules left by istio-iptables as meshnet's own.
     ``notices``: messages about anything that could not be deleted.
+    ``unlisted_tables``: messages about the nftables tables that the latest read could not list.
     """
 
     def __init__(self, adapters: Mapping[Key, Xtables], dumps: Mapping[Key, str] | None = None) -> None:
         self.adapters = adapters
         self.adopting = False
         self.notices: list[str] = []
+        self.unlisted_tables: list[str] = []
         self._cached_dumps = dict(dumps or {})
 
     def observe(self, plan: Plan = EMPTY_PLAN) -> Observed:
@@ -87,13 +89,17 @@ class KernelAccess:
         created_by_meshnet = {name for name, comment in all_tables if comment.startswith(COMMENT_PREFIX)}
         managed = [name for name, _ in all_tables if name in created_by_meshnet or name in adopted_from_istio]
         foreign = frozenset(name for name, _ in all_tables if name not in managed)
+        self.unlisted_tables = []
         if not managed:
             return (), foreign
+        from meshnet.kernel.nft import is_safe_table_name
         from meshnet.model.nft import ADOPTED_MARKER
-        from meshnet.reconciler.nft_observe import list_tables, normalise_table
+        from meshnet.reconciler.nft_observe import describe_unlisted, list_tables, normalise_table
 
         tables = []
         for listing in list_tables(managed):
+            if is_safe_table_name(listing.table.name):  # any other is in no plan, whatever it contains
+                self.unlisted_tables += describe_unlisted([listing])
             observed = normalise_table(listing)
             if observed.table.name not in created_by_meshnet:  # label the table as created by Istio
                 observed = replace(observed, table=replace(observed.table, extras=(ADOPTED_MARKER,)))

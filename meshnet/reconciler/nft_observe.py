@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from meshnet.model.errors import RulesError
 from meshnet.model.nft import NftTable
+from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.render.rewrite import normalise_nft_rule
 from meshnet.rules.nftables import ListedTable, RuleLocations, parse_tables
@@ -34,6 +35,12 @@ def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
     names = tuple(names)
     for name, text in zip(names, run_all(nft.begin_list, names), strict=True):
         yield parse_listing(name, text)
+
+
+def describe_unlisted(listings: Iterable[ListedTable]) -> list[str]:
+    """Return a message for each table that is only a placeholder."""
+    tables = (listing.table for listing in listings)
+    return [f"table inet {printable(table.name)}: {UNREADABLE}" for table in tables if UNREADABLE in table.extras]
 
 
 def parse_listing(name: str, text: str) -> ListedTable:

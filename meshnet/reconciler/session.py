@@ -9,7 +9,7 @@ from meshnet.kernel.netlink import ROUTE, Netlink
 from meshnet.kernel.run import install_hint
 from meshnet.kernel.xtables import Xtables
 from meshnet.model import names
-from meshnet.model.errors import BusyError, MeshnetError, UnsupportedError
+from meshnet.model.errors import BusyError, InvalidValue, MeshnetError, UnsupportedError
 from meshnet.model.plan import Plan, Receipt
 from meshnet.model.value import replace
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
+BACKEND_OPTIONS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
+
 LOCK_TIMEOUT_SECONDS = 10.0
 """How long to wait for another meshnet process to finish in the same namespace."""
 
@@ -47,8 +49,8 @@ class Session:
     ``on_facts``: a callback that receives the facts as soon as they have been gathered.
     ``node_netlink``: a socket for reading the node's routes. By default it is opened in the caller's namespace.
 
-    Raises PermissionMissing, NamespaceError or BusyError if the namespace can't be entered or locked, and
-    UnsupportedError if no backend is usable.
+    Raises PermissionMissing, NamespaceError or BusyError if the namespace can't be entered or locked,
+    UnsupportedError if no backend is usable, and InvalidValue for an unknown backend name.
     """
 
     def __init__(
@@ -63,6 +65,8 @@ class Session:
         on_facts: Callable[[Facts], object] | None = None,
         node_netlink: Netlink | None = None,
     ) -> None:
+        if backend not in BACKEND_OPTIONS:
+            raise InvalidValue(f"unknown backend {backend!r}", f"use one of {', '.join(BACKEND_OPTIONS)}")
         # CAP_SYS_ADMIN is only needed to enter another namespace. An init container doesn't have it.
         capabilities = ("CAP_NET_ADMIN",) if namespace_ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
         netns.require_capabilities(capabilities, "changing the rules of a network namespace")
@@ -100,7 +104,20 @@ class Session:
         self._namespace.close()
 
     def changes(self, spec: Spec) -> ChangeSet:
-        """Return the changes that ``apply`` would make, without making them."""
+        """Return how the namespace differs from the spec. Raises UnknownStateError if its rules can't be read."""
+        from meshnet.reconciler.apply import pending_changes
+        from meshnet.reconciler.unreadable import iptables_problems, require_readable
+
+        plan = self.compile(spec)
+        changes = pending_changes(self.kernel, plan)
+        # Rules that seem to be missing may be in a backend that auto-detection couldn't read.
+        any_backend = self._requested_backend == "auto" and bool(changes.differences)
+        problems = iptables_problems(self._family_states, plan, any_backend=any_backend)
+        require_readable([*self.kernel.unlisted_tables, *problems])
+        return self._collect_notices(changes)
+
+    def preview(self, spec: Spec) -> ChangeSet:
+        """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""
         from meshnet.reconciler.apply import pending_changes
 
         return self._collect_notices(pending_changes(self.kernel, self.compile(spec)))
@@ -185,6 +202,7 @@ class Session:
     def _choose_backend(self) -> None:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``kernel``."""
         family_states = detect.inspect_iptables(while_waiting=self._preload_and_gather_facts)
+        self._family_states = family_states
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
         )

@@ -115,7 +115,7 @@ def test_unprintable_table_is_replaced(namespace: Namespace, tmp_path: Path) -> 
     before = snapshot(namespace)
     apply(namespace, TPROXY)
     run(namespace, "nft", ADD_FOREIGN_CONTENT)
-    for command, code in (("diff", 1), ("apply", 0), ("diff", 0)):
+    for command, code in (("diff", 3), ("apply", 0), ("diff", 0)):
         result = meshnet(command, "-", *options, text=SPEC_HEADER, env=env)
         assert result.code == code, result.err
     run(namespace, "nft", ADD_FOREIGN_CONTENT)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from meshnet.model.cidr import Family
 
 
-def check_backends(rule_counts: Mapping[Family, Mapping[str, int]]) -> Iterator[Finding]:
+def check_backends(rule_counts: Mapping[Family, Mapping[str, int | None]]) -> Iterator[Finding]:
     """Yield a finding for each address family that has mesh rules in several backends.
 
     ``rule_counts`` looks like ``{4: {"iptables-nft": 9, "iptables-legacy": 2}}``.

@@ -51,6 +51,9 @@ class FakeSession:
     def __exit__(self, *_: object) -> None:
         pass
 
+    def preview(self, spec: Any) -> ChangeSet:
+        return self.changes(spec)
+
     def changes(self, spec: Any) -> ChangeSet:
         self.notices.append("skipped IPv6")
         self.calls.append(f"changes {spec.name}")

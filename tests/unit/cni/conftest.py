@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import installer
+from meshnet.cni import installer, traffic
 from tests.cni.api import FakeApi, injected_pod
 
 if TYPE_CHECKING:
@@ -24,3 +24,9 @@ def api() -> Iterator[FakeApi]:
 def _no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the uninstaller's wait for the container runtime, since these tests have none."""
     monkeypatch.setattr(installer, "RUNTIME_RELOAD_SECONDS", 0)
+
+
+@pytest.fixture(autouse=True)
+def _no_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rules are placeholders here. tests/cni simulates real ones."""
+    monkeypatch.setattr(traffic, "treats_traffic_differently", lambda *_: True)

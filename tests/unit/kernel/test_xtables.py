@@ -63,8 +63,8 @@ def test_without_a_table_no_tool_is_started(tools, monkeypatch):
 
 @pytest.mark.parametrize(("counters", "options"), [(False, []), (True, ["-c"])])
 def test_save(tools, counters, options):
-    tools.result = CommandResult(("tool",), 0, "*nat\nCOMMIT\n", "")
-    assert Xtables("nft").save(6, counters) == "*nat\nCOMMIT\n"
+    tools.result = CommandResult(("tool",), 0, "*nat\nCOMMIT\n*filter\nCOMMIT\n", "")
+    assert Xtables("nft").save(6, counters) == tools.result.out
     assert tools.started[0][0] == ["ip6tables-nft-save", *options]
 
 
@@ -171,3 +171,10 @@ def test_a_kernel_without_legacy_tables_has_none(monkeypatch):
     monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "stat"})  # a directory
     with pytest.raises(ToolError):
         legacy_tables(4)
+
+
+@pytest.mark.parametrize("text", ["", "*nat\nCOMMIT\n", "*nat\nCOMMIT\n*filter\n"])
+def test_incomplete_output_is_an_error(tools, text):
+    tools.result = CommandResult(("tool",), 0, text, "")
+    with pytest.raises(ToolError, match="did not print all"):
+        Xtables("nft").save(4)

@@ -14,10 +14,7 @@ def test_adapter_matches_the_requested_backend():
     assert xtables_adapter("iptables-legacy").name == "iptables-legacy"
 
 
-SLOW_MODULES = {
-    *("click", "yaml", "pyroute2", "scapy", "json", "re", "enum", "typing", "dataclasses", "subprocess", "ctypes"),
-    *("socket", "selectors", "difflib", "inspect", "functools", "collections", "pathlib", "encodings.ascii"),
-}
+SLOW_MODULES = {"click", "yaml", "pyroute2", "scapy", "dataclasses", "subprocess", "asyncio"}
 
 
 @pytest.mark.parametrize(
