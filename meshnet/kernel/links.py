@@ -100,13 +100,6 @@ def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str
         netlink.route("add", **options)
 
 
-def delete_route(namespace: Namespace, destination: str) -> None:
-    """Delete the route to a CIDR."""
-    family, host, prefix = _split_cidr(destination)
-    with _Netlink(namespace, f"delete the route to {destination}") as netlink:
-        netlink.route("del", dst=f"{host}/{prefix}", family=family)
-
-
 def add_neighbour(namespace: Namespace, interface: str, address: str, mac: str) -> None:
     """Add a permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

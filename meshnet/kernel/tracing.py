@@ -7,8 +7,10 @@ matching rule as a trace event. iptables-legacy writes to the netfilter log inst
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import struct
+import time
 from _socket import AF_NETLINK, SOCK_CLOEXEC, SOCK_RAW, SOL_SOCKET
 from _socket import socket as Socket  # noqa: N812 (a class with a lower-case name)
 
@@ -35,7 +37,7 @@ from meshnet.model.value import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from meshnet.model.cidr import Family
 
@@ -93,6 +95,7 @@ VERDICTS = {
 }
 MAX_DATAGRAM_BYTES = 1 << 16
 MAX_PACKETS = 1000
+MAX_READ_SECONDS = 5.0
 RECEIVE_BUFFER_BYTES = 16 << 20
 COPY_BYTES = 64
 """How much of each packet the log copies: enough for the addresses and ports."""
@@ -155,16 +158,28 @@ class Tracer:
     def __exit__(self, *_: object) -> None:
         self._clean_up()
 
+    def sources(self) -> list[tuple[Socket, Callable[[int, bytes], Event | None]]]:
+        """Return the nftables socket and the iptables-legacy socket, each with the parser for its messages."""
+        assert self._trace_socket is not None and self._log_socket is not None
+        return [(self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)]
+
     def events(self, idle_seconds: float) -> Iterator[Event]:
         """Yield nftables events, then iptables-legacy events. Each socket is read until idle for ``idle_seconds``."""
-        assert self._trace_socket is not None and self._log_socket is not None
-        for sock, parse in ((self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)):
+        for sock, parse in self.sources():
             sock.settimeout(idle_seconds)
-            while True:
+            deadline = time.monotonic() + MAX_READ_SECONDS  # other traffic may match the filter and never pause
+            while time.monotonic() < deadline:
                 try:
                     data = sock.recv(MAX_DATAGRAM_BYTES)
                 except TimeoutError:
                     break
+                except OSError as error:
+                    hint = (
+                        "too many packets are traced; remove other TRACE and nftrace rules"
+                        if error.errno == errno.ENOBUFS
+                        else ""
+                    )
+                    raise ToolError(f"cannot read trace events: {error.strerror}", hint) from error
                 for _, message_type, _, body in parse_messages(data, "trace events"):
                     event = parse(message_type, body)
                     if event is not None:
@@ -234,6 +249,7 @@ class Tracer:
         """Bind a socket to nfnetlink_log group 0, and direct the legacy tables' trace output to it."""
         sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
         sock.settimeout(2.0)
+        sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
         header = nfgenmsg(family=0, resource=0)  # the resource is the log group
         bind = attribute(CONFIG_COMMAND, COMMAND_BIND)
         copy_mode = attribute(CONFIG_MODE, struct.pack("!IBx", COPY_BYTES, COPY_PACKET))
@@ -320,10 +336,7 @@ class Tracer:
         attrs = parse_attributes(body, NFGENMSG_SIZE)
         packet_id = 0
         if data := attrs.get(LOG_PAYLOAD, b""):
-            version = data[0] >> 4
-            ihl = data[0] & 0xF  # the IPv4 header length, in 32-bit words
-            header_size = IPV6_HEADER.size if version == 6 else 4 * ihl
-            packet_id = self._assign_packet_id(data[:header_size], data[header_size:])
+            packet_id = self._assign_packet_id(*split_headers(data))
         prefix = decode_string(attrs.get(LOG_PREFIX, b""))
         parts = prefix.removeprefix("TRACE: ").strip().split(":")
         if not prefix.startswith("TRACE: ") or len(parts) != 4:
@@ -341,8 +354,7 @@ class Tracer:
         Unlike nftables, iptables-legacy does not report packet ids.
         """
         source, _ = parse_endpoints(ip_header, transport_header)
-        existing_ids = (packet_id for packet_id, (known_source, _) in self.packets.items() if known_source == source)
-        packet_id = next(existing_ids, len(self.packets) + 1)
+        packet_id = int.from_bytes(source.encode())
         self._record_endpoints(packet_id, ip_header, transport_header)
         return packet_id
 
@@ -357,6 +369,13 @@ class Tracer:
 def _int_attribute(attrs: dict[int, bytes], attribute_type: int) -> int:
     """Return a big-endian integer attribute, or 0 if it is absent."""
     return int.from_bytes(attrs.get(attribute_type, b""), "big")
+
+
+def split_headers(packet: bytes) -> tuple[bytes, bytes]:
+    """Return a packet's IP header and the bytes after it."""
+    version, ipv4_words = divmod(int.from_bytes(packet[:1]), 16)
+    size = IPV6_HEADER.size if version == 6 else 4 * ipv4_words
+    return packet[:size], packet[size:]
 
 
 def parse_endpoints(ip_header: bytes, transport_header: bytes) -> tuple[str, str]:

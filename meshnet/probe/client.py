@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import os
 import socket
@@ -85,23 +86,34 @@ def _echo_request(flow: Flow, identifier: int) -> bytes:
 def _create_socket_as_owner(flow: Flow) -> socket.socket:
     """Create a socket owned by the flow's uid, gid and supplementary groups.
 
-    The iptables owner match uses the credentials that a socket was created with, so the process switches credentials
-    only for this call.
+    The owner match uses the filesystem ids that a socket was created with. Unlike the effective ids, they can be
+    switched for one thread, so the caller's other threads keep their privileges.
     """
-    original_uid, original_gid, original_groups = os.geteuid(), os.getegid(), os.getgroups()
+    original_groups = os.getgroups()
     groups_changed = _set_groups(flow.groups)
     try:
-        if flow.gid is not None:
-            os.setegid(flow.gid)
-        if flow.uid is not None:
-            os.seteuid(flow.uid)
+        _set_filesystem_id("gid", flow.gid)
+        _set_filesystem_id("uid", flow.uid)
         protocol = ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
         return socket.socket(ADDRESS_FAMILY[flow.family], SOCKET_TYPES[flow.transport] | socket.SOCK_NONBLOCK, protocol)
     finally:
-        os.seteuid(original_uid)
-        os.setegid(original_gid)
+        _set_filesystem_id("uid", os.geteuid())
+        _set_filesystem_id("gid", os.getegid())
         if groups_changed:
             _set_groups(original_groups)
+
+
+def _set_filesystem_id(kind: str, number: int | None) -> None:
+    if number is None:
+        return
+    set_id = getattr(ctypes.CDLL(None), f"setfs{kind}")
+    set_id.argtypes, set_id.restype = [ctypes.c_uint32], ctypes.c_uint32
+    set_id(number)
+    if set_id(number) != number:  # the call reports no error, only the previous id
+        raise PermissionMissing(
+            f"sending a packet as {kind} {number} needs CAP_SET{kind.upper()}",
+            hint="run meshnet as root, outside a user namespace",
+        )
 
 
 def _set_groups(groups: Sequence[int]) -> bool:

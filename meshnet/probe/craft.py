@@ -7,6 +7,7 @@ millisecond, so each is built once and then sent as bytes.
 from __future__ import annotations
 
 from meshnet.kernel.run import pip_install_hint
+from meshnet.kernel.tracing import split_headers
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
@@ -22,6 +23,7 @@ DNS_QUERY = bytes.fromhex("6d6e01000001000000000000") + b"\x05probe\x07meshnet\x
 """An A query for probe.meshnet (RFC 1035 section 4)."""
 
 INITIAL_SEQUENCE = 1000
+ETHERNET_HEADER_BYTES = 14
 
 
 @value
@@ -86,6 +88,12 @@ def _build_frame(family: Family, source: int, destination: int, macs: tuple[str,
     ip_layer = inet.IP(**addresses) if family == 4 else inet6.IPv6(**addresses)
     source_mac, destination_mac = macs
     return bytes(l2.Ether(src=source_mac, dst=destination_mac) / ip_layer / transport_layer)
+
+
+def possible_ports(frame: bytes) -> set[int]:
+    """Return the numbers where a probe or its reply has ports or a ping's id. Much faster than ``parse_frame``."""
+    _, transport_header = split_headers(frame[ETHERNET_HEADER_BYTES:])
+    return {int.from_bytes(transport_header[offset : offset + 2]) for offset in (0, 2, 4)}
 
 
 def parse_frame(frame: bytes) -> Segment | None:

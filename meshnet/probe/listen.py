@@ -136,7 +136,8 @@ def _open_listener(config: ListenerConfig) -> socket.socket:
     socket_type = socket.SOCK_STREAM if config.transport == "tcp" else socket.SOCK_DGRAM
     server = socket.socket(ADDRESS_FAMILY[config.family], socket_type | socket.SOCK_NONBLOCK)
     try:
-        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if config.transport == "tcp":  # with UDP, this would take datagrams from a running server
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if config.family == 6:
             server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if config.transparent:

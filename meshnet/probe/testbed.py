@@ -1,21 +1,26 @@
 """Set up a temporary network for probes (test packets): veth pairs between the pod and a peer namespace, and routes.
 
 Unless the caller provides a peer, an unnamed namespace is created. The kernel deletes it, together with its veth pairs,
-when this process exits, so nothing is left in the pod even after ``kill -9``.
+when this process exits. After ``kill -9``, the probes' policy rules stay until the next run. They match only probes.
 """
 
 from __future__ import annotations
 
-from meshnet.kernel import links, netns
-from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
+import errno
+import socket
+import string
+
+from meshnet.kernel import flow_routes, links, netns
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, format_address, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
-from meshnet.probe.flows import matches_interface
+from meshnet.probe.flows import MAIN_LINK, Probe, matches_interface
 from meshnet.probe.layout import NetworkLayout, PodLink
+from meshnet.probe.listen import ADDRESS_FAMILY
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
 
     from meshnet.kernel.netns import Namespace
     from meshnet.kernel.rtnetlink import InterfaceAddress
@@ -49,6 +54,27 @@ def _first_outside_address(family: Family) -> int:
     return address
 
 
+def _example_name(wildcard: str, patterns: tuple[str, ...]) -> str:
+    """Return a name such as tap0 for ``tap+``. If possible, no narrower pattern matches it."""
+    prefix = wildcard[:-1]
+    narrower = [pattern for pattern in patterns if pattern != wildcard and pattern.startswith(prefix)]
+    names = [prefix + character for character in string.digits + string.ascii_letters]
+    return next((name for name in names if not matches_interface(narrower, name)), names[0])
+
+
+def _is_free(probe: Probe, port: int) -> bool:
+    """Return whether none of the current namespace's own connections uses a port."""
+    socket_type = socket.SOCK_STREAM if probe.flow.transport == "tcp" else socket.SOCK_DGRAM
+    with socket.socket(ADDRESS_FAMILY[probe.flow.family], socket_type) as sock:
+        try:
+            sock.bind(("", port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+    return True
+
+
 class ProbeTestbed:
     """A context manager that connects a pod to a peer namespace for probing, and undoes its changes on exit."""
 
@@ -59,7 +85,7 @@ class ProbeTestbed:
         self._existing_peer = peer
         self.peer = peer if peer is not None else netns.create_anonymous()
         self.veths: list[VethPair] = []
-        self._routes_to_delete: list[str] = []
+        self._policy_rules: set[tuple[Family, int, int, int, bytes]] = set()
 
     def __enter__(self) -> ProbeTestbed:
         try:
@@ -76,42 +102,78 @@ class ProbeTestbed:
                 (address.family, address.number) for ns in (self.pod, self.peer) for address in links.addresses(ns)
             )
             self.layout = NetworkLayout(self.families, tuple(veth.link for veth in self.veths), skipped, used_addresses)
+            with self.pod.entered():
+                flow_routes.clear()
+                for table, link in zip(flow_routes.TABLES, self.layout.links, strict=False):
+                    for family in self.families:
+                        flow_routes.add_table(family, table, link.interface, link.peer[family])
         except BaseException:
             self.__exit__(None, None, None)
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        for destination in self._routes_to_delete:
-            links.delete_route(self.pod, destination)
+        with self.pod.entered():
+            flow_routes.clear()
         for veth in self.veths:
             if veth.temporary:
                 links.delete_link(self.pod, veth.link.interface)
-        self._routes_to_delete, self.veths = [], []
+        self._policy_rules, self.veths = set(), []
         if self._existing_peer is None:
             self.peer.close()
 
-    def add_routes(self, addresses: Iterable[tuple[Family, int, int]]) -> None:
-        """Add a host route in the pod for each (family, address, link index), via the peer on that link."""
-        for family, address, index in dict.fromkeys(addresses):
-            link = self.veths[index].link
-            destination = f"{format_address(family, address)}/{ADDRESS_BITS[family]}"
-            links.add_route(self.pod, destination, via=link.format_address(family, "peer"), dev=link.interface)
-            if not self.veths[index].temporary:  # routes over a temporary link disappear with the link
-                self._routes_to_delete.append(destination)
+    def prepare(self, probe: Probe, ports: Iterator[int]) -> int:
+        """Return a free source port for a probe, and route that flow alone through the peer."""
+        with self.pod.entered():
+            port = next((port for port in ports if _is_free(probe, port)), None)
+            if port is None:
+                raise UsageError("the pod has no free source port for a probe", hint="try again when it is less busy")
+            for rule in set(self._required_rules(probe, port)) - self._policy_rules:
+                flow_routes.add_rule(*rule)
+                self._policy_rules.add(rule)
+        return port
+
+    def _required_rules(self, probe: Probe, port: int) -> Iterator[tuple[Family, int, int, int, bytes]]:
+        """Yield the arguments of ``flow_routes.add_rule`` for the packets that a probe makes the pod send."""
+        flow, family = probe.flow, probe.flow.family
+        table = flow_routes.TABLES[probe.link_index]
+        if flow.direction == "out":
+            source, destination = flow.source, flow.destination
+            port_pairs = [((port, port), flow.port)]
+        else:
+            if self._is_remote(family, flow.destination):  # the pod may forward a guest's probe
+                yield family, flow_routes.TABLES[MAIN_LINK], flow.source, flow.destination, b""
+            source, destination = flow.destination, flow.source
+            proxy_ports = self.spec.inbound.port  # a redirected probe's reply is routed before NAT is undone
+            port_pairs = [((flow.port, flow.port), port), ((proxy_ports.first, proxy_ports.last), port)]
+        if flow.interface == "lo" or not self._is_remote(family, destination):
+            return
+        if self.veths[probe.link_index].temporary:  # only probes use this source address
+            yield family, table, source, destination, b""
+            return
+        for pair in port_pairs:
+            yield family, table, source, destination, flow_routes.transport_selector(family, flow.transport, *pair)
+
+    def _is_remote(self, family: Family, address: int) -> bool:
+        is_on_link = any(address in (link.pod[family], link.peer[family]) for link in self.layout.links)
+        return not is_on_link and not LOOPBACK[family].contains(family, address)
 
     def _unused_interface_name(self) -> str:
         """Return an interface name that is unused in the pod and matches no interface pattern in the spec."""
         patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests)
         existing = links.interface_names(self.pod)
-        return next(name for name in INTERFACE_NAMES if name not in existing and not matches_interface(patterns, name))
+        for name in (*INTERFACE_NAMES, *(f"{letter}probe1" for letter in string.ascii_letters)):
+            if name not in existing and not matches_interface(patterns, name):
+                return name
+        raise UsageError("the spec's interface patterns match every name for a test interface", hint="pass --peer")
 
     def _create_spec_interfaces(self) -> Iterator[tuple[str, str]]:
         """Create a veth pair for each interface listed in the spec. Yield (pattern, reason) for each one skipped."""
         existing = links.interface_names(self.pod)
-        for pattern in (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests):
+        patterns = (*self.spec.interfaces.exclude, *self.spec.interfaces.all_guests)
+        for pattern in dict.fromkeys(patterns):
             is_wildcard = pattern.endswith("+")
-            name = pattern[:-1] + "0" if is_wildcard else pattern  # "tap+" becomes "tap0"
+            name = _example_name(pattern, patterns) if is_wildcard else pattern
             main_interface = self.veths[0].link.interface
             matches_main_interface = is_wildcard and matches_interface([pattern], main_interface)
             if name in existing or matches_main_interface:
@@ -120,7 +182,8 @@ class ProbeTestbed:
                     "it already exists in the pod, and meshnet can only test interfaces that it creates itself",
                 )
                 continue
-            self.veths.append(self._create_veth(name, len(self.veths)))
+            if all(veth.link.interface != name for veth in self.veths):
+                self.veths.append(self._create_veth(name, len(self.veths)))
 
     def _create_veth(self, name: str, index: int) -> VethPair:
         """Create and configure a veth pair whose pod end is called ``name``.

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 
 from meshnet.kernel import links
+from meshnet.kernel.trace_stream import PacketStream
 from meshnet.kernel.tracing import Tracer
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
@@ -17,7 +19,7 @@ from meshnet.rules.extensions.verdicts import Drop
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from meshnet.kernel.netns import Namespace
     from meshnet.kernel.tracing import Event, RuleNumbers
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 IDLE_TIMEOUT_SECONDS = 0.3
 """A trace is complete after this long without a new event."""
+
+POLL_SECONDS, LOSS_REPORT_SECONDS = 0.05, 0.5
 
 
 @value
@@ -128,13 +132,17 @@ def _format_cells(rule: MatchedRule | None) -> tuple[str, str]:
 
 @value
 class LivePacket:
-    """A packet observed in a pod. ``time`` is a Unix timestamp, and ``result`` describes what the rules did with it."""
+    """A packet observed in a pod. ``time`` is a Unix timestamp, and ``result`` describes what the rules did with it.
+
+    ``lost_events`` is the number of trace events lost since the watch began.
+    """
 
     time: float
     source: str
     destination: str
     result: str
     rules: tuple[MatchedRule, ...]
+    lost_events: int = 0
 
     def __str__(self) -> str:
         clock = time.strftime("%H:%M:%S", time.localtime(self.time)) + f".{int(self.time * 1000) % 1000:03}"
@@ -289,18 +297,36 @@ def _find_peer_interface(namespace: Namespace, flow: Flow, peer: Namespace) -> s
 
 
 def watch_packets(
-    namespace: Namespace, family: Family, nft_filter: str, rules: RuleSet, rule_numbers: RuleNumbers | None = None
+    namespace: Namespace,
+    family: Family,
+    nft_filter: str,
+    rules: RuleSet,
+    rule_numbers: RuleNumbers | None = None,
+    on_lost: Callable[[int], None] = lambda _: None,
 ) -> Iterator[LivePacket]:
     """Yield live packets that match an nft expression ("" matches all), until the caller stops iterating."""
-    with (
-        namespace.entered(),
-        Tracer(family, incoming=nft_filter, outgoing=nft_filter, inet_rule_numbers=rule_numbers) as tracer,
-    ):
-        while True:
-            tracer.packets.clear()
-            events = tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
-            for packet_id in dict.fromkeys(event.packet for event in events):
-                packet_events = [event for event in events if event.packet == packet_id]
-                matched = matched_rules(packet_events, rules)
-                endpoints = tracer.packets.get(packet_id, ("?", "?"))
-                yield LivePacket(time.time(), *endpoints, describe_outcome(rules, matched, packet_events), matched)
+    tracer = Tracer(family, incoming=nft_filter, outgoing=nft_filter, inet_rule_numbers=rule_numbers)
+    cleanup = ExitStack()
+    try:
+        with namespace.entered():  # not around the yield, or the caller's loop would run inside the pod
+            cleanup.enter_context(tracer)
+        yield from _follow([PacketStream(*source) for source in tracer.sources()], rules, on_lost)
+    finally:
+        with namespace.entered():
+            cleanup.close()
+
+
+def _follow(streams: list[PacketStream], rules: RuleSet, on_lost: Callable[[int], None]) -> Iterator[LivePacket]:
+    reported_count, next_report = 0, 0.0
+    while True:
+        if not any(stream.has_backlog for stream in streams):
+            time.sleep(POLL_SECONDS)
+        packets = [packet for stream in streams for packet in stream.read()]
+        lost_count = sum(stream.lost_events for stream in streams)
+        if lost_count != reported_count and time.monotonic() >= next_report:
+            reported_count, next_report = lost_count, time.monotonic() + LOSS_REPORT_SECONDS
+            on_lost(lost_count)
+        for packet in packets:
+            matched = matched_rules(packet.events, rules)
+            outcome = describe_outcome(rules, matched, packet.events)
+            yield LivePacket(time.time(), *packet.endpoints, outcome, matched, lost_count)

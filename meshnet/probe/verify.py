@@ -9,7 +9,6 @@ import selectors
 import socket
 import time
 
-from meshnet.model.cidr import LOOPBACK
 from meshnet.model.layout import table
 from meshnet.model.value import value
 from meshnet.probe import craft
@@ -55,6 +54,7 @@ CAPTURE_BUFFER_BYTES = 4 * 1024 * 1024
 """All probes are sent before any frame is read, and the default buffer holds only about 250 frames."""
 
 ETH_P_ALL = 3
+MAX_FRAMES_PER_POLL = 20_000
 
 
 @value
@@ -142,7 +142,6 @@ def verify(
     craft.require_scapy()
     with ProbeTestbed(pod, spec, families, peer) as testbed:
         probes = generate_probes(spec, testbed.layout)
-        testbed.add_routes(required_routes(probes, testbed))
         app_ports = _application_ports(probes)
         with pod.entered():
             listeners = Listeners(config for family in families for config in listener_configs(spec, family, app_ports))
@@ -161,20 +160,6 @@ def verify(
 
 def probe_result(probe: Probe, outcome: str) -> ProbeResult:
     return ProbeResult(probe.name, probe.flow, probe.predicted.disposition, probe.predicted.reason, outcome)
-
-
-def required_routes(probes: tuple[Probe, ...], testbed: ProbeTestbed) -> Iterator[tuple[Family, int, int]]:
-    """Yield (family, address, link index) for each remote probe address that the pod needs a route to."""
-    pod_addresses = {(family, link.pod[family]) for link in testbed.layout.links for family in testbed.families}
-    peer_addresses = {(family, link.peer[family]) for link in testbed.layout.links for family in testbed.families}
-    for probe in probes:
-        flow = probe.flow
-        address = flow.source if flow.direction == "in" else flow.destination
-        is_on_link = (flow.family, address) in pod_addresses | peer_addresses
-        stays_in_pod = flow.direction == "out" and flow.interface == "lo"
-        is_loopback = LOOPBACK[flow.family].contains(flow.family, address)
-        if not (is_on_link or stays_in_pod or is_loopback):
-            yield flow.family, address, probe.link_index
 
 
 def _application_ports(probes: tuple[Probe, ...]) -> tuple[tuple[Transport, int], ...]:
@@ -237,14 +222,14 @@ class ProbeRun:
 
     def _send_inbound(self, index: int, probe: Probe, raw_socket: socket.socket) -> None:
         veth = self._veth_by_socket[raw_socket]
-        port = next(self._ports)
+        port = self._testbed.prepare(probe, self._ports)
         self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
         frame = craft.first_packet(probe.flow, port, (veth.peer_mac, veth.pod_mac))
         self._frames[index] = (raw_socket, frame)
         raw_socket.send(frame)
 
     def _send_outbound(self, index: int, probe: Probe) -> None:
-        port = next(self._ports)
+        port = self._testbed.prepare(probe, self._ports)
         client = ProbeClient(probe.flow, port)
         self._clients[index] = client
         if client.error:
@@ -321,12 +306,13 @@ class ProbeRun:
 
     def _on_frame(self, raw_socket: socket.socket) -> None:
         """Read all pending frames from a raw socket, ignoring those that the peer itself sent."""
-        while True:
+        probe_ports = {port for _, _, port in self._index_by_port}
+        for _ in range(MAX_FRAMES_PER_POLL):  # a real peer's link may never be idle
             try:
                 frame, (_, _, packet_type, *_) = raw_socket.recvfrom(65535)
             except BlockingIOError:
                 return
-            if packet_type != socket.PACKET_OUTGOING:
+            if packet_type != socket.PACKET_OUTGOING and probe_ports & craft.possible_ports(frame):
                 self._handle_frame(frame, raw_socket)
 
     def _handle_frame(self, frame: bytes, raw_socket: socket.socket) -> None:
@@ -350,6 +336,9 @@ class ProbeRun:
         index = self._index_by_port.get((segment.transport, segment.family, segment.port))
         if index is None or self._probes[index].flow.direction != "in":
             return
+        flow = self._probes[index].flow
+        if (segment.destination, segment.source_port) != (flow.source, flow.port):
+            return  # a real client that happens to use the probe's port must not be reset
         is_syn_ack = segment.flags == "SA"
         outcome = LISTENER_BY_MSS.get(segment.mss, "direct") if is_syn_ack else "rejected"
         self._outcomes.setdefault(index, outcome)

@@ -10,12 +10,13 @@ import socket
 import time
 
 from meshnet.kernel.tracing import Tracer
+from meshnet.model.cidr import format_address
 from meshnet.probe import craft
 from meshnet.probe.client import ProbeClient
 from meshnet.probe.flows import generate_probes
 from meshnet.probe.testbed import ProbeTestbed
 from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS, find_target, matched_rules, redirect_port
-from meshnet.probe.verify import SkippedInterface, Verification, probe_result, required_routes, source_ports
+from meshnet.probe.verify import SkippedInterface, Verification, probe_result, source_ports
 from meshnet.rules.extensions.reject import Reject
 
 TYPE_CHECKING = False
@@ -57,11 +58,10 @@ def verify_by_tracing(
     results: list[ProbeResult] = []
     with ProbeTestbed(pod, spec, tuple(rule_set.family for rule_set in rules), peer) as testbed:
         probes = generate_probes(spec, testbed.layout)
-        testbed.add_routes(required_routes(probes, testbed))
         ports = source_ports(time.time(), {listener.port for listener in listening})
         for rule_set in rules:
             for batch in _batches([probe for probe in probes if probe.flow.family == rule_set.family]):
-                probes_by_id = {next(ports): probe for probe in batch}
+                probes_by_id = {testbed.prepare(probe, ports): probe for probe in batch}
                 events = _send_and_trace(testbed, rule_set.family, probes_by_id, rule_numbers(rule_set.family))
                 results += [
                     result_from_trace(spec, rule_set, probe, events.get(probe_id, []), listening)
@@ -110,11 +110,13 @@ def _send_and_trace(
                 client.close()
     if is_ping:
         return dict.fromkeys(probes_by_id, events)
+    probe_sources = {(format_address(family, probe.flow.source), str(port)) for port, probe in probes_by_id.items()}
     events_by_id: dict[int, list[Event]] = {}
     for event in events:
         source, _ = tracer.packets.get(event.packet, ("", ""))
-        if source_port := source.rpartition(":")[2]:
-            events_by_id.setdefault(int(source_port), []).append(event)
+        address, _, port = source.rpartition(":")
+        if (address.strip("[]"), port) in probe_sources:  # a real client may use the same port
+            events_by_id.setdefault(int(port), []).append(event)
     return events_by_id
 
 
