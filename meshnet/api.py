@@ -1,7 +1,8 @@
 """The public functions of ``import meshnet``. The CLI commands call the same functions.
 
-A spec describes which traffic to intercept. Select a network namespace with ``netns`` (a name or path) or ``pid`` (a
-process in it). The default is the current namespace.
+A spec describes which traffic to intercept. Pass a Spec or the path of a spec file. Select a network namespace with
+``netns`` (a name or path) or ``pid`` (a process in it). The default is the current namespace. An invalid argument
+raises UsageError before anything changes.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
+from meshnet.model import arguments
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.kernel.netns import Namespace
+    from meshnet.kernel.netns import Namespace, NamespaceRef
     from meshnet.model.cidr import Family
     from meshnet.model.facts import Facts
     from meshnet.model.flow import Flow
@@ -45,7 +47,9 @@ if TYPE_CHECKING:
     File = str | PathLike[str]
     Rules = Spec | LoadedRules | File
 
+BACKENDS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
 MAX_FILE_BYTES = 64 * 1024 * 1024
+SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20}  # by file type; the YAML readers have their own limit
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
 _FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"
 
@@ -64,9 +68,9 @@ def load(file: File) -> Spec:
 
 
 def compile(  # noqa: A001 (meshnet.compile)
-    spec: Spec,
+    spec: Spec | File,
     *,
-    netns: str | None = None,
+    netns: File | None = None,
     pid: int | None = None,
     backend: Backend = "auto",
     families: tuple[Family, ...] = (4, 6),
@@ -82,10 +86,17 @@ def compile(  # noqa: A001 (meshnet.compile)
     """
     from meshnet.reconciler.compiled import compile_for_backend
 
+    arguments.check_choice("backend", backend, BACKENDS)
+    families = arguments.as_tuple("families", families)
+    if not families or any(family not in (4, 6) for family in families):
+        raise arguments.invalid("families", families, "use (4,), (6,) or (4, 6)")
+    spec = _as_spec(spec)
     return compile_for_backend(spec, _gather_facts(spec, netns, pid), backend, families)
 
 
-def apply(spec: Spec, *, netns: str | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
+def apply(
+    spec: Spec | File, *, netns: File | None = None, pid: int | None = None, backend: Backend = "auto"
+) -> Changes:
     """Apply a spec to a namespace and return the changes made.
 
     If a step fails, all changes are rolled back and a MeshnetError is raised.
@@ -96,11 +107,13 @@ def apply(spec: Spec, *, netns: str | None = None, pid: int | None = None, backe
     from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
-    with Session(namespace_ref(netns, pid), backend) as session:
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = _as_spec(spec)
+    with Session(_namespace_ref(netns, pid), backend) as session:
         return describe_changes(session, session.apply(spec).changes)
 
 
-def diff(spec: Spec, *, netns: str | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
+def diff(spec: Spec | File, *, netns: File | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
     """Return the changes that ``apply`` would make, without making them.
 
     The result is falsy if the namespace already matches the spec.
@@ -111,13 +124,15 @@ def diff(spec: Spec, *, netns: str | None = None, pid: int | None = None, backen
     from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
-    with Session(namespace_ref(netns, pid), backend) as session:
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = _as_spec(spec)
+    with Session(_namespace_ref(netns, pid), backend) as session:
         return describe_changes(session, session.changes(spec))
 
 
 def remove(
     *,
-    netns: str | None = None,
+    netns: File | None = None,
     pid: int | None = None,
     backend: Backend = "auto",
     dry_run: bool = False,
@@ -134,7 +149,11 @@ def remove(
     from meshnet.reconciler.changes import describe_changes
     from meshnet.reconciler.session import Session
 
-    ref = namespace_ref(netns, pid)
+    arguments.check_choice("backend", backend, BACKENDS)
+    arguments.check_flags(dry_run=dry_run)
+    arguments.check_optional_seconds("drain", drain)
+    progress = _as_callback("progress", progress)
+    ref = _namespace_ref(netns, pid)
     if drain is not None and not dry_run:
         from meshnet.reconciler.drain import drain as drain_namespace
 
@@ -145,11 +164,11 @@ def remove(
 
 
 def verify(
-    spec: Spec,
+    spec: Spec | File,
     *,
-    netns: str | None = None,
+    netns: File | None = None,
     pid: int | None = None,
-    peer: str | None = None,
+    peer: File | None = None,
     backend: Backend = "auto",
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
@@ -167,7 +186,11 @@ def verify(
     from meshnet.probe.verify_traced import verify_by_tracing
     from meshnet.reconciler.session import Session
 
-    with Session(namespace_ref(netns, pid), backend) as session:
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = _as_spec(spec)
+    progress = _as_callback("progress", progress)
+    peer = None if peer is None else arguments.as_path("peer", peer)
+    with Session(_namespace_ref(netns, pid), backend) as session:
         resolved_spec, families = session.resolve(spec)
         drift = session.changes(spec).differences
         notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
@@ -198,7 +221,7 @@ def explain(
     packet: Packet | None = None,
     *,
     conversation: bool = False,
-    netns: str | None = None,
+    netns: File | None = None,
     pid: int | None = None,
     backend: Backend = "auto",
     pod: PodSettings | None = None,
@@ -216,8 +239,10 @@ def explain(
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.kernel.sockets import listening_sockets
 
-    packet = packet or Packet()
-    pod = pod or PodSettings()
+    packet = arguments.as_instance("packet", packet, Packet)
+    arguments.check_flags(conversation=conversation)
+    pod = arguments.as_instance("pod", pod, PodSettings)
+    arguments.check_choice("backend", backend, BACKENDS)
     simulate = explanation.explain_connection if conversation else explanation.explain
     if rules is not None:
         _require_no_namespace(netns, pid)
@@ -240,7 +265,7 @@ def explain(
 def doctor(
     rules: Rules | None = None,
     *,
-    netns: str | None = None,
+    netns: File | None = None,
     pid: int | None = None,
     backend: Backend = "auto",
     pod: PodSettings | None = None,
@@ -260,7 +285,11 @@ def doctor(
     from meshnet.diagnosis.examine import diagnose, diagnose_pod
     from meshnet.diagnosis.pod import PodSettings
 
-    pod = pod or PodSettings()
+    pod = arguments.as_instance("pod", pod, PodSettings)
+    arguments.check_choice("backend", backend, BACKENDS)
+    arguments.check_flags(thorough=thorough)
+    if envoy_config is not None:
+        arguments.as_path("envoy_config", envoy_config)
     if rules is not None:
         _require_no_namespace(netns, pid)
         return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
@@ -272,7 +301,7 @@ def doctor(
         pod,
         active_rules.interception_counts,
         thorough=thorough,
-        prefix=namespace_ref(netns, pid).command_prefix,
+        prefix=_namespace_ref(netns, pid).command_prefix,
     )
 
 
@@ -318,13 +347,18 @@ def compare(
     from meshnet.diagnosis import comparison
     from meshnet.diagnosis.pod import PodSettings
 
+    pod = arguments.as_instance("pod", pod, PodSettings)
+    arguments.check_choice("family", family, (4, 6, None))
+    arguments.check_choice("backend", backend, BACKENDS)
     _reject_double_stdin(first, second)
     first_rules = load_rules(first, backend=backend, file_family=family)
     second_rules = load_rules(second, backend=backend, file_family=family)
-    return comparison.compare(first_rules, second_rules, pod or PodSettings())
+    return comparison.compare(first_rules, second_rules, pod)
 
 
-def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, peer: str | None = None) -> TraceResult:
+def trace(
+    packet: Packet, *, netns: File | None = None, pid: int | None = None, peer: File | None = None
+) -> TraceResult:
     """Send a packet, and return the rules it matched in the kernel alongside those that the simulator predicted.
 
     An inbound packet is sent from the ``peer`` namespace.
@@ -333,10 +367,14 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
         assert traced.agree, traced
     """
     from meshnet.diagnosis.explanation import describe_trace
+    from meshnet.diagnosis.packet import Packet
     from meshnet.kernel.sockets import listening_sockets
     from meshnet.probe import trace as tracing
     from meshnet.simulate.walk import Pod
 
+    if not isinstance(packet, Packet):
+        raise arguments.invalid("packet", packet, "use a meshnet.Packet")
+    peer = None if peer is None else arguments.as_path("peer", peer)
     if packet.proto == "icmp" or packet.state != "NEW":
         raise UsageError(
             "`meshnet trace` can only send the first packet of a TCP or UDP connection",
@@ -373,24 +411,35 @@ def trace(packet: Packet, *, netns: str | None = None, pid: int | None = None, p
 
 
 def watch(
-    nft_filter: str = "", *, family: Family = 4, netns: str | None = None, pid: int | None = None
+    nft_filter: str = "",
+    *,
+    family: Family = 4,
+    netns: File | None = None,
+    pid: int | None = None,
+    on_lost: Callable[[int], None] | None = None,
 ) -> Iterator[LivePacket]:
     """Return an iterator over live packets, each with its endpoints, the rules it matched and its outcome.
 
     ``nft_filter`` is an nft match expression that selects the packets. By default, all packets are reported.
+    If packets arrive faster than they are read, ``on_lost`` is called with the number of trace events lost so far.
 
         for packet in meshnet.watch("tcp dport 80", netns="pod"):
             print(packet.source, packet.result)
     """
+    arguments.check_text("nft_filter", nft_filter)
+    arguments.check_choice("family", family, (4, 6))
+    _namespace_ref(netns, pid)
     if set("{};\n\"'\\#") & set(nft_filter):
         raise UsageError(
             f"invalid filter {nft_filter!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
             hint=_FILTER_HINT,
         )
-    return _watch_packets(nft_filter, family, netns, pid)
+    return _watch_packets(nft_filter, family, netns, pid, _as_callback("on_lost", on_lost))
 
 
-def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int | None) -> Iterator[LivePacket]:
+def _watch_packets(
+    nft_filter: str, family: Family, netns: File | None, pid: int | None, on_lost: Callable[[int], None]
+) -> Iterator[LivePacket]:
     """Yield live packets. This is separate from ``watch`` so that an invalid filter fails before iteration starts."""
     from meshnet.probe.trace import watch_packets
 
@@ -398,7 +447,7 @@ def _watch_packets(nft_filter: str, family: Family, netns: str | None, pid: int 
         loaded_rules, active_rules = _read_namespace(namespace, for_tracing=True)
         try:
             yield from watch_packets(
-                namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family)
+                namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family), on_lost
             )
         except ToolError as error:
             # nft quotes the line that failed. "Could not process rule" means that it parsed, but the kernel refused it.
@@ -415,16 +464,17 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
     ``file_type``, such as "spec", appears in error messages. ``errors`` is passed to ``bytes.decode``.
     Raises UsageError if the file is unreadable, too large or not text.
     """
-    name = "<stdin>" if file == "-" else str(file)
+    name = "<stdin>" if file == "-" else arguments.as_path(f"the {file_type} file", file)
+    limit = SMALLER_LIMITS.get(file_type, MAX_FILE_BYTES)
     try:
         if file == "-":
-            data = sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
+            data = sys.stdin.buffer.read(limit + 1)
         else:
             with open(file, "rb") as stream:
-                data = stream.read(MAX_FILE_BYTES + 1)
-        if len(data) > MAX_FILE_BYTES:
+                data = stream.read(limit + 1)
+        if len(data) > limit:
             raise UsageError(
-                f"{name} is larger than {MAX_FILE_BYTES >> 20} MiB", hint=f"check that it is the right {file_type} file"
+                f"{name} is larger than {limit >> 20} MiB", hint=f"check that it is the right {file_type} file"
             )
         if b"\0" in data:
             raise UsageError(
@@ -453,17 +503,21 @@ def load_rules(
 
     ``families`` and ``backend`` are used to compile a spec. ``file_family`` tells whether saved rules are IPv4 or IPv6.
     """
-    from meshnet.diagnosis.subject import LoadedRules, is_saved_rules, rules_from_spec, rules_from_text
+    from meshnet.diagnosis.subject import LoadedRules, check_size, is_saved_rules, rules_from_spec, rules_from_text
     from meshnet.spec.load import load_text
+    from meshnet.spec.tree import MAX_SIZE_MIB
 
     if isinstance(rules, LoadedRules):
         return rules
     if not isinstance(rules, Spec):
         # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
         text, name = read_text(rules, "spec or rule set", errors="replace")
+        if len(text) > MAX_SIZE_MIB << 20:  # too large for a spec, and even detecting the format would be slow
+            check_size(text, name)
         if is_saved_rules(text):
             return rules_from_text(text, name, file_family)
         rules = load_text(text, name)
+    rules = _as_spec(rules)
     return rules_from_spec(rules, families, backend, _local_facts(rules))
 
 
@@ -481,12 +535,33 @@ def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRu
     return merge_loaded_rules(rule_sources)
 
 
+def _as_spec(spec: Spec | File) -> Spec:
+    from meshnet.spec.load import validate
+
+    if not isinstance(spec, Spec):
+        return load(spec)
+    return spec if spec.source.file else validate(spec)
+
+
+def _as_callback(name: str, callback: Callable[..., None] | None) -> Callable[..., None]:
+    if callback is not None and not callable(callback):
+        raise arguments.invalid(name, callback, "use a function")
+    return (lambda *_: None) if callback is None else callback
+
+
+def _namespace_ref(netns: File | None, pid: int | str | None) -> NamespaceRef:
+    if isinstance(pid, str) and pid.isdecimal():
+        pid = int(pid)
+    arguments.check_optional_numbers(arguments.PIDS, pid=pid)
+    return namespace_ref(None if netns is None else arguments.as_path("netns", netns), pid)
+
+
 def _reject_double_stdin(first: object, second: object) -> None:
     if first == second == "-":
         raise UsageError("only one of the two files can be standard input (-)", hint="pass a path for the other file")
 
 
-def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
+def _gather_facts(spec: Spec, netns: File | None, pid: int | None) -> Facts:
     """Return the namespace properties that affect the rules, such as IP families and DNS resolvers.
 
     Without ``netns`` or ``pid``, use this machine's resolvers and addresses.
@@ -496,7 +571,7 @@ def _gather_facts(spec: Spec, netns: str | None, pid: int | None) -> Facts:
     from meshnet.kernel.facts import gather_facts
     from meshnet.kernel.netlink import ROUTE, Netlink
 
-    ref = namespace_ref(netns, pid)
+    ref = _namespace_ref(netns, pid)
     with (
         Netlink(ROUTE, "the node's routes") as node_netlink,
         open_namespace(ref) as namespace,
@@ -534,7 +609,7 @@ def _find_listeners(sockets: Iterable[ListeningSocket], flow: Flow, port: int, a
     ]
 
 
-def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: PodSettings) -> Namespace:
+def _open_for_inspection(command: str, netns: File | None, pid: int | None, pod: PodSettings) -> Namespace:
     """Open a namespace for ``command`` to inspect, after checking for the required capabilities.
 
     Raises UsageError if ``pod`` sets addresses, sysctls or policy routing, since the namespace's real values are used.
@@ -551,7 +626,7 @@ def _open_for_inspection(command: str, netns: str | None, pid: int | None, pod: 
             f"cannot set {' and '.join(conflicts)} for a live namespace: meshnet reads the actual values from it",
             hint="omit these settings, or pass a spec or a rules file instead of a namespace",
         )
-    ref = namespace_ref(netns, pid)
+    ref = _namespace_ref(netns, pid)
     capabilities = ("CAP_NET_ADMIN",) if ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
     require_capabilities(capabilities, command)
     return open_namespace(ref)
@@ -581,9 +656,10 @@ def _read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple
     return loaded_rules, active_rules
 
 
-def _open_for_tracing(netns: str | None, pid: int | None) -> Namespace:
+def _open_for_tracing(netns: File | None, pid: int | None) -> Namespace:
+    ref = _namespace_ref(netns, pid)
     require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
-    return open_namespace(namespace_ref(netns, pid))
+    return open_namespace(ref)
 
 
 def _open_peer(peer: str | None) -> AbstractContextManager[Namespace | None]:
@@ -591,7 +667,7 @@ def _open_peer(peer: str | None) -> AbstractContextManager[Namespace | None]:
     return open_namespace(namespace_ref(peer)) if peer else nullcontext()
 
 
-def _require_no_namespace(netns: str | None, pid: int | None) -> None:
+def _require_no_namespace(netns: File | None, pid: int | None) -> None:
     if netns is not None or pid is not None:
         raise UsageError(
             "cannot read rules from both a file and a namespace", hint="omit the file, or omit --netns and --pid"

@@ -6,6 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
+from meshnet.cli.conflicts import StrictCommand
 from meshnet.cli.options import output_option, pod_routing_options, pop_pod_settings, rules_backend_option
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
 @click.option(

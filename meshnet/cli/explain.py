@@ -6,6 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
+from meshnet.cli.conflicts import StrictCommand, reject_with
 from meshnet.cli.options import (
     netns_options,
     output_option,
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from meshnet.api import Rules
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @click.argument("arguments", metavar="[SPEC]", nargs=-1)
 @rules_options
 @click.option(
@@ -70,6 +71,8 @@ def explain(
                 "--scenario cannot be combined with --rules or --rules6",
                 hint="omit --rules and --rules6; the scenario file specifies which rules to use",
             )
+        ignored = {*options, "svg"} - {"conversation", "backend"}
+        reject_with("--scenario", ignored, hint="omit these options; the scenario file describes the pod and packets")
         return _explain_scenario(scenario, arguments, output_format)
     if len(arguments) > 1:
         raise meshnet.UsageError(

@@ -8,6 +8,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
+from meshnet.cli.conflicts import StrictCommand, is_given, reject_with
 from meshnet.cli.options import netns_options, output_option, packet_options, pop_packet
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @netns_options
 @packet_options
 @click.option("--peer", metavar="NAME|PATH", help="With --in, the namespace to send the packet from.")
@@ -43,7 +44,9 @@ def trace(peer: str | None, follow: bool, nft_filter: str, family: str, output_f
     """
     packet = pop_packet(options)
     if follow:
-        packets = meshnet.watch(nft_filter, family=6 if family == "6" else 4, **options)
+        hint = "select packets with --filter, such as --filter 'tcp dport 80'"
+        reject_with("--follow", (*packet.__match_args__, "peer"), hint)
+        packets = meshnet.watch(nft_filter, family=6 if family == "6" else 4, on_lost=_print_lost, **options)
         output.print_stderr("showing packets until Ctrl-C")
         for live_packet in packets:
             output.print_result(live_packet, output_format)
@@ -52,7 +55,16 @@ def trace(peer: str | None, follow: bool, nft_filter: str, family: str, output_f
     if nft_filter:
         hint = "add --follow, or describe a single packet with options such as --dst and --dport"
         raise meshnet.UsageError("--filter requires --follow", hint=hint)
+    if is_given("family") and int(family) != packet.family:
+        hint = f"pass an IPv{family} address to --src or --dst, or add --follow"
+        raise meshnet.UsageError(f"--family {family} contradicts the packet, which is IPv{packet.family}", hint=hint)
+    if peer and packet.direction == "out":
+        output.print_notes(["--peer has no effect with --out; use --in to send the packet from the peer"])
     result = meshnet.trace(packet, peer=peer, **options)
     output.print_notes(result.notes)
     output.print_result(result, output_format)
     return EXIT_OK if result.agree and not result.refused_port else EXIT_NEGATIVE
+
+
+def _print_lost(count: int) -> None:
+    output.print_notes([f"{count} trace events lost so far, so some packets are not shown; narrow the --filter"])

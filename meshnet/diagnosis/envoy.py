@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import islice
 
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
@@ -37,11 +38,11 @@ def parse_envoy_listeners(text: str, file_name: str) -> tuple[EnvoyListener, ...
     """Return the listeners in a ``config_dump`` or a JSON bootstrap file. Raises UsageError for any other text."""
     try:
         document = json.loads(text)
-        listeners = [_parse_listener(config) for config in _listener_configs(document)]
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        listeners = [_parse_listener(config) for config in islice(_listener_configs(document), MAX_LISTENERS)]
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
         hint = "get Envoy's configuration with: curl -s localhost:15000/config_dump"
         raise UsageError(f"{file_name} is not a valid Envoy configuration in JSON format", hint=hint) from error
-    return tuple(listeners[:MAX_LISTENERS])
+    return tuple(listeners)
 
 
 def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
@@ -65,5 +66,5 @@ def _parse_listener(config: dict[str, Any]) -> EnvoyListener:
         transparent=bool(config.get("transparent")),
         original_destination=ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
         original_source=ORIGINAL_SRC in filters,
-        mark=int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)),
+        mark=int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)) & 0xFFFFFFFF,
     )

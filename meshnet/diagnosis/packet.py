@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnet.model import arguments
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
@@ -48,9 +49,20 @@ class Packet:
     state: State = "NEW"
 
     def __post_init__(self) -> None:
+        arguments.check_choice("direction", self.direction, ("in", "out"))
+        arguments.check_choice("proto", self.proto, ("tcp", "udp", "icmp"))
+        arguments.check_choice("state", self.state, ("NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"))
+        arguments.check_optional_numbers(arguments.PORTS_OR_ZERO, dport=self.dport, sport=self.sport)
+        arguments.check_optional_numbers(arguments.IDS, uid=self.uid, gid=self.gid)
+        arguments.check_number("mark", self.mark, arguments.MARKS)
+        arguments.check_text("iface", self.iface)
+        object.__setattr__(self, "groups", arguments.as_tuple("groups", self.groups))
+        for group in self.groups:
+            arguments.check_number("groups", group, arguments.IDS)
         families = set()
         for field, address in (("src", self.src), ("dst", self.dst)):
-            if address:
+            if address not in ("", None):
+                arguments.check_text(field, address)
                 family, _ = parse_address_field(address, field)
                 families.add(family)
         if len(families) > 1:
@@ -60,7 +72,7 @@ class Packet:
             )
         if self.proto == "icmp" and (self.dport or 0) > 255:
             raise InvalidValue(f"invalid ICMP type {self.dport}", "for ICMP, --dport is the message type; use 0 to 255")
-        if not 0 < len(self.iface.encode()) <= 15:
+        if not 0 < len(self.iface.encode(errors="replace")) <= 15:
             raise InvalidValue(f"invalid interface name {self.iface!r}", "use a name of 1 to 15 bytes, such as eth0")
 
     @property

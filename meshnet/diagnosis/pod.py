@@ -6,7 +6,7 @@ A live namespace supplies its real network configuration. For a spec or saved ru
 from __future__ import annotations
 
 from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_address_field
-from meshnet.model import names
+from meshnet.model import arguments, names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
@@ -60,6 +60,24 @@ class PodSettings:
     sidecar_uid: int | None = None
     sidecar_gid: int | None = None
     sidecar_mark: int | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "addresses", arguments.as_tuple("addresses", self.addresses))
+        for address in self.addresses:
+            arguments.check_text("addresses", address)
+        _parse_interface_addresses(self.addresses)
+        arguments.check_flags(
+            route_localnet=self.route_localnet,
+            src_valid_mark=self.src_valid_mark,
+            forward=self.forward,
+            policy_route=self.policy_route,
+        )
+        arguments.check_optional_numbers(
+            arguments.PORTS, inbound_port=self.inbound_port, outbound_port=self.outbound_port, dns_port=self.dns_port
+        )
+        arguments.check_choice("sidecar", self.sidecar, ("original-source", "passthrough", "loopback", None))
+        arguments.check_optional_numbers(arguments.IDS, sidecar_uid=self.sidecar_uid, sidecar_gid=self.sidecar_gid)
+        arguments.check_optional_numbers(arguments.MARKS, sidecar_mark=self.sidecar_mark)
 
 
 def simulated_network(

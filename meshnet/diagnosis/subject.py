@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.value import value
 from meshnet.rules.trace import ProxyPorts
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import Rule, RuleSet
 
 NO_FACTS = Facts()
+MAX_LINES, MAX_WORDS, MAX_LINE_LENGTH = 200_000, 2_000_000, 1 << 20
 
 
 @value
@@ -108,6 +110,20 @@ def rules_from_spec(
     )
 
 
+def check_size(text: str, name: str) -> None:
+    """Raise RulesError if a file is too large to parse as rules."""
+    hint = "save only the tables that you need, for example with iptables-save -t nat"
+    if max(text.count("\n"), text.count("\r")) > MAX_LINES:
+        raise RulesError(f"{name} has more than {MAX_LINES} lines", hint)
+    word_count = 0
+    for number, line in enumerate(text.split("\n"), 1):
+        if len(line) > MAX_LINE_LENGTH:
+            raise RulesError(f"{name}:{number}: the line is longer than {MAX_LINE_LENGTH >> 20} MiB", hint)
+        word_count += len(line.split()) + sum(map(line.count, ",;{}"))
+        if word_count > MAX_WORDS:
+            raise RulesError(f"{name} has more than {MAX_WORDS} words", hint)
+
+
 def rules_from_text(text: str, name: str, family: Family | None = None) -> LoadedRules:
     """Parse the output of ``iptables-save`` or ``nft list``. Raises RulesError if it is invalid.
 
@@ -119,6 +135,7 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
     from meshnet.rules.nftables import is_nft
     from meshnet.simulate.chains import validate_rules
 
+    check_size(text, name)
     notes = []
     if is_nft(text):
         rulesets: tuple[RuleSet, ...] = parse_nftables(text, name)
@@ -143,7 +160,8 @@ def is_saved_rules(text: str) -> bool:
     from meshnet.rules.nftables import is_nft
 
     first_line = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
-    return first_line.startswith(("*", "-", ":")) or is_listing(text) or is_nft(text)
+    is_yaml_start = first_line.startswith("---")
+    return (first_line.startswith(("*", "-", ":")) and not is_yaml_start) or is_listing(text) or is_nft(text)
 
 
 def merge_loaded_rules(rule_sources: Sequence[LoadedRules]) -> LoadedRules:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 UNKNOWN_LINE_MESSAGE = "expected a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
 SHORT_COMMANDS = {"--append": "-A", "--insert": "-I", "--new-chain": "-N", "--policy": "-P", "--flush": "-F"}
+MAX_EXTRA_RULES = 100_000
 MAX_PROBLEMS = 20
 
 
@@ -76,6 +77,7 @@ class _Parser:
         self._tables: dict[str, _TableBuilder] = {}
         self._open_table: _TableBuilder | None = None
         self._line_number = 0
+        self._extra_rule_count = 0
         self._problems: list[str] = []
 
     def parse(self, text: str) -> RuleSet:
@@ -160,13 +162,20 @@ class _Parser:
         elif command == "-F":
             rules.clear()
         elif command == "-A":
-            rules += parse_rules(rest, self._family, self._line_number)
+            rules += self._parse_rules(rest)
         else:  # -I CHAIN [POSITION] RULE
             number, _, after_number = rest.partition(" ")
             position, rule_text = (int(number), after_number) if number.isdigit() else (1, rest)
             if not 1 <= position <= len(rules) + 1:
                 raise RuleSyntaxError(f"invalid insert position {position} (expected 1 to {len(rules) + 1})")
-            rules[position - 1 : position - 1] = parse_rules(rule_text, self._family, self._line_number)
+            rules[position - 1 : position - 1] = self._parse_rules(rule_text)
+
+    def _parse_rules(self, text: str) -> list[Rule]:
+        rules = parse_rules(text, self._family, self._line_number)
+        self._extra_rule_count += len(rules) - 1
+        if self._extra_rule_count > MAX_EXTRA_RULES:
+            raise RulesError(f"{self._input_name}: the address lists add more than {MAX_EXTRA_RULES} rules")
+        return rules
 
 
 def _truncate(line: str) -> str:

@@ -43,6 +43,8 @@ SHORT_OPTION_VALUE_COUNTS = {
 }
 """The number of values that each short option takes."""
 
+MAX_WORDS, MAX_EXPANDED_RULES = 1000, 10_000
+
 FREE_TEXT_OPTIONS = ("--comment", "--log-prefix", "--nflog-prefix", "--string", "--ulog-prefix")
 """Options whose value may begin with a dash."""
 
@@ -90,7 +92,15 @@ def parse_rules(text: str, family: Family, line: int = 0) -> list[Rule]:
     Like iptables, this expands comma-separated addresses into one rule each. Unrecognised extensions become
     UnknownMatch or UnknownTarget. Raises RuleSyntaxError if the text is not a valid rule.
     """
-    base_options, clauses = group_options(split_tokens(text))
+    tokens = split_tokens(text)
+    if len(tokens) > MAX_WORDS:
+        raise RuleSyntaxError(f"the rule has more than {MAX_WORDS} words")
+    base_options, clauses = group_options(tokens)
+    rule_count = 1
+    for option in base_options:
+        rule_count *= "".join(option.values).count(",") + 1
+    if rule_count > MAX_EXPANDED_RULES:
+        raise RuleSyntaxError(f"the address lists expand to more than {MAX_EXPANDED_RULES} rules")
     target: Target | None = None
     matches: list[Match] = []
     comment = ""

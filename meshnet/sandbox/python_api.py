@@ -7,6 +7,7 @@ import os
 import subprocess
 
 from meshnet.kernel import libc
+from meshnet.model import arguments
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
 from meshnet.sandbox.error_json import error_from_json
@@ -63,25 +64,21 @@ def run(
         result = meshnet.run(["./installer.sh"], allow=["registry.example.com", "*.example.org:443"])
         print([record.host for record in result.refused])
     """
-    if isinstance(command, str):
-        raise UsageError(
-            "the command must be a list of arguments, not a string", hint=f"pass {command.split()} instead"
-        )
-    text_options = {
-        "policy": policy,
-        "proxy": proxy,
-        "transparent_proxy": transparent_proxy,
-        "ca_file": ca,
-        "user": user,
-    }
-    log_fd, error_fd = libc.memfd_create("connections"), os.memfd_create("failure")
+    command = _as_command(command)
+    arguments.check_flags(udp=udp, capture_output=capture_output)
+    arguments.check_optional_seconds("timeout", timeout)
+    if cwd is not None:
+        arguments.as_path("cwd", cwd)
+    texts = {"policy": policy, "proxy": proxy, "transparent_proxy": transparent_proxy, "user": user}
     options = {
-        "allow": None if allow is None else _as_list(allow),
-        "deny": _as_list(deny),
-        "udp": udp,
-        "host_ports": list(host_ports),
-        **{name: os.fspath(text) for name, text in text_options.items() if text is not None},
+        "allow": None if allow is None else _as_hosts("allow", allow),
+        "deny": _as_hosts("deny", deny),
+        "udp": bool(udp),
+        "host_ports": _as_ports(host_ports),
+        **{name: arguments.as_path(name, text) for name, text in texts.items() if text is not None},
+        **({} if ca is None else {"ca_file": arguments.as_path("ca", ca)}),
     }
+    log_fd, error_fd = libc.memfd_create("connections"), libc.memfd_create("failure")
     try:
         # Use a new interpreter: the sandbox forks without exec, which is unsafe if the caller has threads.
         process = subprocess.run(
@@ -106,8 +103,29 @@ def run(
     return RunResult(process.returncode, records, process.stdout or "", process.stderr or "")
 
 
-def _as_list(hosts: str | Iterable[str]) -> list[str]:
-    return [hosts] if isinstance(hosts, str) else list(hosts)
+def _as_command(command: Sequence[str]) -> list[str]:
+    if isinstance(command, str):
+        raise UsageError(
+            "the command must be a list of arguments, not a string", hint=f"pass {command.split()} instead"
+        )
+    words = [arguments.as_path("command", word) for word in arguments.as_tuple("command", command)]
+    if not words or not words[0]:
+        raise arguments.invalid("command", words, "start the list with the program to run")
+    return words
+
+
+def _as_hosts(name: str, hosts: str | Iterable[str]) -> tuple[str, ...]:
+    entries = (hosts,) if isinstance(hosts, str) else arguments.as_tuple(name, hosts)
+    for entry in entries:
+        arguments.check_text(name, entry)
+    return entries
+
+
+def _as_ports(host_ports: Iterable[int]) -> list[int]:
+    ports = arguments.as_tuple("host_ports", host_ports)
+    for port in ports:
+        arguments.check_number("host_ports", port, arguments.PORTS)
+    return [int(port) for port in ports]
 
 
 def _read_from_start(fd: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.errors import SpecError
+from meshnet.model.value import replace
 from meshnet.spec.decode import Decoder
 from meshnet.spec.nodes import NO_LINE, Mapping, Scalar, describe_node, to_node
 from meshnet.spec.problem import to_spec_error
@@ -36,6 +37,17 @@ def load_data(data: object, name: str) -> Spec:
     if decoder.problems:
         raise SpecError([f"{name}.{problem.path}: {problem.message}: {problem.hint}" for problem in decoder.problems])
     return spec
+
+
+def validate(spec: Spec) -> Spec:
+    """Return a spec that was built in Python as it would be read from a file. Raises SpecError if it is invalid."""
+    from meshnet.spec.dump import to_document
+
+    try:
+        document = to_document(spec)
+    except (TypeError, AttributeError) as error:
+        raise SpecError(f"Spec: a field has the wrong type ({error})") from error
+    return replace(load_data(document, "Spec"), source=spec.source)
 
 
 def load_text(text: str, file: str) -> Spec:

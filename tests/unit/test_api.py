@@ -63,7 +63,7 @@ class FakePod(FakeNamespace):
         )
 
     def watch_packets(
-        self, _: object, family: int, nft_filter: str, rules: RuleSet, rule_numbers: object
+        self, _: object, family: int, nft_filter: str, rules: RuleSet, rule_numbers: object, on_lost: object
     ) -> Iterator[tuple[Any, ...]]:
         assert (rule_numbers, rules.family) == ({}, family)
         self.watch_args += [family, nft_filter]

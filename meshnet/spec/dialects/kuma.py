@@ -21,6 +21,7 @@ from meshnet.model.spec import (
     UserExclusion,
 )
 from meshnet.spec import scalars
+from meshnet.spec.decode import MAX_KEYS
 from meshnet.spec.dialects.istio import parse_lenient_cidr
 from meshnet.spec.dialects.settings import SettingsReader, Translation, describe_value
 from meshnet.spec.nearest import closest_match
@@ -315,6 +316,9 @@ class _Config(SettingsReader):
 
     def _flatten(self, mapping: dict[Any, Any], prefix: str) -> None:
         """Store the settings of a nested mapping by dotted path, and report unknown keys."""
+        if len(mapping) > MAX_KEYS:  # suggesting a correction for each key would be slow
+            self.report(prefix.rstrip(".") or "configuration", "too many keys", f"the limit is {MAX_KEYS}")
+            return
         for key, raw_value in mapping.items():
             path = f"{prefix}{key}"
             if path in ALL_SETTINGS:

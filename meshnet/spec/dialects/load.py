@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.errors import SpecError
+from meshnet.model.text import printable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,18 +44,21 @@ def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars:
     """
     import yaml
 
-    loader = yaml.SafeLoader if convert_scalars else yaml.BaseLoader
+    from meshnet.spec.bounded_yaml import LimitExceeded, load_documents
+
     try:
-        # The pure-Python loaders raise RecursionError on deeply nested input, whereas the C loaders may crash.
-        documents = [document for document in yaml.load_all(text, Loader=loader) if document not in (None, "")]
+        documents = load_documents(text, convert_scalars=convert_scalars)
+    except LimitExceeded as error:
+        raise SpecError(f"{file_name}: {error}; check that the file contains a {content_name}") from None
     except yaml.MarkedYAMLError as error:
-        line = f":{error.problem_mark.line + 1}" if error.problem_mark else ""
+        last_line = len(text.splitlines())  # libyaml reports the end of the file on the line after it
+        line = f":{min(error.problem_mark.line + 1, last_line)}" if error.problem_mark else ""
         reason = error.problem or error.context
         raise SpecError(
             f"{file_name}{line}: invalid YAML ({reason}); check that the file contains a {content_name}"
         ) from None
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
-        reason = "nested too deeply" if isinstance(error, RecursionError) else str(error).splitlines()[0]
+    except yaml.YAMLError as error:
+        reason = printable(str(error).splitlines()[0], 160)
         raise SpecError(
             f"{file_name}: invalid YAML ({reason}); check that the file contains a {content_name}"
         ) from None
