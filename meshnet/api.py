@@ -481,6 +481,8 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
                 f"{name} is not text: NUL byte at offset {data.index(0)}",
                 hint=f"check that it is the right {file_type} file",
             )
+        if b"\n" not in data.rstrip():  # otherwise a carriage return may be part of a rule's comment
+            data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
         return data.decode("utf-8", errors), name
     except OSError as error:
         is_namespace = "/" not in name and Path("/run/netns", name).exists()

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import socket
+import sys
 import threading
 from itertools import islice
 
@@ -132,4 +133,24 @@ def test_watch_under_steady_traffic_and_a_burst(pod, backend, family):
                 burst.append(packet)
     assert paths(burst) == {path}
     assert packet.lost_events >= 5000 - len(burst) > 0
+    assert snapshot(pod.pod) == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["redirect", "tproxy"])
+def test_peer_without_a_default_route_after_a_killed_run(pod, tmp_path, mode):
+    for family in ("-4", "-6"):
+        run(pod.pod, "ip", family, "route", "del", "default")
+    file = tmp_path / "pod.yaml"
+    text = SPEC.replace("redirect", mode).replace(
+        "excludeCidrs", "otherwise: reject, excludePorts: [65535], excludeCidrs"
+    )
+    file.write_text(f"apiVersion: meshnet/v1\nkind: Interception\ndns: {{capture: all}}\n{text}")
+    meshnet.apply(file, netns=pod.name)
+    before, target = snapshot(pod.pod), {"netns": pod.name, "peer": pod.client.ref.text}
+    program = f"import meshnet, os; meshnet.verify({str(file)!r}, **{target}, progress=lambda *_: os._exit(0))"
+    run(pod.client, sys.executable, "-c", program)
+    assert snapshot(pod.pod) != before and not meshnet.diff(file, netns=pod.name)
+    result = meshnet.verify(file, **target)
+    assert result.ok, str(result)
     assert snapshot(pod.pod) == before

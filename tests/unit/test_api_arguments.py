@@ -108,3 +108,9 @@ def test_contradictory_options(capsys, line):
     code, _, err = make_cli_runner(capsys)(*line.split(), "--netns", ABSENT)
     assert code == 2
     assert all(word in err for word in line.split() if word.startswith("--"))
+
+
+def test_rule_file_with_carriage_returns_as_line_ends(tmp_path):
+    file = tmp_path / "saved.rules"
+    file.write_bytes(b"# saved\r*nat\r-A PREROUTING -p tcp -j REDIRECT --to-ports 15006\rCOMMIT\r")
+    assert meshnet.explain(file).result == "inbound-proxy"
