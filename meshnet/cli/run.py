@@ -96,6 +96,8 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         from meshnet.sandbox.rules import sandbox_spec
         from meshnet.spec.dump import to_yaml
 
+        if command or any(setting for name, setting in options.items() if name != "udp"):
+            output.print_log("warning: only --udp affects the printed spec; remove --print-spec to run a command")
         output.print_result(to_yaml(sandbox_spec(families=(4, 6), udp=options["udp"])), "text")
         return EXIT_OK
     if not command:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 import meshnet
+from meshnet.cli import output
 from meshnet.cli.options import Seconds, netns_options, spec_argument
 
 TYPE_CHECKING = False
@@ -63,5 +64,9 @@ def sidecar(spec: str, netns: str | None, pid: int | None, **options: Any) -> No
     """
     from meshnet.kernel.netns import namespace_ref
     from meshnet.sidecar.process import exec_sidecar
+    from meshnet.sidecar.spec_warnings import sidecar_warnings
 
-    exec_sidecar(meshnet.load(spec), namespace_ref(netns, pid), **options)
+    loaded_spec = meshnet.load(spec)
+    for warning in sidecar_warnings(loaded_spec, options["max_connections"], options["max_per_client"]):
+        output.print_log(f"warning: {warning}")
+    exec_sidecar(loaded_spec, namespace_ref(netns, pid), **options)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import time
 from collections import OrderedDict
@@ -95,6 +96,13 @@ class DatagramForwarder:
                 task.cancel()
             for key in list(self._flows):
                 self._close_flow(key)
+
+    def has_unsent(self, sockets: list[socket.socket]) -> bool:
+        """Return whether datagrams are waiting in ``sockets``, or for a name lookup."""
+        poll = select.poll()
+        for listener in sockets:
+            poll.register(listener, select.POLLIN)
+        return bool(self._tasks or poll.poll(0))
 
     def _close_idle_flows(self) -> None:
         while self._flows:

@@ -129,6 +129,7 @@ class SandboxNetwork:
         if self._proxy_namespace is None:
             self._open_egress_sockets()
         else:  # only DNS is served here, because connections go to the third-party proxy's namespace
+            self.sockets.append(("sock_diag", socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, SOCK_DIAG)))
             for family in self._families:
                 self.sockets += _dns_sockets(family)
         for family in self._families:

@@ -7,17 +7,18 @@ back to the name.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import time
 from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import LOOPBACK, parse_address
-from meshnet.model.errors import AmbiguousHello, IncompleteHello
+from meshnet.sandbox.hello_filter import HelloFilter
 from meshnet.sandbox.lookup import look_up
 from meshnet.sandbox.names import UNASSIGNED_ADDRESS, NameTable, is_synthetic
-from meshnet.sandbox.tls import parse_server_name, receive_first_bytes
 from meshnet.sandbox.upstream import connect
 from meshnet.sidecar.connector import NotAllowed
+from meshnet.sidecar.relay import close_with_reset
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -91,9 +92,9 @@ class Gateway:
         return self.names.assign_addresses(name)
 
     async def connect(self, connection: Connection) -> socket.socket:
-        """Connect to the original destination, forward the client's first bytes and return the socket.
+        """Connect to the original destination, set up the check of the TLS server name, and return the socket.
 
-        Raises NotAllowed if the rules refuse the host or its TLS server name, and OSError if connecting fails.
+        Raises NotAllowed if the rules refuse the host, and OSError if connecting fails.
         """
         destination = connection.destination
         connection.process = self._processes.find_process(connection.client, destination)
@@ -121,14 +122,14 @@ class Gateway:
         upstream = await connect(self._proxy, host, destination.port, addresses, CONNECT_TIMEOUT_SECONDS)
         try:
             if self._proxy is None:
-                connection.address = str(upstream.getpeername()[0])
-            first_bytes = await receive_first_bytes(connection.client_socket, upstream)
-            self._check_server_name(connection, first_bytes)
-            await asyncio.get_running_loop().sock_sendall(upstream, first_bytes)
+                with contextlib.suppress(OSError):  # already reset, but the server's last words are still readable
+                    connection.address = str(upstream.getpeername()[0])
+            rules = self._get_rules()
+            strict = rules.default_deny or not rules.deny.is_empty()
+            connection.filter = HelloFilter(lambda name: self._check_server_name(connection, name), strict=strict)
         except BaseException:
-            upstream.close()
+            close_with_reset(upstream)
             raise
-        connection.sent = len(first_bytes)
         return upstream
 
     async def allowed_addresses(self, host: str, port: int) -> tuple[str, ...]:
@@ -150,21 +151,15 @@ class Gateway:
             raise NotAllowed(decision.reason)
         return decision.addresses
 
-    def _check_server_name(self, connection: Connection, first_bytes: bytes) -> None:
+    def _check_server_name(self, connection: Connection, name: str) -> None:
         """Raise NotAllowed if the rules refuse the TLS server name (SNI).
 
         Without this check, a program could reach a forbidden site that shares an IP address with an allowed one.
         """
         rules = self._get_rules()
         port = connection.destination.port
-        try:
-            name = parse_server_name(first_bytes)
-        except (IncompleteHello, AmbiguousHello):
-            if rules.allow.is_empty() and rules.deny.is_empty():
-                return
-            raise NotAllowed("cannot check the TLS server name: incomplete or malformed ClientHello") from None
         connection.server_name = name
-        if name is None or name == connection.host:
+        if name == connection.host:
             return
         decision = rules.check_host(name, port)
         if decision.verdict == "needs lookup":

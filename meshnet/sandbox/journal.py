@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 SHUTDOWN_ERROR = "the proxy shut down"
 """The error that ``sidecar.proxy`` records for connections that are still open at shutdown."""
 
+UNDELIVERED_ERROR = "gave up sending the command's remaining data"
+
 MAX_HOSTS = 10_000
 """Bounds memory use. Any further hosts are counted together as ``OTHER_HOSTS``."""
 
@@ -43,6 +45,7 @@ class Journal:
         self._writer = writer
         self._show_summary = show_summary
         self._ignored_proxy_variable = ignored_proxy_variable
+        self.has_lost_data = False
         self._totals: dict[tuple[str, str], HostTotal] = {}
         self._refused: dict[str, None] = {}  # ordered set of "host:port"
 
@@ -62,6 +65,8 @@ class Journal:
                 print_notice(f"refused connection {process}to {target}: {record.refusal_reason}")
             is_full = len(self._refused) >= MAX_HOSTS
             self._refused[OTHER_HOSTS if is_full else target] = None  # the dict is used as an ordered set
+        elif record.error is not None and record.error.startswith(UNDELIVERED_ERROR):
+            self.has_lost_data = True
         elif record.error is not None and self._ignored_proxy_variable:
             print_notice(
                 f"connection to {target} failed: {record.error}. "

@@ -6,12 +6,13 @@ prevent request smuggling, the headers are parsed and rebuilt, and the body's le
 
 from __future__ import annotations
 
-import asyncio
 import socket
 
 from meshnet.sandbox.bridge import CHUNK_BYTES, open_bridge
 from meshnet.sandbox.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
 from meshnet.sandbox.proxy_address import join_host_port
+from meshnet.sidecar import tcp
+from meshnet.wire.http import RequestBody
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,32 +33,39 @@ def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str,
     """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``."""
 
     async def send_request(client: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         try:
-            head, body_bytes_left = rewrite_head(await receive_head(client), proxy, host, port)
+            head, _ = rewrite_head(await receive_head(client), proxy, host, port)
         except ValueError as error:
-            await loop.sock_sendall(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
+            await tcp.send(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
             proxy_socket.shutdown(socket.SHUT_RDWR)
-            body_bytes_left = 0
         else:
-            await loop.sock_sendall(proxy_socket, head)
-        while body_bytes_left and (data := await loop.sock_recv(client, min(body_bytes_left, CHUNK_BYTES))):
-            await loop.sock_sendall(proxy_socket, data)
-            body_bytes_left -= len(data)
-        while await loop.sock_recv(client, CHUNK_BYTES):
+            await tcp.send(proxy_socket, head)
+            await _send_body(RequestBody(head), client, proxy_socket)
+        while await tcp.receive(client, CHUNK_BYTES):
             pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
     async def relay_response(client: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        while data := await loop.sock_recv(proxy_socket, CHUNK_BYTES):
-            await loop.sock_sendall(client, data)
+        while data := await tcp.receive(proxy_socket, CHUNK_BYTES):
+            await tcp.send(client, data)
         client.shutdown(socket.SHUT_WR)
 
     return open_bridge(proxy_socket, send_request, relay_response)
 
 
+async def _send_body(body: RequestBody, client: socket.socket, proxy_socket: socket.socket) -> None:
+    while not body.complete:
+        data = await tcp.receive(client, CHUNK_BYTES)
+        if not data:
+            proxy_socket.shutdown(socket.SHUT_WR)
+            return
+        try:
+            await tcp.send(proxy_socket, body.reencode(data))
+        except ValueError as error:  # too late for status 400, because the response may have begun
+            raise ConnectionAbortedError(str(error)) from error
+
+
 def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, int]:
-    """Rewrite a request line and headers for the proxy, and return them with the length of the body.
+    """Rewrite a request line and headers for the proxy, and return them with the Content-Length, or 0.
 
     Raises ValueError if the request is malformed or ambiguous.
     """
@@ -77,8 +85,6 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
         if not (colon and name and TOKEN_CHARS.issuperset(name) and HEADER_VALUE_CHARS.issuperset(content)):
             raise ValueError("the request has a malformed HTTP header")
         name = name.lower()
-        if name == b"transfer-encoding":
-            raise ValueError("Transfer-Encoding is not supported through this proxy: send Content-Length instead")
         if name == b"content-length":
             digits = content.strip(b" \t")
             if body_length is not None or not digits.isdigit() or len(digits) > MAX_LENGTH_DIGITS:
@@ -86,4 +92,5 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
             body_length = int(digits)
         if name not in DROPPED_HEADERS:
             lines.append(header)
+    RequestBody(head)  # checks Transfer-Encoding
     return b"\r\n".join(lines) + END_OF_HEADERS, body_length or 0

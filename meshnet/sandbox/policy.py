@@ -35,10 +35,16 @@ class PolicyFile:
     """
 
     def __init__(
-        self, path: str, report: Callable[[MeshnetError], None], allow: Sequence[Rule] = (), deny: Sequence[Rule] = ()
+        self,
+        path: str,
+        report: Callable[[MeshnetError], None],
+        allow: Sequence[Rule] = (),
+        deny: Sequence[Rule] = (),
+        on_load: Callable[[Sequence[Rule], Sequence[Rule]], None] | None = None,
     ) -> None:
         self.path = path
         self._report = report
+        self._on_load = on_load
         self._allow, self._deny = tuple(allow), tuple(deny)
         self._last_error = ""
         self._version = self._current_version()
@@ -87,7 +93,11 @@ class PolicyFile:
         if len(content) > MAX_FILE_BYTES:
             raise UsageError(f"the policy file {self.path} is larger than {MAX_FILE_BYTES >> 20} MiB")
         allow, deny = parse_policy(content, os.path.basename(self.path))
-        return build_access_rules(self._allow + allow, self._deny + deny, default_deny=True)
+        allow, deny = self._allow + allow, self._deny + deny
+        rules = build_access_rules(allow, deny, default_deny=True)
+        if self._on_load is not None:
+            self._on_load(allow, deny)
+        return rules
 
 
 def parse_policy(content: bytes, file_name: str) -> tuple[tuple[Rule, ...], tuple[Rule, ...]]:

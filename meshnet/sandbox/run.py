@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import signal
+from importlib import import_module
 
 from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
@@ -16,17 +17,20 @@ from meshnet.sandbox.isolation import can_map_other_users
 from meshnet.sandbox.journal import Journal, print_notice
 from meshnet.sandbox.policy import PolicyFile
 from meshnet.sandbox.proxy_address import parse_proxy_url
+from meshnet.sandbox.rule_warnings import DNS_PORT, rule_warnings
 from meshnet.sandbox.rules import RESERVED_PORTS
 from meshnet.sandbox.supervisor import run_command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Sequence
 
-    from meshnet.sandbox.access import AccessRules
+    from meshnet.sandbox.access import AccessRules, Rule
     from meshnet.sandbox.proxy_address import ProxyAddress
     from meshnet.sandbox.supervisor import Serve
     from meshnet.sidecar.record import RecordWriter
+
+MAX_RULE_WARNINGS = 20
 
 PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "ftp_proxy", "no_proxy")
 """Removed from the command's environment. A program that used them would hide its destinations from the rules."""
@@ -67,6 +71,8 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
         )
     get_access_rules = _rules_provider(options)
     sandbox = _sandbox_settings(options)
+    for warning in _option_warnings(options):
+        print_notice(f"warning: {warning}")
     environment = {name: text for name, text in os.environ.items() if name.lower() not in PROXY_VARIABLES}
     if options.ca_file is not None:
         environment |= dict.fromkeys(trust.CA_VARIABLES, trust.system_bundle_path())
@@ -93,6 +99,8 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
         journal.finish()
     if options.strict and journal.has_refusals and exit_code == 0:
         return EXIT_NEGATIVE  # status 1: the command succeeded, but it tried to reach a forbidden host
+    if journal.has_lost_data and exit_code == 0:
+        return EXIT_NEGATIVE
     return exit_code
 
 
@@ -117,10 +125,37 @@ def _rules_provider(options: RunOptions) -> Callable[[], AccessRules]:
     """Return a function that gives the active access rules. With ``--policy`` they can change during the run."""
     allow = tuple(rule for text in options.allow or () for rule in parse_rules(text, "--allow"))
     deny = tuple(rule for text in options.deny for rule in parse_rules(text, "--deny"))
+    default_deny = options.allow is not None or options.policy is not None
+    previous_warnings: set[str] = set()
+
+    def warn(allow: Sequence[Rule], deny: Sequence[Rule]) -> None:
+        nonlocal previous_warnings
+        warnings = list(
+            rule_warnings(allow, deny, options.host_ports, default_deny=default_deny, has_proxy=bool(options.proxy))
+        )
+        new_warnings = [line for line in warnings if line not in previous_warnings]
+        previous_warnings = set(warnings)
+        for line in new_warnings[:MAX_RULE_WARNINGS]:
+            print_notice(f"warning: {line}")
+        if len(new_warnings) > MAX_RULE_WARNINGS:
+            print_notice(f"warning: {len(new_warnings) - MAX_RULE_WARNINGS} more rules have no effect")
+
     if options.policy is not None:
-        return PolicyFile(options.policy, lambda error: print_notice(error.message), allow, deny).rules
-    rules = build_access_rules(allow, deny, default_deny=options.allow is not None)
+        return PolicyFile(options.policy, lambda error: print_notice(error.message), allow, deny, warn).rules
+    rules = build_access_rules(allow, deny, default_deny=default_deny)
+    warn(allow, deny)
     return lambda: rules
+
+
+def _option_warnings(options: RunOptions) -> Iterator[str]:
+    if options.udp and options.transparent_proxy:
+        yield "--udp has no effect on the command, only on the --with proxy; remove --with to forward the command's UDP"
+    if options.transparent_proxy == "":
+        yield "--with has no effect, because it is empty; pass the command that starts the proxy"
+    if options.strict and options.allow is None and not options.deny and options.policy is None:
+        yield "--strict has no effect without rules; add --allow, --deny or --policy"
+    if DNS_PORT in options.host_ports:
+        yield "--host-port 53 has no effect: the sandbox answers all DNS queries itself; use another port"
 
 
 def _sandbox_settings(options: RunOptions) -> Sandbox:
@@ -188,6 +223,8 @@ def _load_proxy(
     """Import meshnet's built-in proxy, which is slow to load, and return a function that runs it."""
     from meshnet.sandbox.service import serve
 
+    if upstream_proxy is not None and upstream_proxy.scheme != "socks5":
+        import_module("meshnet.sandbox.plain_http")  # nothing may be imported once the command runs
     return lambda sockets: serve(
         sockets, get_rules, upstream_proxy, journal.add, behind_transparent_proxy=behind_transparent_proxy
     )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from meshnet.kernel.sockets import ClientProcesses
 from meshnet.sandbox.datagrams import DatagramForwarder
 from meshnet.sandbox.dns import DnsServer
+from meshnet.sandbox.drain import Drain
 from meshnet.sandbox.gateway import Gateway
 from meshnet.sandbox.late_refusal import LateRefusalConnector
 from meshnet.sandbox.rules import TCP_PORT
@@ -26,8 +27,7 @@ if TYPE_CHECKING:
 SETTINGS = Settings(
     inbound_mode="none", outbound_port=TCP_PORT, max_connections=16384, max_per_client=16384, connect_seconds=86400
 )
-"""``connect_seconds`` equals the idle timeout, because ``Gateway.connect`` also waits for the client's first bytes.
-The gateway applies a shorter timeout to the connection attempt itself."""
+"""``connect_seconds`` is long, because the gateway applies its own timeouts."""
 
 
 async def serve(
@@ -40,6 +40,8 @@ async def serve(
 ) -> None:
     """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record.
 
+    After the first cancellation, data that the command has already sent is still delivered. A second one gives up.
+
     Set ``behind_transparent_proxy`` if connections arrive through a proxy such as mitmproxy. meshnet then waits for
     that proxy's first bytes before it refuses a connection.
     """
@@ -48,13 +50,22 @@ async def serve(
     gateway = Gateway(get_rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)
     connector = LateRefusalConnector(gateway) if behind_transparent_proxy else gateway
     dns = DnsServer(gateway.resolve, gateway.names.find_name)
+    tcp_proxy = Proxy(SETTINGS, connector, report)
+    forwarder = DatagramForwarder(gateway, sockets["conntrack"][0], report) if "udp" in sockets else None
+
+    def has_datagrams() -> bool:
+        return forwarder is not None and forwarder.has_unsent(sockets["udp"])
+
     try:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(Proxy(SETTINGS, connector, report).serve(listeners))
-            tasks.create_task(dns.serve(sockets["dns"]))
-            if "udp" in sockets:
-                forwarder = DatagramForwarder(gateway, sockets["conntrack"][0], report)
-                tasks.create_task(forwarder.serve(sockets["udp"]))
+            servers = [tasks.create_task(tcp_proxy.serve(listeners)), tasks.create_task(dns.serve(sockets["dns"]))]
+            if forwarder is not None:
+                servers.append(tasks.create_task(forwarder.serve(sockets["udp"])))
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if not any(server.done() for server in servers):
+                    await Drain(tcp_proxy, sockets["sock_diag"], has_datagrams).run()
     finally:
         for group in sockets.values():
             for sock in group:

@@ -9,6 +9,7 @@ import socket
 import ssl
 
 from meshnet.sandbox.bridge import CHUNK_BYTES, open_bridge
+from meshnet.sidecar import tcp
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,25 +63,37 @@ class _TlsStream:
 
     async def send_from(self, plain_socket: socket.socket) -> None:
         """Encrypt and send data from ``plain_socket`` until EOF, then send close_notify once the proxy goes quiet."""
-        loop = asyncio.get_running_loop()
-        while data := await loop.sock_recv(plain_socket, CHUNK_BYTES):
+        while data := await tcp.receive(plain_socket, CHUNK_BYTES):
             self._tls.write(data)
             await self._flush()
         # Many proxies drop unsent data when they get close_notify, so wait until no more data arrives.
         previous_count = None
-        while previous_count != self._bytes_received:
-            previous_count = self._bytes_received
-            await asyncio.sleep(QUIET_SECONDS)
+        try:
+            while previous_count != self._bytes_received:
+                previous_count = self._bytes_received
+                await asyncio.sleep(QUIET_SECONDS)
+        except asyncio.CancelledError:  # meshnet is exiting, and the proxy must still learn that the data is complete
+            with contextlib.suppress(OSError):
+                self._queue_close_notify()
+                self._tcp_socket.send(self._outgoing.read())
+            raise
         with contextlib.suppress(OSError):  # the proxy has closed the connection already
-            with contextlib.suppress(ssl.SSLWantReadError):  # do not wait for the proxy's close_notify
-                self._tls.unwrap()
+            self._queue_close_notify()
             await self._flush()
+
+    def _queue_close_notify(self) -> None:
+        # unwrap() also reads, and fails if it finds data. Hide what a slow client has yet to receive.
+        unread = self._incoming.read()
+        with contextlib.suppress(ssl.SSLWantReadError):  # do not wait for the proxy's close_notify
+            self._tls.unwrap()
+        if unread:
+            self._incoming.write(unread)
 
     async def receive_into(self, plain_socket: socket.socket) -> None:
         """Decrypt data from the proxy and write it to ``plain_socket`` until EOF, then half-close ``plain_socket``."""
         with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError):
             while data := await self._run_operation(lambda: self._tls.read(CHUNK_BYTES)):
-                await asyncio.get_running_loop().sock_sendall(plain_socket, data)
+                await tcp.send(plain_socket, data)
         plain_socket.shutdown(socket.SHUT_WR)
 
     async def _run_operation(self, operation: Callable[[], T]) -> T:
@@ -89,19 +102,24 @@ class _TlsStream:
             try:
                 result = operation()
             except ssl.SSLWantReadError:
-                await self._flush()
-                data = await asyncio.get_running_loop().sock_recv(self._tcp_socket, CHUNK_BYTES)
+                await self._flush_unless_sending()
+                data = await tcp.receive(self._tcp_socket, CHUNK_BYTES)
                 self._bytes_received += len(data)
                 if data:
                     self._incoming.write(data)
                 else:
                     self._incoming.write_eof()
             else:
-                await self._flush()
+                await self._flush_unless_sending()
                 return result
+
+    async def _flush_unless_sending(self) -> None:
+        # Reading must not wait for a blocked upload: the server may not read until its own data is accepted.
+        if not self._send_lock.locked():
+            await self._flush()
 
     async def _flush(self) -> None:
         """Write all pending encrypted data to the socket."""
         async with self._send_lock:  # records must keep their order
             while data := self._outgoing.read():
-                await asyncio.get_running_loop().sock_sendall(self._tcp_socket, data)
+                await tcp.send(self._tcp_socket, data)

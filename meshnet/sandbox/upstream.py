@@ -10,9 +10,9 @@ from itertools import chain, zip_longest
 from meshnet.model.errors import TunnelForbidden
 from meshnet.sandbox.http_tunnel import open_http_tunnel
 from meshnet.sandbox.lookup import look_up
-from meshnet.sandbox.plain_http import forward_request
 from meshnet.sandbox.socks_tunnel import open_socks_tunnel
 from meshnet.sandbox.tls_tunnel import open_tls_tunnel
+from meshnet.sidecar import tcp
 from meshnet.sidecar.connections import reset_on_close
 
 TYPE_CHECKING = False
@@ -83,7 +83,7 @@ async def _connect_to(address: str, port: int) -> socket.socket:
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_connect(sock, sockaddr)
+        await tcp.connect(sock, sockaddr)
     except BaseException:
         sock.close()
         raise
@@ -102,6 +102,8 @@ async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> s
         tunnel.close()
         if not isinstance(error, TunnelForbidden) or port != HTTP_PORT:
             raise
+    from meshnet.sandbox.plain_http import forward_request  # slow, so ``run`` preloads it only for an HTTP proxy
+
     return forward_request(await _connect_to_proxy(proxy), proxy, host, port)
 
 

@@ -45,6 +45,8 @@ def main(arguments: list[str]) -> int:
         return EXIT_FAILED
     try:
         settings = _fit_open_file_limit(settings)
+        # This may import modules, which the sidecar's user may be unable to read.
+        proxy = Proxy(settings, report=writer.write if writer else None)
         listeners = _drop_root_and_listen(settings)
     except PermissionError as error:
         print(
@@ -56,7 +58,7 @@ def main(arguments: list[str]) -> int:
         print(f"sidecar: {error.strerror or error}", file=sys.stderr)
         return EXIT_FAILED
     try:
-        asyncio.run(_run(Proxy(settings, report=writer.write if writer else None), listeners, writer))
+        asyncio.run(_run(proxy, listeners, writer))
     finally:
         close_all(listeners)
     return 0

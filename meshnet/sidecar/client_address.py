@@ -37,7 +37,7 @@ IPV4_MAPPED = parse_cidr("::ffff:0:0/96")
 """IPv4-mapped addresses, which a load balancer with a dual-stack socket may report for IPv4 clients."""
 
 INVALID_CLIENT_CIDRS = tuple(
-    map(parse_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "fe80::/10", "ff00::/8"))
+    map(parse_cidr, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "255.255.255.255/32", "::/96", "fe80::/10", "ff00::/8"))
 )
 """Addresses that a remote client cannot have. Accepting them is unsafe: many applications trust 127.0.0.1."""
 
@@ -49,6 +49,18 @@ class ClientAddressReader:
         self._mode = settings.client_address
         self._trusted_peers = settings.trusted_peers
         self._ledger = ledger  # counts missing and rejected headers
+        if self._mode == "x-forwarded-for":
+            from meshnet.sidecar.request_filter import RequestFilter  # h11 is slow to import
+
+            self._request_filter = RequestFilter
+
+    def follow_requests(self, connection: Connection) -> None:
+        """Install a filter that finds the client of every later request, if the connection needs one."""
+        if self._mode == "x-forwarded-for" and self.needs_inspection(connection):
+            peer = connection.client
+            connection.filter = self._request_filter(
+                connection.real_client, lambda entries: self._forwarded_client(entries) or peer
+            )
 
     def needs_inspection(self, connection: Connection) -> bool:
         """Return whether the connection's first bytes must be checked for a load balancer's header.
@@ -118,6 +130,9 @@ class ClientAddressReader:
         # Wait indefinitely for the first byte, because load balancers keep idle connections open for later requests.
         data = await _peek_more(client)
         entries = await _peek_and_parse(client, parse_forwarded_for, data) if data else None
+        return self._forwarded_client(entries or [])
+
+    def _forwarded_client(self, entries: list[str]) -> Endpoint | None:
         if not entries:
             return None
         for entry in reversed(entries[-MAX_PROXY_HOPS:]):

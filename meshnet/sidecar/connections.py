@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from meshnet.model.sockets import Process
     from meshnet.sidecar.ledger import Direction, Flow, Ledger
     from meshnet.sidecar.origin import Endpoint
+    from meshnet.sidecar.stream_filter import StreamFilter
 
 EVICTION_IDLE_SECONDS = 60.0
 """A client at its limit may evict one of its connections that has been idle for this long."""
@@ -46,6 +47,7 @@ class Connection:
         "destination",
         "direction",
         "error",
+        "filter",
         "half_closed",
         "host",
         "last_used",
@@ -56,6 +58,7 @@ class Connection:
         "sent",
         "server_name",
         "started",
+        "upload_finished",
         "upstream",
         "upstream_flow",
     )
@@ -70,6 +73,7 @@ class Connection:
         self.client_socket = client_socket
         self.upstream: socket.socket | None = None
         self.upstream_flow: Flow | None = None
+        self.filter: StreamFilter | None = None
         self.connect_task: asyncio.Task[None] | None = None
 
         self.address: str | None = destination.host
@@ -79,6 +83,7 @@ class Connection:
 
         self.started = self.last_used = time.monotonic()
         self.half_closed = False
+        self.upload_finished = False  # whether the client's EOF has been forwarded
         self.sent = self.received = 0
         self.refusal_reason: str | None = None
         self.error: str | None = None

@@ -57,6 +57,9 @@ class Ledger:
         self._accepted_flows[flow] -= 1
         if not self._accepted_flows[flow]:
             del self._accepted_flows[flow]
+        self.remove_upstream(upstream_flow)
+
+    def remove_upstream(self, upstream_flow: Flow | None) -> None:
         if upstream_flow is not None:
             self._upstream_flows.pop(upstream_flow, None)
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import time
 from typing import TYPE_CHECKING
 
+from meshnet.sidecar import tcp
 from meshnet.sidecar.client_address import ClientAddressReader
 from meshnet.sidecar.connections import Connection, ConnectionPool, reset_on_close
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.ledger import Ledger
+from meshnet.sidecar.listener import BACKLOG
 from meshnet.sidecar.origin import choose_destination, endpoint_from_sockaddr, original_destination
 from meshnet.sidecar.record import build_record, error_text
 from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
@@ -17,7 +20,7 @@ from meshnet.sidecar.upstream import DirectConnector
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from meshnet.sidecar.config import Settings
     from meshnet.sidecar.connector import Connector
@@ -61,19 +64,21 @@ class Proxy:
         # per-client limit, because the application is its only client.
         self._pools: dict[Direction, ConnectionPool] = {
             "inbound": ConnectionPool(
-                self.ledger, settings.max_connections, client_limit=settings.max_per_client, abort=self._abort
+                self.ledger, settings.max_connections, client_limit=settings.max_per_client, abort=self.abort
             ),
             "outbound": ConnectionPool(
-                self.ledger, settings.max_connections, client_limit=settings.max_connections, abort=self._abort
+                self.ledger, settings.max_connections, client_limit=settings.max_connections, abort=self.abort
             ),
         }
+        self._listeners: Sequence[Listener] = ()
         self._relay: Relay
         self._accepting = False
 
     async def serve(self, listeners: Sequence[Listener]) -> None:
         """Serve until cancelled, then close all connections. The listeners stay open."""
         loop = asyncio.get_running_loop()
-        self._relay = Relay(self._finish)
+        self._relay = Relay(self._finish, self._resume)
+        self._listeners = listeners
         self._accepting = True
         try:
             for listener in listeners:
@@ -87,6 +92,19 @@ class Proxy:
             await self._close_all()
             self._relay.close()
 
+    def connections(self) -> list[Connection]:
+        return [connection for pool in self._pools.values() for connection in pool.all()]
+
+    def buffered_bytes(self, connection: Connection) -> int:
+        return self._relay.buffered_bytes(connection)
+
+    def stop_accepting(self) -> None:
+        """Accept the connections that are already waiting, and no more."""
+        self._accepting = False
+        for listener in self._listeners:
+            self._accept(listener, BACKLOG + 1)
+            asyncio.get_running_loop().remove_reader(listener.socket)
+
     async def _close_idle_periodically(self) -> None:
         """Close idle connections periodically, until cancelled."""
         idle_timeout = self.settings.idle_seconds
@@ -99,10 +117,12 @@ class Proxy:
 
     async def _close_all(self) -> None:
         """Close every connection, and wait briefly for the cancelled connect tasks to finish."""
-        connections = [connection for pool in self._pools.values() for connection in pool.all()]
+        connections = self.connections()
         connect_tasks = [connection.connect_task for connection in connections if connection.connect_task is not None]
         for connection in connections:
             connection.error = "the proxy shut down"
+            if connection.half_closed and connection.upstream is not None:  # one direction is complete
+                tcp.finish_on_close(connection.upstream if connection.upload_finished else connection.client_socket)
             self._close(connection)
         if connect_tasks:
             await asyncio.wait(connect_tasks, timeout=SHUTDOWN_TIMEOUT_SECONDS)
@@ -111,9 +131,9 @@ class Proxy:
         if self._accepting:
             asyncio.get_running_loop().add_reader(listener.socket, self._accept, listener)
 
-    def _accept(self, listener: Listener) -> None:
+    def _accept(self, listener: Listener, limit: int = ACCEPT_BATCH_SIZE) -> None:
         """Accept a batch of pending connections, and start or refuse each one."""
-        for _ in range(ACCEPT_BATCH_SIZE):
+        for _ in range(limit):
             try:
                 client_socket, client_sockaddr = listener.socket.accept()
             except BlockingIOError:
@@ -177,21 +197,47 @@ class Proxy:
         except OSError as error:
             self._fail(connection, error)
         else:
-            connection.connect_task = asyncio.create_task(self._connect(connection))
+            connection.connect_task = asyncio.create_task(self._connect(connection, self._open_first_upstream))
 
-    async def _connect(self, connection: Connection) -> None:
-        """Connect upstream and start relaying. On failure, reset the client's connection.
+    def _resume(self, connection: Connection) -> None:
+        self._relay.detach(connection)
+        connection.connect_task = asyncio.create_task(self._connect(connection, self._change_client))
 
-        If a load balancer sent the real client's address in a header, read that address first.
-        """
+    async def _open_first_upstream(self, connection: Connection) -> None:
+        """Connect upstream. If a load balancer sent the real client's address in a header, read that first."""
+        if client := await self._address_reader.read_real_client(connection):
+            self._set_real_client(connection, client)
+        await self._open_upstream(connection)
+        # A client could send a PROXY header of its own to fake its address.
+        await self._address_reader.reject_forged_header(connection)
+        self._address_reader.follow_requests(connection)
+
+    async def _change_client(self, connection: Connection) -> None:
+        """Give the next request's client its own log record and its own connection to the application."""
+        assert connection.filter is not None and connection.upstream is not None
+        client = connection.filter.next_client
+        if client is None or client == connection.real_client:
+            return
+        self._report_connection(connection)
+        connection.started = time.monotonic()
+        connection.sent = connection.received = 0
+        self._set_real_client(connection, client)
+        if self.settings.original_source:
+            tcp.finish_on_close(connection.upstream)
+            connection.upstream.close()
+            self.ledger.remove_upstream(connection.upstream_flow)
+            connection.upstream = connection.upstream_flow = None
+            await self._open_upstream(connection)
+
+    async def _open_upstream(self, connection: Connection) -> None:
+        async with asyncio.timeout(self.settings.connect_seconds):
+            connection.upstream = await self._connector.connect(connection)
+
+    async def _connect(self, connection: Connection, prepare: Callable[[Connection], Awaitable[None]]) -> None:
+        """Let ``prepare`` connect upstream, and start relaying. On failure, reset the client's connection."""
         try:
             try:
-                if client := await self._address_reader.read_real_client(connection):
-                    self._set_real_client(connection, client)
-                async with asyncio.timeout(self.settings.connect_seconds):
-                    connection.upstream = await self._connector.connect(connection)
-                # A client could send a PROXY header of its own to fake its address.
-                await self._address_reader.reject_forged_header(connection)
+                await prepare(connection)
             finally:
                 connection.connect_task = None
             self._relay.add(connection)
@@ -230,12 +276,18 @@ class Proxy:
     def _finish(self, connection: Connection, error: str | None) -> None:
         """Close a connection that the relay has finished with. ``error`` is None if both sides closed normally."""
         if error is None:
+            assert connection.upstream is not None
+            tcp.finish_on_close(connection.client_socket)
+            tcp.finish_on_close(connection.upstream)
             self._close(connection)
+        elif connection.refusal_reason is not None:
+            self.ledger.headers_refused += 1
+            self._close_with_reset(connection)
         else:
             self.ledger.broken += 1
-            self._abort(connection, error)
+            self.abort(connection, error)
 
-    def _abort(self, connection: Connection, error: str) -> None:
+    def abort(self, connection: Connection, error: str) -> None:
         """Reset both sides. A normal close would make a partial transfer look complete."""
         connection.error = error
         if connection.upstream is not None:

@@ -1,7 +1,7 @@
 """Copy data in both directions between each client and its upstream socket.
 
-The relay forwards half-closes and buffers at most one chunk per direction. An error on either socket ends the whole
-connection.
+The relay forwards half-closes and buffers at most one chunk per direction. If a socket fails, the data that it had
+already received is delivered before the connection ends.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import select
 import socket
 from typing import TYPE_CHECKING
 
+from meshnet.model.errors import NotAllowed
+from meshnet.sidecar import tcp
 from meshnet.sidecar.connections import reset_on_close
 from meshnet.sidecar.record import error_text
 
@@ -45,6 +47,7 @@ class Side:
         "at_eof",
         "bytes_read",
         "connection",
+        "failure",
         "fd",
         "must_read_until_empty",
         "other",
@@ -62,18 +65,38 @@ class Side:
         self.bytes_read = 0
         self.unsent = b""
         self.at_eof = False
+        self.failure: Failure | None = None  # shared by both sides
         self.must_read_until_empty = False
         """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
         self.watching_writable = False
+
+
+class Failure:
+    """The state of a connection between an error on ``side`` and the delivery of that side's last bytes."""
+
+    def __init__(self, side: Side, error: OSError) -> None:
+        self.fd = side.fd
+        name = "client" if side.socket is side.connection.client_socket else "server"
+        # After EOF it is not an error: peers often close without reading the last bytes, such as a TLS close_notify.
+        self.text = None if side.at_eof else f"{name}: {error_text(error)}"
+        self.follows_eof = isinstance(error, BrokenPipeError)
+        self.is_forwarded = side.at_eof
+        self.flush_task: asyncio.Task[None] | None = None
 
 
 class Relay:
     """Forwards data for all open connections, and calls ``on_finished(connection, error)`` when one ends.
 
     The relay uses a dedicated epoll instance, because per-socket asyncio callbacks are several times slower.
+    ``on_resume`` is called when a connection's filter can resume, and no data is buffered.
     """
 
-    def __init__(self, on_finished: Callable[[Connection, str | None], None]) -> None:
+    def __init__(
+        self,
+        on_finished: Callable[[Connection, str | None], None],
+        on_resume: Callable[[Connection], None] | None = None,
+    ) -> None:
+        self._on_resume = on_resume
         self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
         self._epoll = select.epoll()
@@ -97,6 +120,23 @@ class Relay:
         self._sides |= {client.fd: client, upstream.fd: upstream}
         for side in (client, upstream):
             self._epoll.register(side.fd, READ_EVENTS)
+        if connection.filter is not None:
+            if data := connection.filter.resume():
+                client.bytes_read += len(data)
+                self._buffer_until_writable(client, data)
+            self._review_filter(client)
+
+    def detach(self, connection: Connection) -> None:
+        """Stop relaying a connection whose sockets stay open."""
+        client = self._sides[connection.client_socket.fileno()]
+        for side in (client, client.other):
+            self._epoll.unregister(side.fd)
+        self.remove(connection)
+
+    def buffered_bytes(self, connection: Connection) -> int:
+        """Return how many bytes were read from the client but not yet written to the server."""
+        client = self._sides.get(connection.client_socket.fileno())
+        return len(client.unsent) if client else 0
 
     def remove(self, connection: Connection) -> None:
         """Stop relaying a connection and update its byte counts.
@@ -105,6 +145,8 @@ class Relay:
         """
         client = self._sides.pop(connection.client_socket.fileno(), None)
         if client is not None:
+            if client.failure is not None and client.failure.flush_task is not None:
+                client.failure.flush_task.cancel()
             upstream = client.other
             del self._sides[upstream.fd]
             del client.other, upstream.other  # break the reference cycle
@@ -132,13 +174,15 @@ class Relay:
         if self._backlog:
             self._loop.call_soon(self._handle_events)
 
-    def _forward(self, source: Side) -> None:
+    def _forward(self, source: Side) -> None:  # noqa: C901 (the hot path, where extra calls are costly)
         """Forward data from ``source`` until there is no more to read or the other socket is full.
 
         After ``MAX_CHUNKS_PER_CALL`` chunks, put ``source`` in the backlog so that other connections are not starved.
         """
         if self._sides.get(source.fd) is not source:
             return  # closed after the event was reported
+        if source.failure is not None and source.failure.fd != source.fd:
+            return  # the other socket is broken
         sink = source.other
         connection = source.connection
         current_side = sink  # the side to blame if a socket call fails
@@ -151,32 +195,83 @@ class Relay:
                     return
             for _ in range(MAX_CHUNKS_PER_CALL):
                 current_side = source
+                if connection.filter is not None and not self._review_filter(source):
+                    return
                 size = source.socket.recv_into(self._buffer)
+                data = self._buffer[:size]
+                if connection.filter is not None:
+                    data = self._apply_filter(source, data)
                 if not size:
                     self._handle_eof(source)
                     return
                 current_side = sink
                 connection.mark_active()
-                source.bytes_read += size
+                source.bytes_read += len(data)
                 try:
-                    sent = sink.socket.send(self._buffer[:size])
+                    sent = sink.socket.send(data)
                 except BlockingIOError:
                     sent = 0
-                if sent < size:
-                    self._buffer_until_writable(source, bytes(self._buffer[sent:size]))
+                if sent < len(data):
+                    self._buffer_until_writable(source, bytes(data[sent:]))
                     return
-                if size < CHUNK_BYTES and not source.must_read_until_empty:
+                if size < CHUNK_BYTES and not source.must_read_until_empty and connection.filter is None:
                     return  # a short read means that no more data is waiting
             self._backlog[source] = None  # the dict is used as an ordered set
         except BlockingIOError:
             return
+        except NotAllowed as refusal:
+            connection.refusal_reason = refusal.rule
+            self._on_finished(connection, refusal.rule)
         except OSError as error:
-            if current_side.at_eof:
-                # Not an error: peers often close without reading the last bytes, such as a TLS close_notify.
-                self._on_finished(connection, None)
-                return
-            side_name = "client" if current_side.socket is connection.client_socket else "server"
-            self._on_finished(connection, f"{side_name}: {error_text(error)}")
+            self._handle_error(current_side, error)
+
+    def _apply_filter(self, source: Side, data: memoryview) -> memoryview:
+        connection = source.connection
+        assert connection.filter is not None
+        if source.socket is connection.client_socket:
+            return memoryview(connection.filter.from_client(bytes(data)))
+        if not data and connection.filter.paused:  # the server's EOF ends the pause
+            self._backlog[source.other] = None
+        connection.filter.from_server(bytes(data))
+        return data
+
+    def _review_filter(self, source: Side) -> bool:
+        """Act on the state of the connection's filter, and return whether ``source`` may be read."""
+        connection = source.connection
+        assert connection.filter is not None
+        if connection.filter.finished:
+            connection.filter = None
+            return True
+        if connection.filter.can_resume and not (source.unsent or source.other.unsent or source.failure):
+            assert self._on_resume is not None
+            self._on_resume(connection)
+            return False
+        if connection.filter.paused and source.socket is connection.client_socket:
+            if source.failure is not None:
+                source.failure.is_forwarded = True  # the client is gone, so its later requests are dropped
+            return False
+        return True
+
+    def _handle_error(self, side: Side, error: OSError) -> None:
+        """Forward what a broken socket still holds, such as an early HTTP response, then finish the connection."""
+        if side.failure is not None:  # both sockets are broken
+            self._on_finished(side.connection, side.failure.text)
+            return
+        failure = side.failure = side.other.failure = Failure(side, error)
+        side.must_read_until_empty = True
+        side.other.unsent = b""
+        self._forward(side)
+        if self._sides.get(side.fd) is not side:
+            return
+        if failure.is_forwarded and tcp.is_flushed(side.other.socket):
+            self._on_finished(side.connection, failure.text)
+        else:
+            failure.flush_task = self._loop.create_task(self._finish_after_flush(side.other, failure))
+
+    async def _finish_after_flush(self, sink: Side, failure: Failure) -> None:
+        await tcp.flush(sink.socket, lambda: failure.is_forwarded)
+        failure.flush_task = None
+        self._on_finished(sink.connection, failure.text)
 
     def _buffer_until_writable(self, source: Side, unsent: bytes) -> None:
         """Buffer data that the other socket could not accept, and watch for that socket to become writable."""
@@ -191,13 +286,19 @@ class Relay:
         Raises OSError if ``source`` was already at EOF and now has a socket error.
         """
         connection = source.connection
-        if source.other.at_eof:
+        if source.failure is not None:
+            source.failure.is_forwarded = True
+            if source.failure.follows_eof:
+                with contextlib.suppress(OSError):
+                    source.other.socket.shutdown(socket.SHUT_WR)
+        elif source.other.at_eof:
             self._on_finished(connection, None)
         elif source.at_eof:  # the EOF was already forwarded
             if code := source.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(code, os.strerror(code))
         else:
             source.at_eof = connection.half_closed = True
+            connection.upload_finished = source.socket is connection.client_socket
             connection.mark_active()
             with contextlib.suppress(OSError):  # if the other socket has failed, epoll will report it
                 source.other.socket.shutdown(socket.SHUT_WR)
@@ -209,6 +310,7 @@ def configure_socket(sock: socket.socket) -> None:
     Keep-alive detects peers that vanish silently and would otherwise keep counting towards the connection limit.
     """
     sock.setblocking(False)
+    reset_on_close(sock)  # until the stream is complete, so that it doesn't look complete if the proxy is killed
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

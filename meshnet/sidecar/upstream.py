@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import socket
@@ -10,6 +9,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from meshnet.model.value import replace, value
+from meshnet.sidecar import tcp
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.ledger import Direction, Ledger
 from meshnet.sidecar.listener import set_transparent
@@ -83,8 +83,7 @@ class DirectConnector:
             connected = self.start_connect(connection)
         assert connection.upstream is not None and connection.upstream_flow is not None
         if not connected:
-            _, destination = connection.upstream_flow
-            await asyncio.get_running_loop().sock_connect(connection.upstream, destination.sockaddr)
+            await tcp.wait_connected(connection.upstream)
         return connection.upstream
 
     def start_connect(self, connection: Connection) -> bool:
@@ -106,11 +105,8 @@ class DirectConnector:
             # Register the connection right away, so that the proxy recognises it if the rules redirect it back.
             connection.upstream_flow = (endpoint_from_sockaddr(upstream.getsockname()), params.destination)
             self._ledger.add_upstream(params.direction, connection.upstream_flow)
-            if code == errno.EINPROGRESS:
-                code = upstream.connect_ex(address)  # check whether the handshake has already finished
-        if code not in (0, errno.EALREADY):
-            raise OSError(code, os.strerror(code))
-        return code == 0
+            return tcp.is_connected(upstream)
+        raise OSError(code, os.strerror(code))
 
 
 def _create_socket(params: UpstreamParams, ledger: Ledger) -> socket.socket:

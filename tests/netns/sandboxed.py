@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import h11
 
 from meshnet.kernel import links
 
@@ -42,6 +43,7 @@ def public_install() -> Iterator[Path]:
         directory.chmod(0o755)
         shutil.copytree(ROOT / "meshnet", directory / "meshnet")
         shutil.copytree(Path(click.__file__).parent, directory / "click")
+        shutil.copytree(Path(h11.__file__).parent, directory / "h11")
         (directory / "hosts").write_text(HOSTS)
         home = directory / "home"
         home.mkdir()

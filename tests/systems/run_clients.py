@@ -19,6 +19,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import fresh
@@ -26,7 +27,7 @@ import fresh
 HOME = Path("/home/ada")
 PACKAGES = """
 nftables iproute2 openssl python3-venv python3-requests curl wget git openssh-client nodejs golang-go
-default-jdk-headless openssh-server tinyproxy-bin microsocks
+default-jdk-headless openssh-server tinyproxy-bin microsocks mariadb-server-core mariadb-client-core python3-aiosmtpd
 """
 AS_USER = f"HOME={HOME} runuser -u ada --"
 COMMANDS = (
@@ -43,6 +44,7 @@ ALLOWED, BLOCKED = "shop.test", "other.test"
 ADDRESSES = ("10.99.0.1", "fd00:99::1")
 GREETING = "Welcome to the shop"
 
+MARIADB = f"""mariadb --no-defaults --host=$1 --execute="SELECT '{GREETING}'" """
 CLIENTS = {
     "curl": "curl --silent --show-error https://$1/",
     "curl (http)": "curl --silent --show-error http://$1/",
@@ -55,6 +57,9 @@ CLIENTS = {
     "Node.js https": "node https.js https://$1/",
     "Go": "./get https://$1/",
     "Java": "java Get.java https://$1/",
+    "MariaDB": f"{MARIADB} --skip-ssl",
+    "MariaDB (TLS)": f"{MARIADB} --ssl-verify-server-cert --ssl-ca=/etc/ssl/certs/ca-certificates.crt",
+    "SMTP (STARTTLS)": "python3 send_mail.py $1",
     "UDP": "exec 3<>/dev/udp/$1/7; echo Welcome to the shop >&3; timeout 5 head -n 1 <&3",
 }
 """Shell commands that print the greeting of host $1."""
@@ -62,6 +67,11 @@ CLIENTS = {
 PROGRAMS = {
     "urllib_get.py": "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())",
     "requests_get.py": "import requests, sys; print(requests.get(sys.argv[1]).text)",
+    "send_mail.py": (
+        "import smtplib, ssl, sys; s = smtplib.SMTP(sys.argv[1], local_hostname='client');"
+        "s.starttls(context=ssl.create_default_context());"
+        f"s.sendmail('a@shop.test', 'b@shop.test', 'line\\n' * 10000); s.quit(); print('{GREETING}')"
+    ),
     "fetch.js": "fetch(process.argv[2]).then(answer => answer.text()).then(console.log)",
     "https.js": "require('https').get(process.argv[2], answer => answer.pipe(process.stdout))",
     "get.go": """
@@ -100,7 +110,9 @@ MODES = {
 SCRIPT = """for host in shop.test other.test; do echo "=== $host"; timeout 30 bash -c "$0" client $host; done"""
 
 MAKE_KEY = "mkdir .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cp .ssh/*.pub .ssh/authorized_keys"
-TINYPROXY = "Port 8888\nListen 127.0.0.1\nUser nobody\nConnectPort 443\nConnectPort 22\n"
+TINYPROXY = (
+    "Port 8888\nListen 127.0.0.1\nUser nobody\nConnectPort 443\nConnectPort 22\nConnectPort 25\nConnectPort 3306\n"
+)
 
 
 def main() -> int:
@@ -139,10 +151,30 @@ def start_servers() -> None:
     serve_web(80, None)
     serve_web(443, context)
     threading.Thread(target=echo_datagrams, daemon=True).start()
+    start_greeting_servers("/root")
     Path("/etc/tinyproxy.conf").write_text(TINYPROXY)
     run("mkdir -p /run/sshd && /usr/sbin/sshd")
     for server in ("tinyproxy -d -c /etc/tinyproxy.conf", "microsocks -i 127.0.0.1 -p 1080"):
         subprocess.Popen(server.split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
+def start_greeting_servers(directory: str) -> None:
+    """Start MariaDB and a mail server, which speak before their clients do. ``directory`` has the certificate."""
+    certificate, key = f"{directory}/server.pem", f"{directory}/server.key"
+    os.mkdir(f"{directory}/database")
+    servers = {
+        3306: f"/usr/sbin/mariadbd --no-defaults --user=root --datadir={directory}/database --skip-grant-tables "
+        f"--socket={directory}/database/socket --skip-name-resolve --ssl-cert={certificate} --ssl-key={key}",
+        25: f"/usr/bin/python3 -m aiosmtpd --nosetuid --listen 0.0.0.0:25 --tlscert {certificate} --tlskey {key} "
+        "--class aiosmtpd.handlers.Sink",
+    }
+    for port, command in servers.items():
+        server = subprocess.Popen(command.split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        deadline = time.monotonic() + 60
+        while not subprocess.check_output(["ss", "-Hltn", f"sport = {port}"]):
+            if server.poll() is not None or time.monotonic() > deadline:
+                sys.exit(f"the server did not start: {command}")
+            time.sleep(0.1)
 
 
 def make_certificates() -> None:

@@ -14,6 +14,7 @@ from meshnet.sandbox.proxy_address import ProxyAddress
 from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.origin import Endpoint
+from tests.unit.sandbox.servers import reply_with, serving
 
 HOSTS = {"shop.test": ("192.0.2.1", "10.0.0.1"), "local.test": ("127.0.0.1",), "inside.test": ("10.0.0.2",)}
 PROXY = ProxyAddress("http", "proxy.test", 3128)
@@ -98,3 +99,24 @@ def test_only_listed_host_ports_are_reachable(monkeypatch: pytest.MonkeyPatch) -
         for address in ("127.0.0.1", "127.0.0.2", "::1"):
             with pytest.raises(NotAllowed, match="localhost is reachable only with --host-port"):
                 Harness(monkeypatch, host_ports=(port - 1,)).connect(address, port)
+
+
+@pytest.mark.parametrize(
+    ("rules", "target"),
+    [
+        ({"deny": "10.0.0.0/8"}, b"192.0.2.1"),
+        ({"allow": "10.0.0.0/8"}, b"10.0.0.1"),
+        ({"allow": "*.test"}, b"shop.test"),
+    ],
+)
+def test_upstream_proxy_gets_the_address_that_was_checked(monkeypatch, rules, target) -> None:
+    requests = []
+
+    async def run() -> None:
+        async with serving(reply_with(b"HTTP/1.1 200 OK\r\n\r\n", received=requests)) as port:
+            subject = Harness(monkeypatch, **rules, proxy=ProxyAddress("http", "127.0.0.1", port)).gateway
+            destination = Endpoint((await subject.resolve("shop.test"))[0], 443)
+            (await subject.connect(Connection("outbound", Endpoint("198.18.0.1", 4000), destination, None))).close()
+
+    asyncio.run(run())
+    assert requests[0].startswith(b"CONNECT " + target + b":443 ")

@@ -32,7 +32,7 @@ def test_request_is_rewritten_with_an_absolute_url() -> None:
         b"", b"GET", b"GET / HTTP/1.1 ", b"GET  / HTTP/1.1", b"GET / HTTP/2.0", b"GET /a b HTTP/1.1",
         b"GET /\n HTTP/1.1",
         b"GET http://other.example/ HTTP/1.1", b"CONNECT / HTTP/1.1", b"OPTIONS * HTTP/1.1", b" GET / HTTP/1.1",
-        b"GET / HTTP/1.1\r\nTransfer-Encoding: chunked", b"GET / HTTP/1.1\r\nTransfer-Encoding : chunked",
+        b"GET / HTTP/1.0\r\nTransfer-Encoding: chunked", b"GET / HTTP/1.1\r\nTransfer-Encoding : chunked",
         b"GET / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 1", b"GET / HTTP/1.1\r\nContent-Length: +1",
         b"GET / HTTP/1.1\r\nContent-Length: 1, 1", b"GET / HTTP/1.1\r\nContent-Length:", b"GET / HTTP/1.1\r\n: a",
         b"GET / HTTP/1.1\r\na: b\r\n c: d", b"GET / HTTP/1.1\r\na: b\nc: d", b"GET / HTTP/1.1\r\na: b\rc: d",
@@ -60,7 +60,7 @@ async def exchange(request: bytes) -> tuple[bytes, bytes]:
     received = bytearray()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while not received.endswith(b"end"):
+        while b"end" not in received:
             data = await reader.read(1000)
             if not data:
                 return
@@ -88,9 +88,16 @@ def test_only_the_first_request_is_forwarded() -> None:
 
 
 def test_rejection_includes_the_reason() -> None:
-    received, response = asyncio.run(exchange(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"))
+    received, response = asyncio.run(exchange(b"POST / HTTP/1.1\r\nTransfer-Encoding: gzip\r\n\r\n0\r\n\r\n"))
     assert received == b""
     assert response.startswith(b"HTTP/1.1 400 ")
     assert response.endswith(
-        b"\r\n\r\nmeshnet: Transfer-Encoding is not supported through this proxy: send Content-Length instead\n"
+        b"\r\n\r\nmeshnet: invalid Content-Length, Transfer-Encoding or chunk in the HTTP request\n"
     )
+
+
+def test_a_chunked_upload_is_forwarded_up_to_its_end() -> None:
+    head = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
+    received, response = asyncio.run(exchange(head + b"03;a=b\r\nabc\r\n0\r\nDigest: end\r\n\r\n" + head))
+    assert received.endswith(b"chunked\r\n\r\n3\r\nabc\r\n0\r\nDigest: end\r\n\r\n")
+    assert response.endswith(b"answer")

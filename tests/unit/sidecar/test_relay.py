@@ -151,3 +151,14 @@ def test_accepted_sockets_inherit_listener_options() -> None:
                     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT),
                 ):
                     assert accepted.getsockopt(level, option) == listener.getsockopt(level, option) > 0
+
+
+def test_a_response_before_a_reset_survives_a_failed_upload(sockets: tuple[socket.socket, ...]) -> None:
+    sockets[0].send(b"upload")
+    sockets[3].send(b"413")
+    close_with_reset(sockets[3])
+
+    async def exchange(client: socket.socket, _: socket.socket) -> None:
+        assert await read(client) == b"413"
+
+    assert run_relay(sockets, exchange) == ("server: connection reset by peer", 6, 3)

@@ -1,0 +1,82 @@
+"""Check a client's TLS ClientHello whenever it arrives, while the server's data flows freely."""
+
+import re
+from collections.abc import Callable
+
+from meshnet.model.errors import AmbiguousHello, IncompleteHello, NotAllowed
+from meshnet.sandbox.tls import HANDSHAKE, parse_server_name
+from meshnet.sidecar.stream_filter import StreamFilter
+
+MAX_PREAMBLE_BYTES = 4096
+"""How much plain text may come before a ClientHello that is checked, as with STARTTLS."""
+
+MYSQL_SSL_REQUEST_BYTES = 36
+"""A MySQL client sends its ClientHello after these bytes, without waiting for a reply."""
+
+HELLO_START, HELLO_START_BYTES = re.compile(rb"\x16\x03[\x00-\x04]..\x01", re.DOTALL), 6
+
+HTTP_OR_SOCKS = re.compile(rb"[A-Z]+ \S+ HTTP/|[\x04\x05]")
+"""In these protocols, a ClientHello is payload, and doesn't select a site on this server."""
+
+
+class HelloFilter(StreamFilter):
+    """Calls ``check_name`` with the TLS server name before the server has the whole ClientHello.
+
+    With ``strict``, a ClientHello that cannot be read is refused.
+    """
+
+    def __init__(self, check_name: Callable[[str], None], *, strict: bool) -> None:
+        self._check_name = check_name
+        self._strict = strict
+        self._data = bytearray()
+        self._forwarded = 0
+        self._hello_offset: int | None = 0  # None while the client sends plain text
+        self._needed = 0
+        self._message_offsets = {MYSQL_SSL_REQUEST_BYTES}
+
+    def from_client(self, data: bytes) -> bytes:
+        if not data:
+            if self._forwarded < len(self._data):
+                self._reject_hello()
+            return b""
+        offset = len(self._data)
+        self._data += data
+        self._parse_hello()
+        if self._hello_offset is None and not self.finished:
+            self._find_hello(offset)
+            self._parse_hello()
+        # A few bytes may be a whole message of another protocol, so holding them back could stall it.
+        if self._strict and self._hello_offset == 0 and not self.finished and len(self._data) >= HELLO_START_BYTES:
+            return b""
+        start, self._forwarded = self._forwarded, len(self._data)
+        return bytes(self._data[start:])
+
+    def _parse_hello(self) -> None:
+        if self._hello_offset is None or len(self._data) < self._needed:
+            return
+        hello = bytes(self._data[self._hello_offset :])
+        try:
+            name = parse_server_name(hello)
+        except IncompleteHello as error:
+            self._needed = self._hello_offset + error.needed
+        except AmbiguousHello:
+            self._reject_hello()
+        else:
+            if name is not None:
+                self._check_name(name)
+            self.finished = hello[0] == HANDSHAKE or bool(HTTP_OR_SOCKS.match(hello))
+            self._hello_offset = None
+
+    def _find_hello(self, new_offset: int) -> None:
+        """Look for a ClientHello at the start of a message or line. Anywhere else, it is part of the payload."""
+        self._message_offsets.add(new_offset)
+        for match in HELLO_START.finditer(self._data, max(1, new_offset - HELLO_START_BYTES), MAX_PREAMBLE_BYTES):
+            if match.start() in self._message_offsets or self._data.endswith(b"\r\n", 0, match.start()):
+                self._hello_offset = match.start()
+                return
+        self.finished = len(self._data) >= MAX_PREAMBLE_BYTES
+
+    def _reject_hello(self) -> None:
+        if self._strict:
+            raise NotAllowed("cannot check the TLS server name: incomplete or malformed ClientHello")
+        self.finished = True

@@ -1,0 +1,60 @@
+"""Find settings that the embedded proxy doesn't act on."""
+
+from collections.abc import Iterator
+
+from meshnet.model.spec import Spec
+from meshnet.sidecar.config import Settings
+
+
+def sidecar_warnings(spec: Spec, max_connections: int, max_per_client: int) -> Iterator[str]:
+    """Yield one line for each ineffective setting, with what to do instead."""
+    yield from _unserved_ports(spec)
+    yield from _disabled_settings(spec)
+    if max_per_client == Settings().max_per_client:
+        return
+    if not spec.inbound.active:
+        yield "--max-per-client has no effect: it limits only inbound connections; use --max-connections"
+    elif max_per_client > max_connections:
+        yield f"--max-per-client has no effect above --max-connections ({max_connections}); raise that limit too"
+
+
+def _unserved_ports(spec: Spec) -> Iterator[str]:
+    if spec.outbound.active and spec.outbound.udp_port is not None:
+        yield (
+            "outbound.udpPort is not served: the embedded proxy handles only TCP, so intercepted UDP is refused; "
+            f"run a UDP proxy on port {spec.outbound.udp_port} as the sidecar's user, remove outbound.udpPort, "
+            "or use `meshnet run --udp`"
+        )
+    if spec.dns.capture != "off":
+        yield (
+            "dns.capture is not served: the embedded proxy has no DNS server, so captured queries fail; "
+            f"run a DNS proxy on port {spec.dns.port} as the sidecar's user, or remove dns.capture"
+        )
+    if spec.inbound.active and spec.inbound.tunnel_port not in (None, Spec().inbound.tunnel_port):
+        yield (
+            "inbound.tunnelPort is not served: the embedded proxy has no tunnel listener; "
+            f"run one on port {spec.inbound.tunnel_port}, or list the port in inbound.excludePorts instead"
+        )
+
+
+def _disabled_settings(spec: Spec) -> Iterator[str]:
+    default = Spec()
+    inbound, outbound = spec.inbound, spec.outbound
+    no_inbound = "no inbound traffic is intercepted; set inbound.mode and inbound.ports"
+    no_outbound = "no outbound traffic is intercepted; set outbound.mode and outbound.cidrs"
+    no_dns = "DNS is not captured; set dns.capture and run a DNS proxy"
+    for name, is_set, is_used, reason in (
+        ("inbound.port", inbound.port != default.inbound.port, inbound.active, no_inbound),
+        ("inbound.connectTo", inbound.connect_to != default.inbound.connect_to, inbound.active, no_inbound),
+        ("outbound.port", outbound.port != default.outbound.port, outbound.active, no_outbound),
+        ("outbound.udpPort", outbound.udp_port is not None, outbound.active, no_outbound),
+        ("dns.port", spec.dns.port != default.dns.port, spec.dns.capture != "off", no_dns),
+        ("dns.resolvers", bool(spec.dns.resolvers), spec.dns.capture != "off", no_dns),
+    ):
+        if is_set and not is_used:
+            yield f"{name} has no effect: {reason}"
+    if inbound.client_address != "connection" and not inbound.original_source:
+        yield (
+            "inbound.clientAddress has no effect on the address that the application sees; "
+            "set inbound.originalSource to true"
+        )
