@@ -239,7 +239,7 @@ def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
             os.close(pidfd)
             exit_task.cancel()
             serve_task.cancel()  # the proxy now delivers the remaining data, unless it is cancelled again
-            for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
+            for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
                 signal.signal(signum, lambda *_: serve_task.done() or loop.call_soon_threadsafe(serve_task.cancel))
             with contextlib.suppress(asyncio.CancelledError):
                 await serve_task

@@ -163,6 +163,30 @@ def test_giving_up_resets_the_connection_and_says_so(host, reason):
     assert play(server, [("read", UNTIL_END)])[0].endswith("reset")
 
 
+UPLOAD = """
+import subprocess, pytest, meshnet
+COMMAND = ["bash", "-c", "head -c 3000000 /dev/zero >/dev/tcp/10.99.0.1/9000"]
+
+def test_function():
+    assert meshnet.run(COMMAND).exit_code == 0
+
+@pytest.mark.allowed_hosts("10.99.0.1")
+def test_marker():
+    subprocess.run(COMMAND, check=True)
+"""
+
+
+def test_the_python_function_and_the_marker_finish_uploads(host, tmp_path):
+    (tmp_path / "test_upload.py").write_text(UPLOAD)
+    with listen(host.namespace, 9000) as listener:
+        with host.namespace.entered():
+            process = subprocess.Popen([sys.executable, "-m", "pytest", "-p", "no:hypothesispytest"], cwd=tmp_path)
+        with process:
+            uploads = [play(listener.accept()[0], [("read", UNTIL_END, 0.01)])[0].split() for _ in range(2)]
+    assert [(words[0], words[-1]) for words in uploads] == [("3000000", "EOF")] * 2
+    assert process.returncode == 0
+
+
 def test_a_background_upload_is_reset(host):
     script = "exec 3<>/dev/tcp/shop.test/9000; read <&3; cat /dev/zero >&3 2>&- & sleep 0.1"
     with listen(host.namespace, 9000) as listener, host.start("run", "bash", "-c", script) as process:

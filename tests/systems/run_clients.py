@@ -44,7 +44,7 @@ ALLOWED, BLOCKED = "shop.test", "other.test"
 ADDRESSES = ("10.99.0.1", "fd00:99::1")
 GREETING = "Welcome to the shop"
 
-MARIADB = f"""mariadb --no-defaults --host=$1 --execute="SELECT '{GREETING}'" """
+MARIADB = f"""mariadb --no-defaults --connect-timeout=10 --host=$1 --execute="SELECT '{GREETING}'" """
 CLIENTS = {
     "curl": "curl --silent --show-error https://$1/",
     "curl (http)": "curl --silent --show-error http://$1/",
@@ -68,9 +68,9 @@ PROGRAMS = {
     "urllib_get.py": "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())",
     "requests_get.py": "import requests, sys; print(requests.get(sys.argv[1]).text)",
     "send_mail.py": (
-        "import smtplib, ssl, sys; s = smtplib.SMTP(sys.argv[1], local_hostname='client');"
+        "import smtplib, ssl, sys; s = smtplib.SMTP(sys.argv[1], local_hostname='client', timeout=10);"
         "s.starttls(context=ssl.create_default_context());"
-        f"s.sendmail('a@shop.test', 'b@shop.test', 'line\\n' * 10000); s.quit(); print('{GREETING}')"
+        f"s.sendmail('a@shop.test', 'b@shop.test', 'line\\n' * 10000); s.quit()\nprint('{GREETING}')"
     ),
     "fetch.js": "fetch(process.argv[2]).then(answer => answer.text()).then(console.log)",
     "https.js": "require('https').get(process.argv[2], answer => answer.pipe(process.stdout))",
@@ -162,16 +162,17 @@ def start_greeting_servers(directory: str) -> None:
     """Start MariaDB and a mail server, which speak before their clients do. ``directory`` has the certificate."""
     certificate, key = f"{directory}/server.pem", f"{directory}/server.key"
     os.mkdir(f"{directory}/database")
+    smtp = f"/usr/bin/python3 -m aiosmtpd -n --tlscert {certificate} --tlskey {key} --class aiosmtpd.handlers.Sink"
     servers = {
-        3306: f"/usr/sbin/mariadbd --no-defaults --user=root --datadir={directory}/database --skip-grant-tables "
+        "0.0.0.0:3306": f"/usr/sbin/mariadbd --no-defaults --user=root --datadir={directory}/database --skip-grant-tables "
         f"--socket={directory}/database/socket --skip-name-resolve --ssl-cert={certificate} --ssl-key={key}",
-        25: f"/usr/bin/python3 -m aiosmtpd --nosetuid --listen 0.0.0.0:25 --tlscert {certificate} --tlskey {key} "
-        "--class aiosmtpd.handlers.Sink",
+        f"{ADDRESSES[0]}:25": f"{smtp} --listen {ADDRESSES[0]}:25",
+        f"[{ADDRESSES[1]}]:25": f"{smtp} --listen {ADDRESSES[1]}:25",
     }
-    for port, command in servers.items():
+    for endpoint, command in servers.items():
         server = subprocess.Popen(command.split(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         deadline = time.monotonic() + 60
-        while not subprocess.check_output(["ss", "-Hltn", f"sport = {port}"]):
+        while endpoint not in subprocess.check_output(["ss", "-Hltn"], text=True).split():
             if server.poll() is not None or time.monotonic() > deadline:
                 sys.exit(f"the server did not start: {command}")
             time.sleep(0.1)
