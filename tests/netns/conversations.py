@@ -109,7 +109,11 @@ def main(host, seed, *kinds):
     conversations = generate(int(seed), kinds)
 
     def client(port):
-        return port, play(socket.create_connection((host, port), 30), conversations[port][0])
+        family, _, _, _, address = socket.getaddrinfo(host, port)[0]
+        sock = socket.socket(family)
+        sock.setblocking(False)
+        sock.connect_ex(address)  # a blocking connect fails if the server is quick to speak and reset
+        return port, play(sock, conversations[port][0])
 
     observed = {}
     with ThreadPoolExecutor(len(conversations)) as pool:

@@ -164,7 +164,8 @@ def start_greeting_servers(directory: str) -> None:
     os.mkdir(f"{directory}/database")
     smtp = f"/usr/bin/python3 -m aiosmtpd -n --tlscert {certificate} --tlskey {key} --class aiosmtpd.handlers.Sink"
     servers = {
-        "0.0.0.0:3306": f"/usr/sbin/mariadbd --no-defaults --user=root --datadir={directory}/database --skip-grant-tables "
+        "0.0.0.0:3306": f"/usr/sbin/mariadbd --no-defaults --user=root --datadir={directory}/database "
+        "--skip-grant-tables "
         f"--socket={directory}/database/socket --skip-name-resolve --ssl-cert={certificate} --ssl-key={key}",
         f"{ADDRESSES[0]}:25": f"{smtp} --listen {ADDRESSES[0]}:25",
         f"[{ADDRESSES[1]}]:25": f"{smtp} --listen {ADDRESSES[1]}:25",

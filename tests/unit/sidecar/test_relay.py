@@ -30,7 +30,7 @@ def run_relay(
     async def run() -> str | None:
         loop = asyncio.get_running_loop()
         finished: asyncio.Future[str | None] = loop.create_future()
-        forwarder = Relay(lambda _, error: finished.set_result(error))
+        forwarder = Relay(lambda _, error: (forwarder.remove(connection), finished.set_result(error)))
         forwarder.add(connection)
         await asyncio.wait_for(exchange(client, server), 20)
         error = await asyncio.wait_for(finished, 5) if client.fileno() >= 0 else None
