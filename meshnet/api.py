@@ -18,6 +18,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
+from meshnet.reconciler.unreadable import UnknownStateError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -192,8 +193,11 @@ def verify(
     peer = None if peer is None else arguments.as_path("peer", peer)
     with Session(_namespace_ref(netns, pid), backend) as session:
         resolved_spec, families = session.resolve(spec)
-        drift = session.changes(spec).differences
-        notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
+        try:
+            drift = session.changes(spec).differences
+            notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
+        except UnknownStateError as error:  # packets can still be sent
+            notices = [error.message]
         counters_before = session.counters()
         with _open_peer(peer) as peer_namespace:
             try:

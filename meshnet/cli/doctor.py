@@ -6,6 +6,7 @@ import click
 
 import meshnet
 from meshnet.cli import output
+from meshnet.cli.conflicts import StrictCommand
 from meshnet.cli.explain import select_rules
 from meshnet.cli.options import (
     netns_options,
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @click.argument("file", metavar="[FILE]", required=False)
 @rules_options
 @netns_options

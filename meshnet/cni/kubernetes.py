@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 
+from meshnet.cni.config_file import read_config_file
 from meshnet.cni.protocol import NOT_AVAILABLE, TRY_LATER
 from meshnet.kernel import libc
 from meshnet.kernel.run import DEFAULT_TIMEOUT, start_fork
@@ -102,8 +103,10 @@ def _parse_json_or_yaml(text: str) -> dict[str, Any]:
     else:
         import yaml
 
+        from meshnet.spec.bounded_yaml import load_documents
+
         try:
-            data = yaml.safe_load(text)
+            data = next(iter(load_documents(text)), None)
         except yaml.YAMLError as error:
             raise ValueError(str(error).replace("\n", " ")) from None
     if not isinstance(data, dict):
@@ -141,8 +144,7 @@ def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory:
 
 
 def _read_file(path: str) -> str:
-    with open(path, encoding="utf-8") as file:
-        return file.read()
+    return read_config_file(path).decode()
 
 
 class Api:

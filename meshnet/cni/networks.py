@@ -6,6 +6,7 @@ import base64
 import json
 import os
 
+from meshnet.cni.config_file import read_config_file
 from meshnet.cni.conflist import PLUGIN_TYPE
 from meshnet.cni.paths import PROFILES
 from meshnet.cni.sandboxes import read_cached_results
@@ -131,8 +132,7 @@ def _container_depends_on_plugin(root: str, cached: CachedResult) -> bool:
 def _read_network(directory: str, file: str) -> Network:
     """Parse a network configuration file. If it is unreadable or invalid, only ``Network.file`` is set."""
     try:
-        with open(f"{directory}/{file}", encoding="utf-8") as stream:
-            data = json.load(stream)
+        data = json.loads(read_config_file(f"{directory}/{file}").decode())
     except (OSError, ValueError, RecursionError):
         return Network(file)
     if not isinstance(data, dict):

@@ -14,6 +14,7 @@ import os
 import shutil
 import tempfile
 
+from meshnet.cni.config_file import read_config_file
 from meshnet.kernel.locks import acquire_lock
 from meshnet.model.errors import BusyError, NotReady
 from meshnet.model.value import value
@@ -124,8 +125,7 @@ def lock_directory(directory: str) -> Iterator[None]:
 
 def read_text(path: str) -> str:
     """Return a file's text with its line endings unchanged. Raises NotReady if it is not valid UTF-8."""
-    with open(path, "rb") as file:
-        content = file.read()
+    content = read_config_file(path)
     try:
         return content.decode("utf-8")
     except UnicodeDecodeError as error:

@@ -130,8 +130,8 @@ def _with_observed_proxy(pod: ObservedPod, settings: PodSettings, family: Family
     original_src_listener = next((listener for listener in pod.envoy_listeners if listener.original_source), None)
     return replace(
         settings,
-        inbound_port=ports.get("inbound") if settings.inbound_port is None else settings.inbound_port,
-        outbound_port=ports.get("outbound") if settings.outbound_port is None else settings.outbound_port,
+        inbound_port=(ports.get("inbound") or None) if settings.inbound_port is None else settings.inbound_port,
+        outbound_port=(ports.get("outbound") or None) if settings.outbound_port is None else settings.outbound_port,
         sidecar_uid=proxy_process.uid if proxy_process and settings.sidecar_uid is None else settings.sidecar_uid,
         sidecar_gid=proxy_process.gid if proxy_process and settings.sidecar_gid is None else settings.sidecar_gid,
         sidecar="original-source" if original_src_listener and settings.sidecar is None else settings.sidecar,

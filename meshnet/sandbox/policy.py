@@ -8,7 +8,7 @@ import time
 
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.text import printable
-from meshnet.sandbox.access import build_access_rules, parse_rules
+from meshnet.sandbox.access import MAX_RULES, build_access_rules, parse_rules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -104,11 +104,17 @@ def parse_policy(content: bytes, file_name: str) -> tuple[tuple[Rule, ...], tupl
     """Parse a policy file into (allow rules, deny rules). Raises UsageError listing every invalid line."""
     rules: dict[str, list[Rule]] = {"allow": [], "deny": []}
     problems: list[str] = []
+    count = 0
     for line_number, line in enumerate(_decode(content).split("\n"), 1):
         tokens = line.partition("#")[0].split()
         if not tokens:
             continue
         keyword, *hosts = tokens
+        count += max(1, len(" ".join(hosts).replace(",", " ").split()))
+        if count > MAX_RULES:
+            raise UsageError(
+                f"{file_name} line {line_number}: too many allow and deny rules (the limit is {MAX_RULES})"
+            )
         if keyword in rules:
             try:
                 rules[keyword] += parse_rules(" ".join(hosts), origin=f"{file_name} line {line_number}: {keyword}")

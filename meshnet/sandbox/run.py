@@ -177,7 +177,10 @@ def _sandbox_settings(options: RunOptions) -> Sandbox:
     if options.user is None:
         return sandbox
     if not sandbox.privileged:
-        raise UsageError("--user requires root", hint=f"run: sudo meshnet run --user {options.user} -- COMMAND")
+        raise UsageError(
+            "--user requires root with CAP_SYS_ADMIN, CAP_SETUID and CAP_SETGID",
+            hint=f"run: sudo meshnet run --user {options.user} -- COMMAND",
+        )
     try:
         account = pwd.getpwuid(int(options.user)) if options.user.isdecimal() else pwd.getpwnam(options.user)
     except (KeyError, OverflowError):

@@ -50,7 +50,7 @@ def main(arguments: list[str]) -> int:
         listeners = _drop_root_and_listen(settings)
     except PermissionError as error:
         print(
-            f"sidecar: {error.strerror or error}; run it as root, or with CAP_NET_ADMIN, CAP_SETUID and CAP_SETGID",
+            f"sidecar: {error.strerror or error}; it needs CAP_NET_ADMIN, CAP_SETUID and CAP_SETGID",
             file=sys.stderr,
         )
         return EXIT_UNAVAILABLE

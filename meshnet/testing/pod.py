@@ -131,12 +131,14 @@ class Pod:
         """The client's namespace. It also plays the remote host for the pod's outbound connections."""
         return self._topology.client
 
-    def apply(self, spec: str | Spec) -> None:
-        """Apply a spec, given as a Spec or as YAML. The YAML may omit ``apiVersion`` and ``kind``.
+    def apply(self, spec: str | Path | Spec) -> None:
+        """Apply a spec, given as a Spec, a Path or YAML. The YAML may omit ``apiVersion`` and ``kind``.
 
         Raises SpecError if the spec is invalid.
         """
         try:
+            if isinstance(spec, Path):
+                spec = spec.read_text(encoding="utf-8-sig")
             self.spec = _parse_spec(spec) if isinstance(spec, str) else spec
             with self._session() as session:
                 session.apply(self.spec)

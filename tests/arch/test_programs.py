@@ -25,7 +25,14 @@ if TYPE_CHECKING:
 PACKAGE = Path(__file__).resolve().parents[2] / "meshnet"
 MODULES_THAT_START_PROGRAMS = {
     "apply and remove": {"kernel/detect.py", "kernel/ipsets.py", "kernel/nft.py", "kernel/xtables.py"},
-    "other commands": {"cni/node.py", "cli/lab.py", "sidecar/process.py", "kernel/tracing.py"},
+    "other commands": {
+        "cni/python_plugin.py",
+        "cni/trial.py",
+        "cni/node.py",
+        "cli/lab.py",
+        "sidecar/process.py",
+        "kernel/tracing.py",
+    },
     "meshnet run, which starts the user's command": {
         f"sandbox/{name}.py" for name in ("python_api", "supervisor", "transparent")
     },
@@ -83,7 +90,7 @@ def test_no_text_from_a_namespace_is_given_to_a_program(
     ref = namespace_ref(namespace.ref.text)
     for spec in (pod_spec("redirect", extra_yaml="dns: {capture: all}\n"), pod_spec("tproxy")):
         with Session(ref, backend, adopting=True) as session:  # type: ignore[arg-type]
-            session.changes(spec)
+            session.preview(spec)
             session.removal_changes()
             session.apply(spec)
     drain(ref, backend, 0.0)  # type: ignore[arg-type]
