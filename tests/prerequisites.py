@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.kernel.run import find_program
-from meshnet.lab.installed import has_envoy
+from meshnet.lab.installed import ZOOKEEPER_JARS, has_envoy
 from tests import conformance
 
 ROOT = "root with full capabilities"
@@ -38,6 +38,7 @@ CHECKS = {
     ROOT: _is_root,
     CONFORMANCE: conformance.present,
     "user namespaces": lambda: _succeeds("unshare", "-Urnm", "mount", "-t", "tmpfs", "none", "/run"),
+    "zookeeper": lambda: available("java") and (ZOOKEEPER_JARS / "zookeeper.jar").exists(),
     "envoy": has_envoy,
     "python-iptables": lambda: importlib.util.find_spec("iptc") is not None,
 }

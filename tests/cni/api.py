@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 from meshnet.cni.manifests import ClusterOptions, install_manifests
+from tests.prerequisites import needs
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -175,6 +176,7 @@ def self_signed_certificate(directory: Path) -> tuple[Path, Path]:
     """Create a self-signed certificate for 127.0.0.1 and return (key path, certificate path)."""
     key, certificate = directory / "key", directory / "certificate"
     subject = ("-subj", "/CN=api", "-addext", "subjectAltName=IP:127.0.0.1")
+    needs("openssl")
     argv = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", *subject)
     subprocess.run((*argv, "-keyout", key, "-out", certificate, "-days", "1"), check=True, capture_output=True)
     return key, certificate

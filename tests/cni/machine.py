@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.cni.runner import MESHNET_CNI, SYSTEM_PLUGIN_DIR
+from tests.prerequisites import needs
 
 BUSYBOX = Path("/bin/busybox")
 APPLETS = ("sh", "nc", "sleep", "cat", "grep", "chmod")
@@ -43,6 +44,7 @@ class Machine:
     """A context manager for the node. ``plugin`` is the meshnet-cni binary; by default it runs from the source tree."""
 
     def __init__(self, directory: Path, plugin: Path | None = None, env: dict[str, str] | None = None) -> None:
+        needs("runc", str(BUSYBOX), str(SYSTEM_PLUGIN_DIR / "bridge"))
         self.directory = directory
         self.environment = {**os.environ, **(env or {}), "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
         for name in ("net.d", "bin", "root/bin", "root/tmp", "root/proc", "root/sys", "root/dev", "root/etc"):

@@ -22,6 +22,7 @@ from tests.cni.conftest import netns_path
 from tests.cni.runner import PluginError, parse_reply
 from tests.cni.test_user_namespace import start_userns_pod
 from tests.netns.snapshot import run, snapshot
+from tests.prerequisites import needs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,6 +51,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with open(directory / "packed.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():
+            needs("gcc")
             command = (sys.executable, ROOT / "scripts/pack/cni_binary.py", str(target))
             subprocess.run(command, check=True, capture_output=True)
     return target

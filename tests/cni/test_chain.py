@@ -13,6 +13,8 @@ from tests.cni.runner import PluginError, Runtime, call
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 
+pytestmark = pytest.mark.needs("/usr/lib/cni/bridge")
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path

@@ -5,7 +5,11 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.cni.machine import EXTERNAL_ADDRESS, Machine, chain
+
+pytestmark = pytest.mark.needs("containerd", "curl")
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,6 +15,8 @@ from tests.cni.podman import Podman
 from tests.cni.test_binary import packed
 from tests.netns.commands import MESHNET
 
+pytestmark = pytest.mark.needs("podman", "conmon")
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 

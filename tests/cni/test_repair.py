@@ -24,6 +24,7 @@ from tests.cni.machine import Machine
 from tests.cni.runner import call
 from tests.netns.commands import MESHNET, ROOT, meshnet
 from tests.netns.snapshot import run, snapshot
+from tests.prerequisites import needs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -198,6 +199,7 @@ def test_decoy_namespace_is_ignored(api: FakeApi, pods: Node, scratch: Scratch) 
 
 
 def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, state_settings: dict[str, str]) -> None:
+    needs("containerd", "curl")
     machine = Machine(tmp_path / "node")
     ipam = {"type": "host-local", "ranges": [[{"subnet": "10.99.0.0/24"}]], "dataDir": "/run/ipam"}
     machine.network("net", {"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "ptp", "ipam": ipam}]})

@@ -11,6 +11,8 @@ import pytest
 
 from tests.netns.commands import as_user
 
+pytestmark = [pytest.mark.needs("envoy"), pytest.mark.root]
+
 ROOT = Path(__file__).resolve().parents[2]
 LAB = (sys.executable, "-m", "meshnet", "lab")
 RUN = (*LAB, "run", "source-kept-by-root")
@@ -50,6 +52,7 @@ def test_root_server_is_killed_with_the_lab() -> None:
     assert "ever ran" not in result.stderr
 
 
+@pytest.mark.needs("zookeeper")
 def test_jvms_exit_when_run_is_killed() -> None:
     result = run_with_leak_check("--signal", "KILL", "--when", "[Q]uorumPeerMain", *LAB, "run", "zookeeper")
     assert result.returncode == 137, result.stdout + result.stderr

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import struct
 import subprocess
 from pathlib import Path
@@ -13,7 +12,11 @@ import pytest
 from meshnet.cli.main import run_command_line
 from meshnet.lab import loader
 
-pytestmark = pytest.mark.xdist_group("lab")  # they share one run of the lab
+pytestmark = [
+    pytest.mark.needs("envoy"),
+    pytest.mark.root,
+    pytest.mark.xdist_group("lab"),
+]  # they share one run of the lab
 REPORTED = ("source-kept-by-root", "istio-profile", "without-rules")
 CHROMIUM = (
     "chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
@@ -75,6 +78,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.needs("tcpdump")
 def test_tcpdump_reads_pcap_files(report: Path) -> None:
     files = sorted(report.rglob("*.pcap"))
     assert {file.parent.name for file in files} >= set(REPORTED)
@@ -105,8 +109,8 @@ def test_report_includes_text_and_json(report: Path) -> None:
 
 
 @pytest.mark.parametrize(("width", "dark"), [(390, False), (1200, True)], ids=["phone", "dark"])
+@pytest.mark.needs("chromium")
 def test_a_browser_shows_every_scenario(report: Path, tmp_path: Path, width: int, dark: bool) -> None:
-    assert shutil.which("chromium"), "apt-get install chromium"
     profile = ["--user-data-dir=" + str(tmp_path / "profile"), f"--window-size={width},2000"]
     scheme = ["--blink-settings=preferredColorScheme=0"] if dark else []
     page = report / "index.html"

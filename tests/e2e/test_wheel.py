@@ -43,6 +43,7 @@ def test_meshnet_is_imported_from_wheel(python: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sidecar", ["envoy", "embedded"])
+@pytest.mark.root
 def test_example_passes(python: Path, tmp_path: Path, sidecar: str) -> None:
     shutil.copy(EXAMPLE, tmp_path)
     arguments = ("-m", "pytest", "-p", "meshnet.testing", "-p", "no:cacheprovider", "--meshnet-sidecar", sidecar, "-q")
@@ -51,6 +52,7 @@ def test_example_passes(python: Path, tmp_path: Path, sidecar: str) -> None:
     assert "6 passed" in result.stdout, result.stdout
 
 
+@pytest.mark.root
 def test_wheel_includes_scenarios(python: Path, tmp_path: Path) -> None:
     result = run(python, tmp_path, "-m", "meshnet", "lab", "run", "without-rules", "source-kept-embedded")
     assert result.returncode == 0, result.stdout + result.stderr

@@ -21,6 +21,7 @@ from meshnet.rules.program import Program, SpecChain, SpecRule
 from tests.netns.landing import connect_from
 from tests.netns.pods import POD, REMOTE
 from tests.netns.snapshot import run
+from tests.prerequisites import needs
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
@@ -112,6 +113,7 @@ def test_zone_has_no_effect_at_mangle_priority(pod: Pod, listeners: Listeners) -
         "ct state new counter\nct zone set 7 counter\n}\n}\n",
     )
     assert connect_from(pod.pod, 4, REMOTE[4], 80)[0] == "remote"
+    needs("conntrack")
     assert "zone" not in run(pod.pod, "conntrack", "-L")
 
 

@@ -154,7 +154,7 @@ def test_invalid_environment_variable(run_init: RunInit) -> None:
 
 @pytest.mark.parametrize("args", [("--output", "json"), ("--output=json",)])
 def test_an_error_as_json(run_init: RunInit, args: tuple[str, ...]) -> None:
-    code, out, _ = run_init("-b", "x", "--output", *args[1:], *args) if len(args) == 2 else run_init("-b", "x", *args)
+    code, out, _ = run_init("--print-spec", "-b", "x", *args)
     assert code == 2
     assert json.loads(out)["error"]["lines"]
 

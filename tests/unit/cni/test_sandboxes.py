@@ -92,6 +92,7 @@ class FakeNamespace:
         self.closed = True
 
 
+@pytest.mark.root
 def test_the_inode_has_to_be_the_recorded_one(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = FakeNamespace()
     monkeypatch.setattr(module, "open_namespace", lambda namespace_ref: opened)
@@ -116,6 +117,7 @@ def test_a_link_is_not_followed(node: Node) -> None:
         node.sandboxes.open(Sandbox("/run/netns/cni-1"))
 
 
+@pytest.mark.root
 def test_regular_file_is_rejected(node: Node) -> None:
     (node.netns / "cni-1").touch()
     with pytest.raises(NamespaceError):

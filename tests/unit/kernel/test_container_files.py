@@ -64,7 +64,9 @@ def test_magic_proc_links_are_treated_as_plain_symlinks(tmp_path: Path) -> None:
         os.close(fd)
 
 
-@pytest.mark.parametrize("kind", ["fifo", "socket", "device", "directory", "loop"])
+@pytest.mark.parametrize(
+    "kind", ["fifo", "socket", pytest.param("device", marks=pytest.mark.root), "directory", "loop"]
+)
 def test_only_a_regular_file_is_read(root: Path, kind: str) -> None:
     path = root / "etc" / "resolv.conf"
     match kind:

@@ -45,6 +45,7 @@ def node_addresses(facts: Facts) -> list[str]:
     return [cidr.address for cidr in facts.node]
 
 
+@pytest.mark.root
 def test_node_address_is_the_source_of_the_route_to_the_pod(node: Namespace) -> None:
     with node.entered():
         node_netlink = Netlink(ROUTE, "routes")
@@ -52,6 +53,7 @@ def test_node_address_is_the_source_of_the_route_to_the_pod(node: Namespace) -> 
         assert node_addresses(with_node_addresses(Facts(), node_netlink)) == ["10.9.0.1"]
 
 
+@pytest.mark.root
 def test_a_process_in_the_pod_needs_the_variable_and_adds_the_gateway(
     node: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

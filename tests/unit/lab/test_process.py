@@ -93,6 +93,7 @@ def test_sidecar_exits_on_invalid_settings() -> None:
     assert caught.value.detail.startswith("sidecar: invalid sidecar settings")
 
 
+@pytest.mark.root
 def test_application_responds_and_stops() -> None:
     port = free_port()
     with start_application(port=port, families=[4]) as child:
@@ -102,6 +103,7 @@ def test_application_responds_and_stops() -> None:
     assert not child.running
 
 
+@pytest.mark.root
 def test_port_in_use_is_reported() -> None:
     port = free_port()
     with start_application(port=port, families=[4]), pytest.raises(ToolError) as caught:

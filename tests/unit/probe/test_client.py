@@ -40,6 +40,7 @@ def test_closed_port_is_refused() -> None:
 
 
 @pytest.mark.parametrize("identifier", [1, 0xF7FF, 0xFFFF])
+@pytest.mark.root
 def test_a_ping_is_answered(identifier: int) -> None:
     """The kernel only replies if the checksum is correct."""
     # Use a new namespace: on the host's loopback, the raw socket would also receive other tests' pings.
@@ -58,6 +59,7 @@ def test_non_local_source_is_an_error() -> None:
     probe_client.close()
 
 
+@pytest.mark.root
 def test_process_credentials_are_restored() -> None:
     before = os.geteuid(), os.getegid()
     ProbeClient(flow(9, uid=1337, gid=1338), 0).close()
@@ -77,6 +79,7 @@ def test_source_port_can_be_reused_immediately() -> None:
             probe_client.close()
 
 
+@pytest.mark.root
 def test_mark_can_use_all_32_bits() -> None:
     probe_client = ProbeClient(flow(9, mark=0xFFFFFFFF), 0)
     assert probe_client.socket.getsockopt(socket.SOL_SOCKET, socket.SO_MARK, 4) == b"\xff" * 4

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 from meshnet.sandbox.receive import receive_exactly
+from tests.prerequisites import needs
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -84,6 +85,7 @@ def free_port(host: str = "127.0.0.1") -> int:
 @contextlib.contextmanager
 def running_server(port: int, *argv: str) -> Iterator[None]:
     """Run a server program for the duration of the ``with`` block, waiting until it listens on ``port``."""
+    needs(argv[0])
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             deadline = time.monotonic() + START_TIMEOUT_SECONDS

@@ -12,6 +12,7 @@ import pytest
 from meshnet.sandbox import bridge, tls_tunnel
 from meshnet.sandbox.tls_tunnel import open_tls_tunnel
 from meshnet.sidecar.connections import reset_on_close
+from tests.prerequisites import needs
 from tests.unit.sandbox.servers import ECHO_REPLY, echo, request_and_half_close, serving
 
 
@@ -20,6 +21,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A certificate for 127.0.0.1, in one file with its key."""
     path = tmp_path_factory.mktemp("certificate") / "both.pem"
     args = ("-subj", "/CN=proxy", "-addext", "subjectAltName=IP:127.0.0.1", "-out", str(path), "-keyout", str(path))
+    needs("openssl")
     argv = ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", *args)
     subprocess.run(argv, check=True, capture_output=True, timeout=60)
     return path

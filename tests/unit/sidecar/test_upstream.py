@@ -76,6 +76,7 @@ async def upstream_source(target: Endpoint, ledger: Ledger) -> Endpoint:
         return source
 
 
+@pytest.mark.root
 def test_source_port_in_use_is_skipped() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         target = endpoint_from_sockaddr(server.getsockname())
@@ -89,6 +90,7 @@ def test_source_port_in_use_is_skipped() -> None:
         assert ledger.calls == 3 + MAX_BIND_ATTEMPTS
 
 
+@pytest.mark.root
 def test_closed_port_raises() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         closed = endpoint_from_sockaddr(server.getsockname())
