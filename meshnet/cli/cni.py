@@ -350,7 +350,7 @@ def _placeholder_id(name: str) -> int:
     return SIDECAR_ID
 
 
-def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredState:
+def _desired_state(entry: str | None, packed: str, service_account_dir: str = "", **options: Any) -> DesiredState:
     """Build the installer's desired state from the command-line options.
 
     ``entry`` is the path of the plugin's JSON configuration. ``packed`` is the directory with the built plugin.
@@ -363,7 +363,7 @@ def _desired_state(entry: str | None, packed: str, **options: Any) -> DesiredSta
     plugin_config = parse_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
     paths = resolve_paths(**options)
     build_dir = packed.rstrip("/") if packed else click.get_current_context().with_resource(python_plugin(paths))
-    return DesiredState(paths, plugin_config, build_dir)
+    return DesiredState(paths, plugin_config, build_dir, service_account_dir=service_account_dir)
 
 
 def _stop_event() -> Event:

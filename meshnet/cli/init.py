@@ -369,4 +369,6 @@ def _log(line: str) -> None:
 def _print_json(report: Any) -> None:
     import json
 
-    print(json.dumps(report, indent=2))
+    from meshnet.compat import with_old_keys
+
+    print(json.dumps(with_old_keys("meshnet-init", report), indent=2))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-class Ports(click.ParamType[tuple[int, ...]]):
+class Ports(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.1
     """A comma-separated list of port numbers."""
 
     name = "ports"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 
 import click
@@ -34,7 +35,7 @@ def verify(spec: str, output_format: str, **options: Any) -> int:
       meshnet verify pod.yaml --netns pod
     """
     loaded_spec = meshnet.load(spec)
-    with click.progressbar(length=1, label="probes", file=sys.stderr, hidden=not sys.stderr.isatty()) as bar:
+    with click.progressbar(length=1, label="probes", file=sys.stderr if sys.stderr.isatty() else io.StringIO()) as bar:
 
         def progress(done: int, total: int) -> None:
             bar.length = total

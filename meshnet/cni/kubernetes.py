@@ -219,6 +219,13 @@ class Api:
         reply = self._retry(lambda: self._request("POST", path, body), f"a token for {namespace}/{account}")
         return str(reply["status"]["token"]), int(reply["spec"]["expirationSeconds"])
 
+    def is_allowed(self, verb: str, resource: str) -> bool:
+        """Return whether these credentials may use ``verb`` on ``resource`` throughout the cluster."""
+        path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+        spec = {"resourceAttributes": {"verb": verb, "resource": resource}}
+        body = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": spec}
+        return bool(self._retry(lambda: self._request("POST", path, body), "an access review")["status"]["allowed"])
+
     def remove_taint(self, node: str, key: str) -> bool:
         """Remove a taint from a node. Return whether the node had it."""
         path = f"/api/v1/nodes/{node}"

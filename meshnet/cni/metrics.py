@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from meshnet.compat import POD_STATES
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,6 +40,12 @@ def format_metrics(reports: Sequence[PodReport] | None, node: str) -> str:
     for report in reports or ():
         labels = {"node": node, "namespace": report.namespace, "pod": report.name, "state": report.state}
         lines.append(f"meshnet_cni_pod_captured{_format_labels(labels)} {int(report.has_correct_rules)}")
+    if reports is not None:
+        lines += ["# HELP meshnet_cni_pods Deprecated: pods by state.", "# TYPE meshnet_cni_pods gauge"]
+        states = [report.state for report in reports]
+        for state in dict.fromkeys((*POD_STATES, *states)):
+            count = sum(each == state for each in states)
+            lines.append(f"meshnet_cni_pods{_format_labels({'node': node, 'state': state})} {count}")
     return "\n".join([*lines, ""])
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from meshnet.compat import with_old_keys
 from meshnet.lab.arrows import STEP
 from meshnet.model.layout import table
 
@@ -112,7 +113,7 @@ def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
     data = report_data(results)
     directory.mkdir(parents=True, exist_ok=True)
     directory.joinpath("index.html").write_text(render_page(results), encoding="utf-8")
-    directory.joinpath("report.json").write_text(json.dumps(data, indent=1), encoding="utf-8")
+    directory.joinpath("report.json").write_text(json.dumps(with_old_keys("lab", data), indent=1), encoding="utf-8")
     directory.joinpath("report.txt").write_text(format_details(results), encoding="utf-8")
 
 

@@ -13,6 +13,7 @@ import resource
 import signal
 import sys
 
+from meshnet.compat import with_old_keys
 from meshnet.model.errors import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, InvalidValue
 from meshnet.model.value import replace
 from meshnet.sidecar.config import Settings
@@ -112,7 +113,7 @@ async def _run(proxy: Proxy, listeners: list[Listener], writer: RecordWriter | N
 
 def _print_stats(proxy: Proxy, writer: RecordWriter | None) -> None:
     stats = proxy.ledger.stats() | ({} if writer is None else {"records_lost": writer.lost})
-    print(json.dumps({"stats": stats}), file=sys.stderr, flush=True)
+    print(json.dumps(with_old_keys("sidecar", {"stats": stats})), file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":

@@ -7,10 +7,6 @@ from tests.compat.bench import TOOLS, Bench
 from tests.scratch import require, scratch  # noqa: F401
 
 
-def pytest_configure(config):
-    config.addinivalue_line("markers", "root: needs root and network namespaces")
-
-
 @pytest.fixture
 def bench(tmp_path):
     return Bench(Path(sys.executable), tmp_path)

@@ -365,3 +365,6 @@ def _is_valid_spec_name(text: str) -> bool:
     except InvalidValue:
         return False
     return True
+
+
+spec_of_pod = spec_from_pod  # deprecated
