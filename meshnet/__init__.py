@@ -10,7 +10,13 @@
 docs/guides/python.md shows the most common tasks. The names below are imported lazily, on first use.
 """
 
+import sys
+
+from meshnet.compat import MovedModules
+
 __version__ = "0.1.0"
+
+sys.meta_path.append(MovedModules())
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

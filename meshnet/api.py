@@ -181,7 +181,7 @@ def verify(
         result = meshnet.verify(spec, netns="pod")
         assert result.ok, result
     """
-    from meshnet.kernel.sockets import listening_sockets
+    from meshnet.kernel.netlink.sockets import listening_sockets
     from meshnet.probe.verify import UntouchedRule
     from meshnet.probe.verify import verify as send_probes
     from meshnet.probe.verify_traced import verify_by_tracing
@@ -241,7 +241,7 @@ def explain(
     from meshnet.diagnosis import explanation
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.kernel.sockets import listening_sockets
+    from meshnet.kernel.netlink.sockets import listening_sockets
 
     packet = arguments.as_instance("packet", packet, Packet)
     arguments.check_flags(conversation=conversation)
@@ -315,7 +315,7 @@ def _observe_pod(
     """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
     from meshnet.diagnosis.envoy import parse_envoy_listeners
     from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.kernel.sockets import listening_sockets
+    from meshnet.kernel.netlink.sockets import listening_sockets
     from meshnet.probe.envoy_admin import ADMIN_PORTS, fetch_config_dump
     from meshnet.probe.host import conntrack_usage
 
@@ -372,7 +372,7 @@ def trace(
     """
     from meshnet.diagnosis.explanation import describe_trace
     from meshnet.diagnosis.packet import Packet
-    from meshnet.kernel.sockets import listening_sockets
+    from meshnet.kernel.netlink.sockets import listening_sockets
     from meshnet.probe import trace as tracing
     from meshnet.simulate.walk import Pod
 
@@ -575,7 +575,7 @@ def _gather_facts(spec: Spec, netns: File | None, pid: int | None) -> Facts:
     if netns is None and pid is None:
         return _local_facts(spec)
     from meshnet.kernel.facts import gather_facts
-    from meshnet.kernel.netlink import ROUTE, Netlink
+    from meshnet.kernel.netlink.client import ROUTE, Netlink
 
     ref = _namespace_ref(netns, pid)
     with (

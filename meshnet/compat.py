@@ -1,6 +1,10 @@
 """Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md."""
 
-from typing import Any
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Any, cast
 
 # command: {flag: what to use instead}
 FLAGS = {
@@ -98,6 +102,56 @@ SCENARIO_ACTIONS = {
     "pin": "keep-conntrack",
     "members": "start-ensemble",
 }
+
+# (old package, today's package): modules
+MODULES = {
+    ("cni", "cni.plugin"): "attachments child cleanup config delete entry errors id_map limits log "
+    "pod_netns podinfo protocol readiness result selection verbs",
+    ("cni", "cni.install"): "agents conflist installer manifests networks node node_files paths",
+    ("cni", "cni.agent"): "daemon_set evictions metrics plugin_account repair repair_loop watcher",
+    ("kernel", "kernel.netlink"): "conntrack routes rtnetlink sockets",
+    ("kernel", "kernel.netfilter"): "detect ipsets nft nft_table tracing xtables",
+    ("kernel", "kernel.libiptc"): "legacy_child legacy_entry legacy_options xtables_legacy",
+    ("kernel", "kernel.process"): "container_files locks mounts run tasks userns",
+    ("sandbox", "sandbox.launch"): "enter error_json interface isolation java_store rules seccomp supervisor "
+    "transparent trust",
+    ("sandbox", "sandbox.gateway"): "bridge datagrams dns http_tunnel late_refusal lookup names plain_http "
+    "proxy_address receive service socks_tunnel tls_tunnel upstream",
+    ("sandbox", "sandbox.policy"): "access",
+    ("lab", "lab.report"): "outcomes page picture",
+    ("rules", "rules.iptables"): "iptables_rule listing saved",
+    ("rules", "rules.nftables"): "nft_rule nft_ruleset nft_tokens",
+    ("lab", "testbed"): "application capture certificate client installed launch process resolver servers topology",
+    ("sandbox", "wire"): "dns_message hostname",
+}
+
+
+class MovedModules:
+    """An import hook that finds ``MODULES`` under their old paths. Python asks it only after its own finders fail."""
+
+    def find_spec(self, name: str, _path: object, _target: object = None, /) -> ModuleSpec | None:
+        package, _, module = name.rpartition(".")
+        for (old, new), modules in MODULES.items():
+            if package == f"meshnet.{old}" and module in modules.split():
+                return ModuleSpec(name, cast("Any", self), loader_state=f"meshnet.{new}.{module}")
+        return None
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: Any) -> None:
+        sys.modules[module.__name__] = import_module(module.__spec__.loader_state)
+
+
+def former_module(package: str, module: str) -> Callable[[str], Any]:
+    """Return the ``__getattr__`` of a package that used to be one module, whose names are now in ``module``."""
+
+    def get_name(name: str) -> Any:
+        if name.startswith("_") or PathFinder.find_spec(name, sys.modules[package].__path__):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")  # Python then imports the submodule
+        return getattr(import_module(f"{package}.{module}"), name)
+
+    return get_name
 
 
 def with_old_keys(command: str, data: Any, parent_key: str = "") -> Any:

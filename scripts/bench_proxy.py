@@ -24,13 +24,13 @@ sys.path.insert(0, str(ROOT))
 
 from meshnet.kernel import links, netns  # noqa: E402
 from meshnet.kernel.netns import NamespaceRef  # noqa: E402
-from meshnet.lab.process import start  # noqa: E402
-from meshnet.lab.servers import ADMIN_SOCKET, start_proxy  # noqa: E402
 from meshnet.model.spec import Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
 from meshnet.sidecar.config import settings_from_spec  # noqa: E402
 from meshnet.sidecar.envoy import EnvoyOptions  # noqa: E402
+from meshnet.testbed.process import start  # noqa: E402
+from meshnet.testbed.servers import ADMIN_SOCKET, start_proxy  # noqa: E402
 
 if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace

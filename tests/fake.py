@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from meshnet.kernel.legacy_child import numbered_lines
-from meshnet.kernel.tasks import deferred_task
+from meshnet.kernel.libiptc.legacy_child import numbered_lines
+from meshnet.kernel.process.tasks import deferred_task
 from meshnet.model.errors import ToolError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.text import split_tokens
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.tasks import Task
+    from meshnet.kernel.process.tasks import Task
     from meshnet.model.cidr import Family
     from meshnet.model.errors import MeshnetError
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.kernel.run import find_program
-from meshnet.lab.installed import ZOOKEEPER_JARS, has_envoy
+from meshnet.kernel.process.run import find_program
+from meshnet.testbed.installed import ZOOKEEPER_JARS, has_envoy
 from tests import conformance
 
 ROOT = "root with full capabilities"

@@ -10,8 +10,8 @@ from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.lab.servers import ProxyKind
     from meshnet.reconciler.session import BackendOption
+    from meshnet.testbed.servers import ProxyKind
 
 
 @click.command()
@@ -28,9 +28,9 @@ def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) 
     Without privileges, the demo runs in a user namespace. If that is forbidden, or ip or the netfilter tools are
     missing, it shows the simulator's prediction instead and lists what is missing.
     """
-    from meshnet.kernel.run import pip_install_hint
-    from meshnet.lab.access import can_switch_users, obtain_access
+    from meshnet.kernel.process.run import pip_install_hint
     from meshnet.lab.demo import can_probe, predict, run
+    from meshnet.testbed.access import can_switch_users, obtain_access
 
     if missing := obtain_access():
         prediction = predict(missing)

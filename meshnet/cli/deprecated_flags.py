@@ -99,7 +99,7 @@ def _service_account(command: Any, _: bool, options: Options) -> Any:
 def _write_permission() -> str:
     """Return one of WRITE_PERMISSIONS that this pod's token has, or "". Raises CniError if the API doesn't tell."""
     from meshnet.cni.kubernetes import Api, in_cluster_account_dir
-    from meshnet.cni.limits import Deadline
+    from meshnet.cni.plugin.limits import Deadline
 
     if not (account := in_cluster_account_dir()):
         raise NotReady("--service-account works only in a pod that has a service account")

@@ -21,7 +21,7 @@ PATCH_INSTRUCTIONS = (
 
 def _print_binary(context: click.Context, _option: click.Parameter, is_requested: bool) -> None:
     if is_requested and not context.resilient_parsing:
-        from meshnet.lab.installed import envoy_binary
+        from meshnet.testbed.installed import envoy_binary
 
         click.echo(envoy_binary())
         context.exit()

@@ -10,7 +10,7 @@ import sys
 
 from meshnet.cli.init_flags import BACKEND_BY_BINARY, Settings, parse_duration, parse_settings, validate_choices
 from meshnet.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities
-from meshnet.kernel.run import environment
+from meshnet.kernel.process.run import environment
 from meshnet.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError
 
 TYPE_CHECKING = False

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.lab.scenario import ApplicationKind, LabBackend
-    from meshnet.lab.servers import ProxyKind
+    from meshnet.testbed.servers import ProxyKind
 
 REQUIRED_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
 PROGRESS_SECONDS = 10.0
@@ -67,7 +67,7 @@ def run(
     """
     from meshnet.kernel.netns import require_capabilities
     from meshnet.lab import catalog, runner
-    from meshnet.lab import report as reports
+    from meshnet.lab.report import files as reports
 
     if (names and run_all) or not (names or run_all):
         raise meshnet.UsageError(

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
-    from meshnet.lab.servers import ProxyKind
+    from meshnet.testbed.servers import ProxyKind
 
     F = TypeVar("F", bound=Callable[..., Any])
 
@@ -226,7 +226,7 @@ def choose_sidecar(requested: ProxyKind | None) -> ProxyKind:
     """Return the requested proxy. The default is Envoy if it is available, and otherwise the embedded proxy."""
     if requested:
         return requested
-    from meshnet.lab.servers import detect_sidecar
+    from meshnet.testbed.servers import detect_sidecar
 
     sidecar, problem = detect_sidecar()
     if problem:

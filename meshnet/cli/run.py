@@ -93,7 +93,7 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
       meshnet run --proxy socks5://127.0.0.1:1080 -- ssh me@host
     """
     if print_spec:
-        from meshnet.sandbox.rules import sandbox_spec
+        from meshnet.sandbox.launch.rules import sandbox_spec
         from meshnet.spec.dump import to_yaml
 
         if command or any(setting for name, setting in options.items() if name != "udp"):

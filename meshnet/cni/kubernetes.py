@@ -10,9 +10,9 @@ import os
 import time
 
 from meshnet.cni.config_file import read_config_file
-from meshnet.cni.protocol import NOT_AVAILABLE, TRY_LATER
+from meshnet.cni.plugin.protocol import NOT_AVAILABLE, TRY_LATER
 from meshnet.kernel import libc
-from meshnet.kernel.run import DEFAULT_TIMEOUT, start_fork
+from meshnet.kernel.process.run import DEFAULT_TIMEOUT, start_fork
 from meshnet.model.errors import ApiError, CniError, DeadlineExceeded
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode

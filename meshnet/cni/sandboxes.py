@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import stat
 
-from meshnet.cni.attachments import AttachmentStore
-from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
+from meshnet.cni.plugin.attachments import AttachmentStore
+from meshnet.cni.plugin.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
 from meshnet.kernel.netns import NETNS_DIRECTORIES, NamespaceRef, open_namespace
 from meshnet.model.errors import CniError
 from meshnet.model.value import value

@@ -18,7 +18,7 @@ from meshnet.model.layout import table
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 

@@ -87,13 +87,13 @@ def rules_from_spec(
     from meshnet.model.host import to_simulated_ipset
     from meshnet.reconciler.reconcile import steps_for_empty_namespace
     from meshnet.render.plan import render
-    from meshnet.rules.iptables import parse_iptables
+    from meshnet.rules.iptables.parse import parse_iptables
 
     program = compile_spec(spec, facts)
     name = spec.source.file or spec.name
     notes = (facts.node_addresses_notice,) if spec.inbound.excludes_node else ()
     if backend == "nftables":
-        from meshnet.rules.nft_ruleset import parse_nftables
+        from meshnet.rules.nftables.nft_ruleset import parse_nftables
 
         (text,) = (step.text for step in steps_for_empty_namespace(render(program, backend)) if step.tool == "nft")
         rulesets = tuple(rules for rules in parse_nftables(text) if rules.family in program.families)
@@ -129,10 +129,10 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
 
     ``family`` applies to iptables rules only. It defaults to IPv6 if the header mentions ``ip6tables-save``.
     """
-    from meshnet.rules.iptables import hidden_tables, parse_iptables
-    from meshnet.rules.listing import is_listing
-    from meshnet.rules.nft_ruleset import parse_nftables
-    from meshnet.rules.nftables import is_nft
+    from meshnet.rules.iptables.listing import is_listing
+    from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
+    from meshnet.rules.nftables.nft_ruleset import parse_nftables
+    from meshnet.rules.nftables.parse import is_nft
     from meshnet.simulate.chains import validate_rules
 
     check_size(text, name)
@@ -156,8 +156,8 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
 
 def is_saved_rules(text: str) -> bool:
     """Return whether a text contains saved iptables or nftables rules rather than a spec."""
-    from meshnet.rules.listing import is_listing
-    from meshnet.rules.nftables import is_nft
+    from meshnet.rules.iptables.listing import is_listing
+    from meshnet.rules.nftables.parse import is_nft
 
     first_line = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
     is_yaml_start = first_line.startswith("---")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import posix
 
-from meshnet.kernel.run import run
+from meshnet.kernel.process.run import run
 from meshnet.model.errors import MeshnetError, NamespaceError, PermissionMissing, UsageError
 from meshnet.model.value import value
 

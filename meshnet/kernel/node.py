@@ -6,9 +6,9 @@ kube-proxy may assign every service IP to the node.
 
 from __future__ import annotations
 
-from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
-from meshnet.kernel.run import environment
+from meshnet.kernel.netlink.client import ROUTE, Netlink
+from meshnet.kernel.netlink.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
+from meshnet.kernel.process.run import environment
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.facts import NODE_VARIABLE

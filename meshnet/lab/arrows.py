@@ -7,15 +7,15 @@ inferred from the packet's addresses and the sidecar's settings.
 from __future__ import annotations
 
 from meshnet.lab.packets import UDP, parse_frame
-from meshnet.lab.topology import ADDRESSES
 from meshnet.model.value import value
+from meshnet.testbed.topology import ADDRESSES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from meshnet.lab.capture import Frame
     from meshnet.lab.packets import Segment
+    from meshnet.testbed.capture import Frame
 
 CLIENT, SIDECAR, APPLICATION = "client", "sidecar", "application"
 SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")

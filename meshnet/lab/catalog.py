@@ -6,7 +6,10 @@ import difflib
 from pathlib import Path
 
 from meshnet.lab import conformance
-from meshnet.lab.installed import (
+from meshnet.lab.loader import bundled_scenarios
+from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
+from meshnet.model.value import value
+from meshnet.testbed.installed import (
     envoy_binary,
     haproxy_binary,
     java_binary,
@@ -14,9 +17,6 @@ from meshnet.lab.installed import (
     openssl_binary,
     zookeeper_classpath,
 )
-from meshnet.lab.loader import bundled_scenarios
-from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
-from meshnet.model.value import value
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

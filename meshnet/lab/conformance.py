@@ -13,9 +13,9 @@ from typing import Any
 import yaml
 
 from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
-from meshnet.lab.topology import ADDRESSES
 from meshnet.model.names import SIDECAR_ID
 from meshnet.sidecar.envoy import DeclaredPort
+from meshnet.testbed.topology import ADDRESSES
 
 CLIENT_STEP, OWN_POD_STEP = "measured", "own pod"
 

@@ -6,13 +6,8 @@ import contextlib
 from importlib.util import find_spec
 
 from meshnet.compiler.pipeline import resolve
-from meshnet.lab import servers
-from meshnet.lab.access import can_switch_users
-from meshnet.lab.client import Endpoints, HttpConnection
 from meshnet.lab.predict import simulate_step
-from meshnet.lab.process import start_application
 from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
-from meshnet.lab.topology import ADDRESSES, FAMILIES, Layout, Topology
 from meshnet.model.cidr import format_address
 from meshnet.model.layout import table
 from meshnet.model.spec import Inbound, Sidecar, Spec
@@ -21,14 +16,19 @@ from meshnet.probe.verify import verify
 from meshnet.reconciler.session import Session
 from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
+from meshnet.testbed import servers
+from meshnet.testbed.access import can_switch_users
+from meshnet.testbed.client import Endpoints, HttpConnection
+from meshnet.testbed.process import start_application
+from meshnet.testbed.topology import ADDRESSES, FAMILIES, Layout, Topology
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from meshnet.lab.servers import ProxyKind
     from meshnet.probe.verify import ProbeResult
     from meshnet.reconciler.session import BackendOption
+    from meshnet.testbed.servers import ProxyKind
 
 CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}

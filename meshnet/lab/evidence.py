@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.run import run
-from meshnet.kernel.xtables import Xtables
+from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.process.run import run
 from meshnet.model.errors import MissingToolError
 from meshnet.model.value import value
 

@@ -16,10 +16,8 @@ import time
 from pathlib import Path
 
 from meshnet.kernel import netns
-from meshnet.lab.process import start
 from meshnet.lab.scenario import Application, Run, Scenario, Sidecar, Variant
 from meshnet.lab.testbed import Testbed
-from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import MeshnetError, NamespaceError
 from meshnet.model.layout import table
 from meshnet.model.value import value
@@ -27,6 +25,8 @@ from meshnet.sidecar.envoy import DeclaredPort
 from meshnet.sidecar.process import module_command
 from meshnet.spec.dump import to_document
 from meshnet.spec.load import load_data
+from meshnet.testbed.process import start
+from meshnet.testbed.topology import ADDRESSES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,7 +7,6 @@ from typing import Any, get_args
 
 from meshnet.lab import old_format, scenario
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
-from meshnet.lab.topology import ADDRESSES, Layout, Shape
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace
@@ -31,6 +30,7 @@ from meshnet.spec.load import load_document
 from meshnet.spec.nodes import Mapping, to_node
 from meshnet.spec.scalars import choice
 from meshnet.spec.tree import parse_tree
+from meshnet.testbed.topology import ADDRESSES, Layout, Shape
 
 SCENARIO_DIRECTORY = Path(__file__).with_name("scenarios")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import struct
 
-from meshnet.lab.capture import Frame
 from meshnet.model.value import value
+from meshnet.testbed.capture import Frame
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

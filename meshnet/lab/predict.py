@@ -12,7 +12,6 @@ from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.scenario import LOOP
 from meshnet.lab.testbed import sidecar_settings
-from meshnet.lab.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
 from meshnet.model.cidr import Cidr, format_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
@@ -20,9 +19,10 @@ from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkCo
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
+from meshnet.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

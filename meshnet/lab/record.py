@@ -7,15 +7,15 @@ import time
 import traceback
 
 from meshnet.lab.arrows import SidecarTraits, build_arrows
-from meshnet.lab.capture import write_pcap
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.predict import predict_outcomes
 from meshnet.lab.scenario import LOOP
-from meshnet.lab.servers import Counts
 from meshnet.lab.steps import run_step
 from meshnet.lab.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
 from meshnet.lab.zookeeper import is_inbound_election_handshake
 from meshnet.model.errors import EXIT_FAILED, MeshnetError
+from meshnet.testbed.capture import write_pcap
+from meshnet.testbed.servers import Counts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

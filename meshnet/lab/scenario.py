@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Literal
 
-from meshnet.lab.topology import ADDRESSES, Layout
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 from meshnet.sidecar.envoy import ClientHeader
+from meshnet.testbed.topology import ADDRESSES, Layout
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,21 +10,21 @@ import contextlib
 import socket
 import time
 
-from meshnet.kernel.run import run
+from meshnet.kernel.process.run import run
 from meshnet.lab import packets
-from meshnet.lab.certificate import client_context
-from meshnet.lab.client import Endpoints, HttpConnection, open_socket, query_server_name, wait_until
 from meshnet.lab.scenario import LOOP, LOOP_THRESHOLD
-from meshnet.lab.topology import address
 from meshnet.model.errors import UsageError
+from meshnet.testbed.certificate import client_context
+from meshnet.testbed.client import Endpoints, HttpConnection, open_socket, query_server_name, wait_until
+from meshnet.testbed.topology import address
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.lab.scenario import Step
-    from meshnet.lab.servers import Counts
     from meshnet.lab.testbed import Testbed
+    from meshnet.testbed.servers import Counts
 
 SUSPECTED_LOOP_CONNECTIONS = 20
 SETTLE_TIMEOUT_SECONDS = 15.0

@@ -6,30 +6,30 @@ import contextlib
 import json
 
 from meshnet.kernel import links
-from meshnet.kernel.xtables import Xtables
-from meshnet.lab import servers
+from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.lab.balancer import start_balancer
-from meshnet.lab.capture import Capture
 from meshnet.lab.evidence import Snapshot, matched_rules, take_snapshot
-from meshnet.lab.process import Child, start, start_application
-from meshnet.lab.servers import Counts
-from meshnet.lab.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_batch
 from meshnet.model.ports import PortRange
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from meshnet.sidecar.config import Settings, settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.sidecar.process import module_command
+from meshnet.testbed import servers
+from meshnet.testbed.capture import Capture
+from meshnet.testbed.process import Child, start, start_application
+from meshnet.testbed.servers import Counts
+from meshnet.testbed.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_batch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.lab.capture import Frame
-    from meshnet.lab.client import HttpConnection
     from meshnet.lab.scenario import Run
     from meshnet.model.cidr import Family
+    from meshnet.testbed.capture import Frame
+    from meshnet.testbed.client import HttpConnection
 
 SEGMENT_SIZES = (1386, 1387)
 """The MSS of the sidecar's inbound and outbound listeners, which identifies them in a captured SYN-ACK."""
@@ -260,7 +260,7 @@ class Testbed:
             ("upstream", "client", 53, upstream_addresses, None),
         ):
             config = json.dumps({"name": name, "port": port, "hosts": listen_addresses, "uid": run_as_uid})
-            command = module_command("meshnet.lab.resolver", config)
+            command = module_command("meshnet.testbed.resolver", config)
             self.applications[name] = self._stack.enter_context(start(name, command, self.topology[namespace]))
 
     def _close_connections(self) -> None:

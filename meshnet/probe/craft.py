@@ -6,8 +6,8 @@ millisecond, so each is built once and then sent as bytes.
 
 from __future__ import annotations
 
-from meshnet.kernel.run import pip_install_hint
-from meshnet.kernel.tracing import split_headers
+from meshnet.kernel.netfilter.tracing import split_headers
+from meshnet.kernel.process.run import pip_install_hint
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value

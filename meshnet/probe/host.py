@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.kernel import ipsets, links, rtnetlink
+from meshnet.kernel import links
+from meshnet.kernel.netfilter import ipsets
+from meshnet.kernel.netlink import rtnetlink
 from meshnet.model.errors import ToolError
 from meshnet.model.host import (
     LOCAL_TABLE,

@@ -10,7 +10,8 @@ import errno
 import socket
 import string
 
-from meshnet.kernel import flow_routes, links, netns
+from meshnet.kernel import links, netns
+from meshnet.kernel.netlink import flow_routes
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, format_address, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
@@ -22,8 +23,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.rtnetlink import InterfaceAddress
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
 

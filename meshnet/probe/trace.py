@@ -6,8 +6,8 @@ import time
 from contextlib import ExitStack
 
 from meshnet.kernel import links
-from meshnet.kernel.trace_stream import PacketStream
-from meshnet.kernel.tracing import Tracer
+from meshnet.kernel.netfilter.trace_stream import PacketStream
+from meshnet.kernel.netfilter.tracing import Tracer
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.layout import paragraph, table
@@ -21,8 +21,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from meshnet.kernel.netfilter.tracing import Event, RuleNumbers
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tracing import Event, RuleNumbers
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Disposition, Flow
     from meshnet.rules.match import Target

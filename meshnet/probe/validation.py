@@ -14,7 +14,7 @@ import socket
 import struct
 import time
 
-from meshnet.kernel import rtnetlink
+from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netns import missing_capabilities, open_namespace
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError

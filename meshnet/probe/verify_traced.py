@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import time
 
-from meshnet.kernel.tracing import Tracer
+from meshnet.kernel.netfilter.tracing import Tracer
 from meshnet.model.cidr import format_address
 from meshnet.probe import craft
 from meshnet.probe.client import ProbeClient
@@ -23,8 +23,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from meshnet.kernel.netfilter.tracing import Event, RuleNumbers
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tracing import Event, RuleNumbers
     from meshnet.model.cidr import Family
     from meshnet.model.flow import Flow
     from meshnet.model.sockets import ListeningSocket

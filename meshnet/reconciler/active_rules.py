@@ -6,15 +6,15 @@ listed by name but not read.
 
 from __future__ import annotations
 
-from meshnet.kernel import detect, nft_table
-from meshnet.kernel.xtables import is_hidden
+from meshnet.kernel.netfilter import detect, nft_table
+from meshnet.kernel.netfilter.xtables import is_hidden
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
 from meshnet.model.value import value
 from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
-from meshnet.rules.iptables import parse_iptables
-from meshnet.rules.nft_ruleset import rule_numbers, to_rule_sets
+from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.nftables.nft_ruleset import rule_numbers, to_rule_sets
 from meshnet.rules.ruleset import RuleSet, merge_by_family
 from meshnet.simulate.chains import find_priority_ties, validate_rules
 
@@ -22,10 +22,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from meshnet.kernel.detect import FamilyState, VariantState
+    from meshnet.kernel.netfilter.detect import FamilyState, VariantState
     from meshnet.kernel.netns import Namespace
     from meshnet.model.cidr import Family
-    from meshnet.rules.nftables import ListedTable
+    from meshnet.rules.nftables.parse import ListedTable
 
 
 @value

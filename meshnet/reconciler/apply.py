@@ -5,7 +5,7 @@ To remove everything, apply an empty plan.
 
 from __future__ import annotations
 
-from meshnet.kernel.tasks import run_task
+from meshnet.kernel.process.tasks import run_task
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import reconcile
@@ -30,7 +30,7 @@ def apply(kernel: KernelAccess, plan: Plan, *, rewrite: bool = False) -> ChangeS
     changes = _compute_changes(kernel, plan, before, rewrite=rewrite)
     try:
         if any(step.tool == "nft" for step in changes.steps):
-            from meshnet.kernel import nft
+            from meshnet.kernel.netfilter import nft
 
             run_task(nft.begin_version_check)  # raises a clear error if nft is too old
         kernel.run_steps(changes.steps)

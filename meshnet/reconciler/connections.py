@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import TypeVar
 
-    from meshnet.kernel.conntrack import Entry
+    from meshnet.kernel.netlink.conntrack import Entry
     from meshnet.model.nft import NftTable
     from meshnet.model.plan import Plan, TableText
 

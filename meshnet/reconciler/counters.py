@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.names import parse_rule_id
-from meshnet.rules import saved
+from meshnet.rules.iptables import saved
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import time
 
-from meshnet.kernel import conntrack, netns
+from meshnet.kernel import netns
+from meshnet.kernel.netlink import conntrack
 from meshnet.model.value import replace
 from meshnet.reconciler.changes import describe_changes
 from meshnet.reconciler.connections import connection_matcher, draining_plan

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.kernel import ipsets, nft_table, rtnetlink
-from meshnet.kernel.tasks import deferred_task, run_all
+from meshnet.kernel.netfilter import ipsets, nft_table
+from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.process.tasks import deferred_task, run_all
 from meshnet.model.errors import ToolError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
 from meshnet.model.plan import Plan
@@ -15,10 +16,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from meshnet.kernel.conntrack import Entry
-    from meshnet.kernel.rtnetlink import RoutingState
-    from meshnet.kernel.tasks import Task
-    from meshnet.kernel.xtables import Xtables
+    from meshnet.kernel.netfilter.xtables import Xtables
+    from meshnet.kernel.netlink.conntrack import Entry
+    from meshnet.kernel.netlink.rtnetlink import RoutingState
+    from meshnet.kernel.process.tasks import Task
     from meshnet.model.cidr import Family
     from meshnet.model.plan import Observed, SetText, Step
     from meshnet.reconciler.nft_observe import ObservedTable
@@ -92,7 +93,7 @@ class KernelAccess:
         self.unlisted_tables = []
         if not managed:
             return (), foreign
-        from meshnet.kernel.nft import is_safe_table_name
+        from meshnet.kernel.netfilter.nft import is_safe_table_name
         from meshnet.model.nft import ADOPTED_MARKER
         from meshnet.reconciler.nft_observe import describe_unlisted, list_tables, normalise_table
 
@@ -125,13 +126,13 @@ class KernelAccess:
 
     def connections(self) -> tuple[Entry, ...]:
         """Return all IPv4 and IPv6 conntrack entries."""
-        from meshnet.kernel import conntrack
+        from meshnet.kernel.netlink import conntrack
 
         return tuple(entry for family in FAMILIES for entry in conntrack.list_entries(family))
 
     def delete_connections(self, entries: Iterable[Entry]) -> None:
         """Delete entries from the conntrack table."""
-        from meshnet.kernel import conntrack
+        from meshnet.kernel.netlink import conntrack
 
         conntrack.delete_entries(entries)
 
@@ -149,11 +150,11 @@ class KernelAccess:
             case "restore":
                 return RestoreJob(self.adapters[step.backend, step.single_family], step, self.notices)
             case "nft":
-                from meshnet.kernel import nft
+                from meshnet.kernel.netfilter import nft
 
                 return nft.begin_apply(step.text)
             case "ip":
-                from meshnet.kernel import routes  # imported lazily: not needed if the routes are up to date
+                from meshnet.kernel.netlink import routes  # imported lazily: not needed if the routes are up to date
 
                 return deferred_task(lambda: routes.apply_changes(step.routing))
             case "sysctl":

@@ -31,18 +31,18 @@ from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, UDP
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Continue, Jump, Return
-from meshnet.rules.iptables_rule import parse_rule
+from meshnet.rules.iptables.iptables_rule import parse_rule
 from meshnet.rules.ruleset import Rule
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.kernel.rtnetlink import RoutingState
+    from meshnet.kernel.netlink.rtnetlink import RoutingState
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry
     from meshnet.model.routing import PolicyRule
     from meshnet.rules.extensions.interfaces import InterfaceDirection
+    from meshnet.rules.iptables.saved import SavedTable
     from meshnet.rules.match import Match
-    from meshnet.rules.saved import SavedTable
 
 RESERVED_TABLES = (0, 253, 254, 255)
 DIRECTION_BY_HOOK: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}

@@ -16,14 +16,14 @@ from meshnet.model.names import (
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
 from meshnet.model.text import MAX_DISPLAY_LENGTH, UNRECOGNISED_MARKER, printable
-from meshnet.rules import saved
+from meshnet.rules.iptables import saved
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Mapping
 
     from meshnet.model.cidr import Family
-    from meshnet.rules.saved import SavedRule, SavedTable
+    from meshnet.rules.iptables.saved import SavedRule, SavedTable
 
 HOOKS = ("PREROUTING", "OUTPUT")
 USER_CHAIN_POLICY = "-"  # what iptables-save prints as the policy of a user-defined chain

@@ -7,7 +7,7 @@ from meshnet.model.nft import NftTable
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.render.rewrite import normalise_nft_rule
-from meshnet.rules.nftables import ListedTable, RuleLocations, parse_tables
+from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_tables
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
 
     An unreadable table is yielded as an empty placeholder, which can only be replaced or deleted as a whole.
     """
-    from meshnet.kernel import nft
-    from meshnet.kernel.tasks import run_all
+    from meshnet.kernel.netfilter import nft
+    from meshnet.kernel.process.tasks import run_all
 
     names = tuple(names)
     for name, text in zip(names, run_all(nft.begin_list, names), strict=True):

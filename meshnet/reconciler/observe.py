@@ -16,10 +16,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from meshnet.kernel.rtnetlink import RoutingState
+    from meshnet.kernel.netlink.rtnetlink import RoutingState
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry
-    from meshnet.rules.saved import SavedTable
+    from meshnet.rules.iptables.saved import SavedTable
 
 
 def observe(
@@ -38,7 +38,7 @@ def observe(
     tables: dict[tuple[str, Family], tuple[SavedTable, ...]] = {}
     if any(dumps.values()):  # a new pod has no rules, so skip these imports to start faster
         from meshnet.reconciler.managed_rules import find_managed_rules
-        from meshnet.rules.saved import parse
+        from meshnet.rules.iptables.saved import parse
 
         tables = {key: parse(text) for key, text in dumps.items()}
         observed = find_managed_rules(tables, trusted_rules, adopting)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.kernel import detect, ipsets, netns
+from meshnet.kernel import netns
 from meshnet.kernel.facts import gather_facts
-from meshnet.kernel.locks import NamespaceLock
-from meshnet.kernel.netlink import ROUTE, Netlink
-from meshnet.kernel.run import install_hint
-from meshnet.kernel.xtables import Xtables
+from meshnet.kernel.netfilter import detect, ipsets
+from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.netlink.client import ROUTE, Netlink
+from meshnet.kernel.process.locks import NamespaceLock
+from meshnet.kernel.process.run import install_hint
 from meshnet.model import names
 from meshnet.model.errors import BusyError, InvalidValue, MeshnetError, UnsupportedError
 from meshnet.model.plan import Plan, Receipt
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, Literal
 
-    from meshnet.kernel.detect import Backend, FamilyState
+    from meshnet.kernel.netfilter.detect import Backend, FamilyState
     from meshnet.kernel.netns import Namespace, NamespaceRef
     from meshnet.model.cidr import Family
     from meshnet.model.facts import Facts
@@ -343,7 +344,7 @@ def xtables_adapter(backend: Backend) -> Xtables:
     """Return the adapter for an iptables-based backend. Raises UnsupportedError if libiptc is chosen but missing."""
     if backend != "libiptc":
         return Xtables("nft" if backend == "iptables-nft" else "legacy")
-    from meshnet.kernel.xtables_legacy import LegacyLibrary, unavailable_reason
+    from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary, unavailable_reason
 
     if problem := unavailable_reason():
         raise UnsupportedError(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.kernel.detect import FamilyState, describe_unreadable
-from meshnet.kernel.xtables import is_hidden, tool_name
+from meshnet.kernel.netfilter.detect import FamilyState, describe_unreadable
+from meshnet.kernel.netfilter.xtables import is_hidden, tool_name
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import Plan
 

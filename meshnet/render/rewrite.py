@@ -15,9 +15,9 @@ from meshnet.render.iptables import format_rules
 from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.iptables_rule import parse_rule, quote
+from meshnet.rules.iptables.iptables_rule import parse_rule, quote
 from meshnet.rules.match import nft_negation
-from meshnet.rules.nft_rule import parse_rule as parse_nft_rule
+from meshnet.rules.nftables.nft_rule import parse_rule as parse_nft_rule
 from meshnet.rules.parsing import RuleSyntaxError
 
 TYPE_CHECKING = False

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
     from meshnet.rules.match import Match, Target
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
 
     IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
     IptablesTargetParser = Callable[[dict[str, str], Family], Target]

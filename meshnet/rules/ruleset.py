@@ -35,7 +35,8 @@ class Rule:
     @property
     def display_text(self) -> str:
         """The rule text without its comment and counters."""
-        from meshnet.rules import iptables_rule, nft_rule
+        from meshnet.rules.iptables import iptables_rule
+        from meshnet.rules.nftables import nft_rule
 
         if not self.text or self.text[0] in "-!":  # iptables syntax
             return iptables_rule.without_comment(self.text)

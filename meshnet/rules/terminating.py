@@ -8,7 +8,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from meshnet.rules.saved import SavedRule, SavedTable
+    from meshnet.rules.iptables.saved import SavedRule, SavedTable
 
 _NON_TERMINATING_NAMES = """
 AUDIT CHECKSUM CLASSIFY CONNMARK CONNSECMARK CT DSCP ECN HL HMARK IDLETIMER LED LOG MARK NFLOG NOTRACK RATEEST SECMARK

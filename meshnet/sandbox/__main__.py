@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 from meshnet.model.errors import MeshnetError
-from meshnet.sandbox.error_json import error_to_json
+from meshnet.sandbox.launch.error_json import error_to_json
 from meshnet.sandbox.run import RunOptions, propagate_exit, run
 
 

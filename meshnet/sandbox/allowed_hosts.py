@@ -13,7 +13,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from meshnet.sandbox.access import AccessRules
+    from meshnet.sandbox.policy.access import AccessRules
     from meshnet.sandbox.pytest_child import SandboxedCall
 
 NAME = "allowed_hosts"
@@ -117,7 +117,7 @@ def _has_project_list(item: Any) -> bool:
 def _allow_only(hosts: Any) -> AccessRules:
     """Return rules that allow only ``hosts``. Raises UsageError if a host is invalid."""
     from meshnet.model.arguments import as_tuple, check_text
-    from meshnet.sandbox.access import build_access_rules, parse_rules
+    from meshnet.sandbox.policy.access import build_access_rules, parse_rules
 
     hosts = as_tuple(NAME, hosts)
     for host in hosts:

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import pytest
 
 from meshnet.kernel import libc
+from meshnet.kernel.netlink.sockets import listening_sockets
 from meshnet.kernel.netns import open_namespace
-from meshnet.kernel.sockets import listening_sockets
-from meshnet.sandbox.enter import Sandbox
-from meshnet.sandbox.isolation import can_map_other_users
-from meshnet.sandbox.rules import RESERVED_PORTS
-from meshnet.sandbox.service import serve
-from meshnet.sandbox.supervisor import supervise
+from meshnet.sandbox.gateway.service import serve
+from meshnet.sandbox.launch.enter import Sandbox
+from meshnet.sandbox.launch.isolation import can_map_other_users
+from meshnet.sandbox.launch.rules import RESERVED_PORTS
+from meshnet.sandbox.launch.supervisor import supervise
 
 if TYPE_CHECKING:
-    from meshnet.sandbox.access import AccessRules
-    from meshnet.sandbox.supervisor import Serve
+    from meshnet.sandbox.launch.supervisor import Serve
+    from meshnet.sandbox.policy.access import AccessRules
     from meshnet.sidecar.record import ConnectionRecord
 
 MAX_HOST_PORTS = 100

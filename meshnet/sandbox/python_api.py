@@ -10,7 +10,7 @@ from meshnet.kernel import libc
 from meshnet.model import arguments
 from meshnet.model.errors import UsageError
 from meshnet.model.value import value
-from meshnet.sandbox.error_json import error_from_json
+from meshnet.sandbox.launch.error_json import error_from_json
 from meshnet.sidecar.process import module_command, module_environment
 from meshnet.sidecar.record import ConnectionRecord
 

@@ -10,24 +10,24 @@ from importlib import import_module
 from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
-from meshnet.sandbox import trust
-from meshnet.sandbox.access import build_access_rules, parse_rules
-from meshnet.sandbox.enter import Sandbox
-from meshnet.sandbox.isolation import can_map_other_users
+from meshnet.sandbox.gateway.proxy_address import parse_proxy_url
 from meshnet.sandbox.journal import Journal, print_notice
-from meshnet.sandbox.policy import PolicyFile
-from meshnet.sandbox.proxy_address import parse_proxy_url
-from meshnet.sandbox.rule_warnings import DNS_PORT, rule_warnings
-from meshnet.sandbox.rules import RESERVED_PORTS
-from meshnet.sandbox.supervisor import run_command
+from meshnet.sandbox.launch import trust
+from meshnet.sandbox.launch.enter import Sandbox
+from meshnet.sandbox.launch.isolation import can_map_other_users
+from meshnet.sandbox.launch.rules import RESERVED_PORTS
+from meshnet.sandbox.launch.supervisor import run_command
+from meshnet.sandbox.policy.access import build_access_rules, parse_rules
+from meshnet.sandbox.policy.file import PolicyFile
+from meshnet.sandbox.policy.rule_warnings import DNS_PORT, rule_warnings
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from meshnet.sandbox.access import AccessRules, Rule
-    from meshnet.sandbox.proxy_address import ProxyAddress
-    from meshnet.sandbox.supervisor import Serve
+    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+    from meshnet.sandbox.launch.supervisor import Serve
+    from meshnet.sandbox.policy.access import AccessRules, Rule
     from meshnet.sidecar.record import RecordWriter
 
 MAX_RULE_WARNINGS = 20
@@ -224,10 +224,10 @@ def _load_proxy(
     behind_transparent_proxy: bool,
 ) -> Serve:
     """Import meshnet's built-in proxy, which is slow to load, and return a function that runs it."""
-    from meshnet.sandbox.service import serve
+    from meshnet.sandbox.gateway.service import serve
 
     if upstream_proxy is not None and upstream_proxy.scheme != "socks5":
-        import_module("meshnet.sandbox.plain_http")  # nothing may be imported once the command runs
+        import_module("meshnet.sandbox.gateway.plain_http")  # nothing may be imported once the command runs
     return lambda sockets: serve(
         sockets, get_rules, upstream_proxy, journal.add, behind_transparent_proxy=behind_transparent_proxy
     )

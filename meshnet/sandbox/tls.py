@@ -10,8 +10,8 @@ import struct
 
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
-from meshnet.sandbox.hostname import normalise_host_name
-from meshnet.sandbox.receive import wait_readable
+from meshnet.sandbox.gateway.receive import wait_readable
+from meshnet.wire.hostname import normalise_host_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
     from meshnet.lab.scenario import LabBackend
-    from meshnet.lab.servers import Sidecar
+    from meshnet.testbed.servers import Sidecar
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

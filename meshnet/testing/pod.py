@@ -11,15 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.lab import predict, servers
+from meshnet.lab import predict
 from meshnet.lab.arrows import SidecarTraits, build_arrows
-from meshnet.lab.capture import Capture
-from meshnet.lab.client import Endpoints, HttpConnection
-from meshnet.lab.installed import has_envoy
-from meshnet.lab.process import start_application, stderr_excerpt
 from meshnet.lab.scenario import APPLICATION_UID, Application, Run, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
-from meshnet.lab.topology import ADDRESSES, Layout, Topology
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import MeshnetError, ToolError, UsageError
 from meshnet.model.value import replace, value
@@ -31,6 +26,12 @@ from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.spec.fields import HEADER
 from meshnet.spec.load import load_text
+from meshnet.testbed import servers
+from meshnet.testbed.capture import Capture
+from meshnet.testbed.client import Endpoints, HttpConnection
+from meshnet.testbed.installed import has_envoy
+from meshnet.testbed.process import start_application, stderr_excerpt
+from meshnet.testbed.topology import ADDRESSES, Layout, Topology
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,10 +39,10 @@ if TYPE_CHECKING:
     from meshnet.kernel.netns import Namespace
     from meshnet.lab.arrows import Arrow
     from meshnet.lab.scenario import LabBackend
-    from meshnet.lab.servers import Counts, ProxyKind
     from meshnet.model.cidr import Family
     from meshnet.model.spec import Spec
     from meshnet.rules.trace import Trace
+    from meshnet.testbed.servers import Counts, ProxyKind
 
 Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "failed"]
 PROXY_RESPONDERS: tuple[Responder, ...] = ("inbound-proxy", "outbound-proxy")

@@ -20,7 +20,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(sys.argv[1]).absolute() if len(sys.argv) > 1 else ROOT / "dist" / "meshnet-cni"
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
-ENTRY_POINTS = {"meshnet-cni": "meshnet.cni.entry", "meshnet-init": "meshnet.cli.init"}
+ENTRY_POINTS = {"meshnet-cni": "meshnet.cni.plugin.entry", "meshnet-init": "meshnet.cli.init"}
 EXCLUDED_MODULES = [
     "pyroute2",
     "scapy",

@@ -10,7 +10,7 @@ import pytest
 
 from meshnet.kernel import links
 from meshnet.kernel.netns import namespace_ref
-from meshnet.kernel.run import ChildProcess
+from meshnet.kernel.process.run import ChildProcess
 from meshnet.reconciler.drain import drain
 from meshnet.reconciler.session import Session
 from tests.netns import hostile
@@ -24,21 +24,26 @@ if TYPE_CHECKING:
 
 PACKAGE = Path(__file__).resolve().parents[2] / "meshnet"
 MODULES_THAT_START_PROGRAMS = {
-    "apply and remove": {"kernel/detect.py", "kernel/ipsets.py", "kernel/nft.py", "kernel/xtables.py"},
+    "apply and remove": {
+        "kernel/netfilter/detect.py",
+        "kernel/netfilter/ipsets.py",
+        "kernel/netfilter/nft.py",
+        "kernel/netfilter/xtables.py",
+    },
     "other commands": {
-        "cni/python_plugin.py",
-        "cni/trial.py",
-        "cni/node.py",
+        "cni/install/python_plugin.py",
+        "cni/install/trial.py",
+        "cni/install/node.py",
         "cli/lab.py",
         "sidecar/process.py",
-        "kernel/tracing.py",
+        "kernel/netfilter/tracing.py",
     },
     "meshnet run, which starts the user's command": {
-        f"sandbox/{name}.py" for name in ("python_api", "supervisor", "transparent")
+        f"sandbox/{name}.py" for name in ("python_api", "launch/supervisor", "launch/transparent")
     },
-    "the lab": {f"lab/{name}.py" for name in ("certificate", "evidence", "launch", "process", "steps", "topology")}
-    | {"kernel/netns.py"},
-    "the shared process runner": {"kernel/run.py"},
+    "the lab": {f"testbed/{name}.py" for name in ("certificate", "launch", "process", "topology")}
+    | {"lab/evidence.py", "lab/steps.py", "kernel/netns.py"},
+    "the shared process runner": {"kernel/process/run.py"},
 }
 """If you add a module here, also add a test that no text from a namespace reaches the programs it starts."""
 
@@ -47,7 +52,7 @@ CANARY = "zqx"
 
 def starts_programs(path: Path) -> bool:
     for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.ImportFrom) and node.module == "meshnet.kernel.run":
+        if isinstance(node, ast.ImportFrom) and node.module == "meshnet.kernel.process.run":
             if {alias.name for alias in node.names} & {"run", "start"}:
                 return True
         elif (isinstance(node, ast.Import) and any(alias.name == "subprocess" for alias in node.names)) or (

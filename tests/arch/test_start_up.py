@@ -47,4 +47,4 @@ def test_plugin(name, tmp_path):
     for command in ("VERSION", "ADD", "CHECK", "DEL"):
         env = {"CNI_COMMAND": command, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0"}
         env["CNI_NETNS"] = f"/run/netns/{name}"
-        assert not imported_packages("meshnet.cni.entry", env=env, input=json.dumps(config)) & HEAVY
+        assert not imported_packages("meshnet.cni.plugin.entry", env=env, input=json.dumps(config)) & HEAVY

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
-from meshnet.cni.manifests import ClusterOptions, install_manifests
+from meshnet.cni.install.manifests import ClusterOptions, install_manifests
 from tests.prerequisites import needs
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ MESHNET_CNI = (
     "-S",
     "-c",
     "import gc, sys; gc.disable(); sys.path += filter(None, [sys.argv.pop(1)]); "
-    "from meshnet.cni.entry import run; run()",
+    "from meshnet.cni.plugin.entry import run; run()",
     str(ROOT),
 )
 SYSTEM_PLUGIN_VERSION = "1.0.0"

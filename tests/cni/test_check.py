@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.locks import NamespaceLock
+from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model.names import ROUTE_LOCALNET
 from tests.cni.conftest import netns_path
 from tests.cni.runner import PluginError, call, run_plugin

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import entry
-from meshnet.cni.limits import MAX_MEMORY_BYTES
+from meshnet.cni.plugin import entry
+from meshnet.cni.plugin.limits import MAX_MEMORY_BYTES
 from tests.cni.api import injected_pod
 from tests.cni.conftest import netns_path
 from tests.cni.deadlines import NEVER, expire_while_waiting
@@ -165,10 +165,10 @@ def test_unresponsive_name_server_times_out(tmp_path: Path) -> None:
     program = (
         "import signal, socket\n"
         "from meshnet.cni.kubernetes import Credentials, Api\n"
-        "from meshnet.cni.limits import Deadline\n"
+        "from meshnet.cni.plugin.limits import Deadline\n"
         "from meshnet.model.errors import CniError\n"
         "server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); server.bind(('127.0.0.1', 53))\n"
-        "from meshnet.kernel.run import ChildProcess\n"
+        "from meshnet.kernel.process.run import ChildProcess\n"
         "wait = ChildProcess._wait_for_exit\n"
         "def expire_after_query(process, seconds):\n"
         "    ChildProcess._wait_for_exit = wait; server.recv(512); signal.raise_signal(signal.SIGALRM)\n"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnet.cni.traffic import treats_traffic_differently
+from meshnet.cni.plugin.traffic import treats_traffic_differently
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects.istio_annotations import spec_from_pod

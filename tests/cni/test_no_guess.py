@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from meshnet.cni.repair import POLICIES
+from meshnet.cni.agent.repair import POLICIES
 from meshnet.model.errors import UsageError
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects.istio_annotations import spec_from_pod

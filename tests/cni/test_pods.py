@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.manifests import NAME as PLUGIN
+from meshnet.cni.install.manifests import NAME as PLUGIN
 from tests.cni.api import TOKEN, FakeApi, injected_pod, rbac_rules
 from tests.cni.conftest import netns_path
 from tests.cni.runner import PluginError, call, parse_reply, run_plugin

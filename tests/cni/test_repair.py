@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.manifests import AGENT_ACCOUNT
-from meshnet.cni.repair import UNCAPTURED_LABEL
+from meshnet.cni.agent.repair import UNCAPTURED_LABEL
+from meshnet.cni.install.manifests import AGENT_ACCOUNT
 from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.netns import namespace_ref, open_namespace
 from tests.cni.api import TOKEN, FakeApi, injected_pod, rbac_rules

@@ -32,7 +32,7 @@ from meshnet.model.host import (
 )
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.packet import ACK, RST, SYN
 from meshnet.simulate.walk import Pod
 from tests.netns import frames, landing, randomrules

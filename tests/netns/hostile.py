@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING
 
-from meshnet.kernel import netlink
-from meshnet.kernel.netlink import ACK, NETFILTER, REQUEST, ROUTE, Netlink, attribute, message
+from meshnet.kernel.netlink import client as netlink
+from meshnet.kernel.netlink.client import ACK, NETFILTER, REQUEST, ROUTE, Netlink, attribute, message
 from tests.netns import foreign
 from tests.netns.snapshot import run
 

@@ -6,8 +6,8 @@ import os
 import signal
 from typing import TYPE_CHECKING
 
-from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netns import namespace_ref
+from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tasks import Task
+    from meshnet.kernel.process.tasks import Task
     from meshnet.model.plan import Step
     from meshnet.reconciler.host import KernelAccess
 

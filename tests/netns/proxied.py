@@ -17,7 +17,7 @@ from tests.sweep import fresh_name
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from meshnet.lab.process import Child
+    from meshnet.testbed.process import Child
 
 CLIENT = {4: "10.244.9.20", 6: "fd00:9::20"}
 POD = {4: "10.244.9.10", 6: "fd00:9::10"}

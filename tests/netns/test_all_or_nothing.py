@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from meshnet.kernel.netns import Namespace
-    from meshnet.kernel.tasks import Task
+    from meshnet.kernel.process.tasks import Task
     from meshnet.model.spec import Spec
 
     Action = Callable[[Session], Any]

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.render.iptables import format_rules
-from meshnet.rules import iptables, nft_ruleset
 from meshnet.rules.extensions.hashlimit import HashLimit
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Return
+from meshnet.rules.iptables import parse as iptables
+from meshnet.rules.nftables import nft_ruleset
 from tests.extensions import TARGETS
 from tests.netns.snapshot import run
 from tests.unit.rules.test_extensions import ROWS, required_matches

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import ipsets
+from meshnet.kernel.netfilter import ipsets
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import ToolError
 from meshnet.reconciler.session import Session

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import conntrack
+from meshnet.kernel.netlink import conntrack
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session

@@ -13,12 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.kernel import links, netns, xtables, xtables_legacy
-from meshnet.kernel.detect import choose_backend, inspect_iptables
-from meshnet.kernel.locks import NamespaceLock
-from meshnet.kernel.run import run
-from meshnet.kernel.xtables import Xtables, legacy_tables
-from meshnet.kernel.xtables_legacy import LegacyLibrary
+from meshnet.kernel import links, netns
+from meshnet.kernel.libiptc import xtables_legacy
+from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary
+from meshnet.kernel.netfilter import xtables
+from meshnet.kernel.netfilter.detect import choose_backend, inspect_iptables
+from meshnet.kernel.netfilter.xtables import Xtables, legacy_tables
+from meshnet.kernel.process.locks import NamespaceLock
+from meshnet.kernel.process.run import run
 from meshnet.model.errors import BusyError, NamespaceError, ToolError
 from tests.netns import vocabulary
 from tests.sections import sections
@@ -112,7 +114,7 @@ def test_lock_excludes_a_process_that_uses_another_path(namespace):
     program = (
         "import sys\n"
         "from meshnet.kernel import netns\n"
-        "from meshnet.kernel.locks import NamespaceLock\n"
+        "from meshnet.kernel.process.locks import NamespaceLock\n"
         "from meshnet.model.errors import BusyError\n"
         "try:\n"
         "    with netns.open_namespace(netns.namespace_ref(sys.argv[1])) as ns, NamespaceLock(ns, 0.1): print('in')\n"
@@ -304,7 +306,7 @@ def test_table_with_chains_hidden_from_iptables_save_is_kept(inside):
 
 
 def test_libiptc_crash_is_reported(inside):
-    from meshnet.kernel.xtables_legacy import start_in_child
+    from meshnet.kernel.libiptc.xtables_legacy import start_in_child
 
     with pytest.raises(ToolError, match="killed by signal 9"):
         start_in_child(lambda: str(os.kill(os.getpid(), 9))).finish()

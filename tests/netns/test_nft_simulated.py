@@ -14,7 +14,7 @@ from meshnet.model.value import replace
 from meshnet.reconciler.nft_observe import list_tables, normalise_table
 from meshnet.render import nftables
 from meshnet.render.nft_text import render_transaction
-from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
+from meshnet.rules.nftables.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.spec.load import load_text
 from tests.netns.commands import meshnet
 from tests.netns.pods import POD, REMOTE

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import nft
+from meshnet.kernel.netfilter import nft
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.render.nft_text import render_transaction
@@ -16,7 +16,7 @@ from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Accept
-from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
+from meshnet.rules.nftables.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.rules.program import Program, SpecChain, SpecRule
 from tests.netns.landing import connect_from
 from tests.netns.pods import POD, REMOTE

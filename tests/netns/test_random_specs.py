@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.kernel.xtables import Xtables
+from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.reconciler.apply import apply, pending_changes

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel import facts, links, netns, routes, rtnetlink
+from meshnet.kernel import facts, links, netns
+from meshnet.kernel.netlink import routes, rtnetlink
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import PolicyRule, Route, RoutingChange

@@ -8,7 +8,7 @@ import pytest
 
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from tests import conformance
 from tests.netns.snapshot import run
 from tests.saved import format_rule_set

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.kernel.xtables import Xtables
+from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import netns
-from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netns import namespace_ref
+from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model.errors import BusyError, PermissionMissing
 from meshnet.reconciler.session import Session
 from tests.netns import foreign
@@ -127,7 +127,7 @@ def test_lock_is_held_until_an_orphaned_restore_exits(namespace: Namespace, tmp_
     if pid == 0:
         try:
             with NamespaceLock(namespace, 1):
-                from meshnet.kernel.run import start
+                from meshnet.kernel.process.run import start
 
                 start(["cat", str(tmp_path / "fifo")])  # ends when the test has opened and closed the FIFO
                 os.write(write, b"x")
@@ -148,7 +148,7 @@ def test_lock_is_held_until_an_orphaned_restore_exits(namespace: Namespace, tmp_
 
 
 def test_running_child_does_not_keep_a_released_lock(namespace: Namespace) -> None:
-    from meshnet.kernel.run import start
+    from meshnet.kernel.process.run import start
 
     with NamespaceLock(namespace, 1):
         child = start(["sleep", "5"])

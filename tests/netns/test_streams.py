@@ -15,9 +15,9 @@ import threading
 
 import pytest
 
-from meshnet.lab.process import start_sidecar
 from meshnet.model.cidr import parse_cidr
 from meshnet.sidecar.config import Settings
+from meshnet.testbed.process import start_sidecar
 from tests.netns import conversations
 from tests.netns.conversations import KINDS, ORDERLY, UNTIL_END, generate, play
 from tests.netns.proxied import CLIENT, OUTSIDE, POD, rules
@@ -149,7 +149,9 @@ except TimeoutError:
 @pytest.mark.parametrize("reason", ["interrupted", "timed out"])
 def test_giving_up_resets_the_connection_and_says_so(host, reason):
     setting = "STALL_SECONDS = 0.2" if reason == "timed out" else "FIRST_NOTICE_SECONDS = 0"
-    start = f"import runpy, meshnet.sandbox.drain as d; d.{setting}; runpy.run_module('meshnet', {{}}, '__main__')"
+    start = (
+        f"import runpy, meshnet.sandbox.gateway.drain as d; d.{setting}; runpy.run_module('meshnet', {{}}, '__main__')"
+    )
     host.program = (PYTHON, "-c", start)
     with listen(host.namespace, 9000) as listener, host.start("run", PYTHON, "-c", FILL_AND_EXIT) as process:
         server = listener.accept()[0]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel.xtables import nft_module_problem
+from meshnet.kernel.netfilter.xtables import nft_module_problem
 from tests.netns.commands import WITHOUT_IPTABLES, meshnet, meshnet_init
 from tests.netns.snapshot import run, snapshot
 

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import detect, links
-from meshnet.kernel import run as processes
+from meshnet.kernel import links
+from meshnet.kernel.netfilter import detect
 from meshnet.kernel.netns import Namespace, NamespaceRef
+from meshnet.kernel.process import run as processes
 from meshnet.model.errors import ToolError, UnsupportedError
 from meshnet.model.plan import Step
 from meshnet.model.spec import Spec
@@ -17,7 +18,7 @@ from meshnet.reconciler.session import Session
 from tests.netns.snapshot import snapshot
 
 if TYPE_CHECKING:
-    from meshnet.kernel.tasks import Task
+    from meshnet.kernel.process.tasks import Task
 
 AUTO, ONLY4, BOTH = Spec(), Spec(families=(4,)), Spec(families=(4, 6))
 

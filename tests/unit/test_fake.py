@@ -27,8 +27,8 @@ def test_legacy_tables_cannot_be_deleted():
 
 
 def test_fake_has_the_same_methods_as_the_real_backends():
-    from meshnet.kernel.xtables import Xtables
-    from meshnet.kernel.xtables_legacy import LegacyLibrary
+    from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary
+    from meshnet.kernel.netfilter.xtables import Xtables
 
     for backend_class in (FakeXtables, Xtables, LegacyLibrary):
         assert all(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshnet.model.nft import SetType
     from meshnet.model.ranges import Ranges
     from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
     Side = Literal["source", "destination"]

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
     from meshnet.rules.parsing import Option
     from meshnet.rules.ruleset import Rule

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
     from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
     InterfaceDirection = Literal["in", "out"]
@@ -103,7 +103,7 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
 
 def _parse_name(token: str) -> str:
     """Parse an interface name, converting an nft wildcard (``eth*``) to the iptables form (``eth+``)."""
-    from meshnet.rules.nft_tokens import parse_interface_name
+    from meshnet.rules.nftables.nft_tokens import parse_interface_name
 
     name = token.strip('"')
     if len(name) > 1 and name.endswith("*"):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
     from meshnet.rules.parsing import Option
 
@@ -115,7 +115,7 @@ def format_nft_mark_update(field: str, number: int, mask: int) -> str:
 
 def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]:
     """Parse a mark comparison such as ``& 0xff != 0x1`` into ``(numbers, mask, negated)``."""
-    from meshnet.rules.nft_tokens import BIT_OPERATORS
+    from meshnet.rules.nftables.nft_tokens import BIT_OPERATORS
 
     mask = FULL_MASK
     if BIT_OPERATORS.get(tokens.peek()) == "&":
@@ -157,7 +157,7 @@ def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
     The new mark is ``(source mark & keep_mask) ^ xor_bits``. ``source`` is "meta" for the packet mark, "ct" for the
     connection mark, or "" for a constant.
     """
-    from meshnet.rules.nft_tokens import BIT_OPERATORS
+    from meshnet.rules.nftables.nft_tokens import BIT_OPERATORS
 
     keep_mask = 0
     xor_bits = 0

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.model.ports import PortRange
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import Action, NftContext, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
 
     Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
 
@@ -169,7 +169,7 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
 
 def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
     """Parse ``[ip|ip6] to [ADDRESS][:PORTS]`` into ``(address, port range)``. Omitted parts are None."""
-    from meshnet.rules.nft_tokens import parse_element
+    from meshnet.rules.nftables.nft_tokens import parse_element
 
     families: dict[str, Family] = {"ip": 4, "ip6": 6}
     family = families.get(tokens.peek())

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshnet.model.ports import PortRange
     from meshnet.model.ranges import Ranges
     from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
     Side = Literal["source", "destination", "either"]

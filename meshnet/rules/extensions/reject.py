@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.model.cidr import Family
     from meshnet.rules.match import Action, NftContext, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
 
 RESET, PORT_UNREACHABLE, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
 

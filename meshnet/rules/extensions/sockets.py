@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from meshnet.model.cidr import Family
     from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
     from meshnet.rules.parsing import Option
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.parsing import Option
 
 TCP_FLAGS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32}

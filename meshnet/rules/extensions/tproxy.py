@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.match import Action, NftContext, Simulator
-    from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import node as node_module
-from meshnet.cni import watcher
+from meshnet.cni.agent import watcher
+from meshnet.cni.install import node as node_module
+from meshnet.cni.install.manifests import AGENT_ACCOUNT
 from meshnet.cni.kubernetes import Credentials
-from meshnet.cni.manifests import AGENT_ACCOUNT
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
 from tests.unit.cli.commands import parse_json
 from tests.unit.cni.nodes import CONFLIST, Node
@@ -29,7 +29,7 @@ def node(tmp_path: Path) -> Node:
 
 @pytest.fixture
 def on_node(run_cli: Any, node: Node, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[int, str, str]]:
-    monkeypatch.setattr("meshnet.cni.installer.RUNTIME_RELOAD_SECONDS", 0)  # no runtime reads these networks
+    monkeypatch.setattr("meshnet.cni.install.installer.RUNTIME_RELOAD_SECONDS", 0)  # no runtime reads these networks
 
     def run(verb: str, *args: str) -> tuple[int, str, str]:
         result: tuple[int, str, str] = run_cli("cni", verb, "--root", str(node.root), *args)
@@ -189,7 +189,7 @@ def test_plugin_uses_a_separate_service_account(
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
     monkeypatch.setattr(watcher, "in_cluster_account_dir", lambda: Credentials(api.url, token=TOKEN))
     monkeypatch.setattr(watcher.DaemonSetWatch, "start", lambda _: None)
-    monkeypatch.setattr("meshnet.cni.plugin_account.SERVICE_ACCOUNT_DIR", str(tmp_path))
+    monkeypatch.setattr("meshnet.cni.agent.plugin_account.SERVICE_ACCOUNT_DIR", str(tmp_path))
     monkeypatch.setattr(watcher.TaintRemover, "remove_if_ready", lambda _: os.kill(os.getpid(), signal.SIGTERM))
     before = signal.getsignal(signal.SIGTERM)
     try:

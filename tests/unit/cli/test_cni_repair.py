@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import repair as repair_module
-from meshnet.cni.node import installed_config
-from meshnet.cni.repair import PodReport
+from meshnet.cni.agent import repair as repair_module
+from meshnet.cni.agent.repair import PodReport
+from meshnet.cni.install.node import installed_config
 from meshnet.model.errors import CniError, ToolError
 from tests.unit.cli.commands import parse_json
 from tests.unit.cni.nodes import CONFLIST, Node

@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.lab import access, demo, servers
+from meshnet.lab import demo
 from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, DemoResult, SetupResult
 from meshnet.model.spec import Inbound
 from meshnet.model.value import replace
+from meshnet.testbed import access, servers
 from tests.unit.cli.commands import parse_json
 
 if TYPE_CHECKING:

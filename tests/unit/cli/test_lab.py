@@ -10,8 +10,9 @@ import pytest
 import meshnet
 from meshnet.kernel import netns
 from meshnet.kernel.netns import namespace_ref
-from meshnet.lab import catalog, keeper, runner, servers
+from meshnet.lab import catalog, keeper, runner
 from meshnet.model.errors import NamespaceError
+from meshnet.testbed import servers
 from tests.unit.cli.commands import HEAD, parse_json
 from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.lab.runs import record, scenario, scenario_result

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshnet.sandbox import run as run_module
-from meshnet.sandbox.rules import sandbox_spec
+from meshnet.sandbox.launch.rules import sandbox_spec
 from meshnet.sandbox.run import RunOptions
 from meshnet.spec.load import load_text
 

@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import installer, traffic
+from meshnet.cni.install import installer
+from meshnet.cni.plugin import traffic
 from tests.cni.api import FakeApi, injected_pod
 
 if TYPE_CHECKING:

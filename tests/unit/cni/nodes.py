@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from meshnet.cni.installer import DesiredState, Installer
-from meshnet.cni.paths import NodePaths
+from meshnet.cni.install.installer import DesiredState, Installer
+from meshnet.cni.install.paths import NodePaths
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
-from meshnet.cni.agents import LEADER_FILE, Agent, is_agent_running
+from meshnet.cni.install.agents import LEADER_FILE, Agent, is_agent_running
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,9 @@ def test_newest_agent_leads_until_it_resigns(tmp_path: Path) -> None:
 
 
 def test_an_agent_that_was_killed_is_not_running(tmp_path: Path) -> None:
-    code = "import sys; from meshnet.cni.agents import Agent; Agent(sys.argv[1]).try_to_lead(); print(); input()"
+    code = (
+        "import sys; from meshnet.cni.install.agents import Agent; Agent(sys.argv[1]).try_to_lead(); print(); input()"
+    )
     argv = (sys.executable, "-c", code, str(tmp_path))
     old = Agent(str(tmp_path))
     assert old.try_to_lead()

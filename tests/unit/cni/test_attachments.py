@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.model.errors import CniError
 from meshnet.model.value import replace
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import child
-from meshnet.cni.child import run_in_child
-from meshnet.cni.limits import Deadline
+from meshnet.cni.plugin import child
+from meshnet.cni.plugin.child import run_in_child
+from meshnet.cni.plugin.limits import Deadline
 from meshnet.model.errors import CniError, ToolError
 from tests.cni.deadlines import NEVER, expire
 

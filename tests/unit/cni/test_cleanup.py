@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import cleanup
-from meshnet.cni.attachments import Attachment, AttachmentStore
-from meshnet.cni.config import parse_config
-from meshnet.cni.log import Logger
+from meshnet.cni.plugin import cleanup
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.config import parse_config
+from meshnet.cni.plugin.log import Logger
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.unit.cni.pods import FakePod, Pods
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import daemon_set
-from meshnet.cni.daemon_set import DaemonSetWatch
+from meshnet.cni.agent import daemon_set
+from meshnet.cni.agent.daemon_set import DaemonSetWatch
 from meshnet.model.errors import ApiError
 
 if TYPE_CHECKING:

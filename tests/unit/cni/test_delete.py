@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import cleanup
-from meshnet.cni import config as config_module
-from meshnet.cni import delete as module
-from meshnet.cni.attachments import Attachment, AttachmentStore
-from meshnet.cni.delete import delete
-from meshnet.cni.log import Logger
-from meshnet.kernel.run import run
+from meshnet.cni.plugin import cleanup
+from meshnet.cni.plugin import config as config_module
+from meshnet.cni.plugin import delete as module
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.delete import delete
+from meshnet.cni.plugin.log import Logger
+from meshnet.kernel.process.run import run
 from meshnet.model.errors import CniError, HostNamespaceError, ToolError
 from tests.cni.deadlines import NEVER, expire, expire_while_waiting
 from tests.unit.cni.pods import Pods

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import entry, verbs
-from meshnet.cni.entry import handle_request, read_input
-from meshnet.cni.limits import Deadline
-from meshnet.kernel.run import run
+from meshnet.cni.plugin import entry, verbs
+from meshnet.cni.plugin.entry import handle_request, read_input
+from meshnet.cni.plugin.limits import Deadline
+from meshnet.kernel.process.run import run
 from meshnet.model.errors import BusyError, CniError, NamespaceError, ToolError
 from tests.cni.deadlines import NEVER, expire_while_waiting
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.cni.errors import to_cni_error
+from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.model.errors import (
     BusyError,
     CniError,

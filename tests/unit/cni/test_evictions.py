@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.evictions import COOLDOWN_SECONDS, Evictor
+from meshnet.cni.agent.evictions import COOLDOWN_SECONDS, Evictor
 from tests.cni.api import injected_pod
 
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import id_map
-from meshnet.cni.id_map import require_mapped_uids_and_gids
+from meshnet.cni.plugin import id_map
+from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
 from meshnet.model.errors import UnsupportedError
 from tests.unit.spec.helpers import load_spec
 

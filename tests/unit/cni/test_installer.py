@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni import installer as module
-from meshnet.cni import node_files
-from meshnet.cni.agents import Agent
-from meshnet.cni.installer import BACKUP_SUFFIX
+from meshnet.cni.install import installer as module
+from meshnet.cni.install import node_files
+from meshnet.cni.install.agents import Agent
+from meshnet.cni.install.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
 from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from meshnet.cni.kubernetes import Api, Credentials, _split_host_port, read_kubeconfig
-from meshnet.cni.limits import Deadline
+from meshnet.cni.plugin.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
 from tests.cni.api import TOKEN, FakeApi, injected_pod, self_signed_certificate
 from tests.cni.deadlines import NEVER, expire_after_attempts

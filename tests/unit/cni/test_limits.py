@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni.limits import Deadline, extend_deadline
+from meshnet.cni.plugin.limits import Deadline, extend_deadline
 from meshnet.model.errors import CniError
 from tests.cni.deadlines import NEVER, expire
 
@@ -94,7 +94,7 @@ def test_deadline_can_be_extended() -> None:
     ],
 )
 def test_memory_is_limited(code: str, problem: str) -> None:
-    program = f"from meshnet.cni.limits import limit_memory; limit_memory(); {code}"
+    program = f"from meshnet.cni.plugin.limits import limit_memory; limit_memory(); {code}"
     process = subprocess.run(
         (sys.executable, "-c", program),
         capture_output=True,

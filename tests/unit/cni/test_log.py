@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.cni import log as module
-from meshnet.cni.log import Logger
+from meshnet.cni.plugin import log as module
+from meshnet.cni.plugin.log import Logger
 
 
 def test_lines_go_to_standard_error_and_to_the_file(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

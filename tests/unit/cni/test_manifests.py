@@ -12,7 +12,8 @@ from click.testing import CliRunner
 
 from meshnet import __version__
 from meshnet.cli.main import meshnet
-from meshnet.cni.manifests import (
+from meshnet.cni.agent.repair import POLICIES
+from meshnet.cni.install.manifests import (
     AGENT_ACCOUNT,
     NAME,
     ClusterOptions,
@@ -20,8 +21,7 @@ from meshnet.cni.manifests import (
     install_manifests,
     uninstall_manifests,
 )
-from meshnet.cni.paths import PROFILES
-from meshnet.cni.repair import POLICIES
+from meshnet.cni.install.paths import PROFILES
 from tests.cni.api import rbac_rules
 
 RELEASE = "1.31"

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni.metrics import format_metrics, write_atomically
-from meshnet.cni.repair import PodReport
+from meshnet.cni.agent.metrics import format_metrics, write_atomically
+from meshnet.cni.agent.repair import PodReport
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.networks import choose_target_network, count_dependent_containers, find_network, list_networks
-from meshnet.cni.paths import PROFILES, NodePaths
+from meshnet.cni.install.networks import choose_target_network, count_dependent_containers, find_network, list_networks
+from meshnet.cni.install.paths import PROFILES, NodePaths
 from meshnet.model.errors import NotReady
 
 CONF_DIR = "/etc/cni/net.d"

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from meshnet.cni.install.node import credentials_path, installed_config, parse_entry, parse_spec_fields, why_not_ready
 from meshnet.cni.kubernetes import Credentials, load_credentials
-from meshnet.cni.node import credentials_path, installed_config, parse_entry, parse_spec_fields, why_not_ready
-from meshnet.kernel.run import CommandResult
+from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import CniError, MissingToolError, SpecError, ToolError
 from tests.unit.cni.nodes import CONFLIST, Node
 
@@ -134,7 +134,7 @@ class Plugin:
 @pytest.fixture
 def plugin(monkeypatch: pytest.MonkeyPatch) -> Plugin:
     fake = Plugin()
-    monkeypatch.setattr("meshnet.cni.node.run", fake)
+    monkeypatch.setattr("meshnet.cni.install.node.run", fake)
     return fake
 
 

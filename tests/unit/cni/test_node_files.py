@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.cni import node_files
-from meshnet.cni.node_files import (
+from meshnet.cni.install import node_files
+from meshnet.cni.install.node_files import (
     CopyPlugin,
     Remove,
     Rename,

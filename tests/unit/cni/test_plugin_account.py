@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from meshnet.cni.agent.plugin_account import RENEWAL_SECONDS, RETRY_SECONDS, TOKEN_LIFETIME_SECONDS, PluginAccount
+from meshnet.cni.install.manifests import AGENT_ACCOUNT
 from meshnet.cni.kubernetes import Api, Credentials
-from meshnet.cni.manifests import AGENT_ACCOUNT
-from meshnet.cni.plugin_account import RENEWAL_SECONDS, RETRY_SECONDS, TOKEN_LIFETIME_SECONDS, PluginAccount
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
 
 
@@ -39,7 +39,7 @@ def test_a_token_is_renewed_every_hour(api: FakeApi) -> None:
 
 def test_short_lived_token_is_renewed_at_half_its_lifetime(api: FakeApi, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = Agent(api)
-    monkeypatch.setattr("meshnet.cni.plugin_account.TOKEN_LIFETIME_SECONDS", 600)
+    monkeypatch.setattr("meshnet.cni.agent.plugin_account.TOKEN_LIFETIME_SECONDS", 600)
     assert TOKEN_LIFETIME_SECONDS > 2 * RENEWAL_SECONDS
     assert (agent.token(0), agent.token(299), agent.token(300)) == (*["meshnet-cni-1"] * 2, "meshnet-cni-2")
 

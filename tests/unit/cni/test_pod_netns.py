@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import pod_netns as module
-from meshnet.cni.pod_netns import open_pod_netns, run_in_netns
+from meshnet.cni.plugin import pod_netns as module
+from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
 from meshnet.kernel.netns import CURRENT_NAMESPACE_PATH, NamespaceRef, open_namespace
 from meshnet.model.errors import (
     BusyError,

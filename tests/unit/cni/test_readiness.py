@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import readiness
-from meshnet.cni.config import parse_config
-from meshnet.cni.log import Logger
-from meshnet.cni.readiness import find_readiness_problems
+from meshnet.cni.plugin import readiness
+from meshnet.cni.plugin.config import parse_config
+from meshnet.cni.plugin.log import Logger
+from meshnet.cni.plugin.readiness import find_readiness_problems
 from meshnet.model.errors import CniError, PermissionMissing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from meshnet.cni.config import Config
+    from meshnet.cni.plugin.config import Config
     from meshnet.model.spec import Spec
 
 PER_POD_SETTINGS = {"capabilities": {"io.kubernetes.cri.pod-annotations": True}}

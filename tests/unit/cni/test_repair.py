@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni import repair as module
-from meshnet.cni.config import parse_config
-from meshnet.cni.repair import POLICIES, UNCAPTURED_LABEL, repair
+from meshnet.cni.agent import repair as module
+from meshnet.cni.agent.repair import POLICIES, UNCAPTURED_LABEL, repair
+from meshnet.cni.plugin.config import parse_config
 from meshnet.cni.sandboxes import Sandbox
 from meshnet.model.errors import CniError
 from tests.cni.api import injected_pod

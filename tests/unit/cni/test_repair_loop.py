@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshnet.cni.repair import PodReport
-from meshnet.cni.repair_loop import RepairLoop
+from meshnet.cni.agent.repair import PodReport
+from meshnet.cni.agent.repair_loop import RepairLoop
 from meshnet.model.errors import CniError, ToolError
 
 HEALTHY = [PodReport("shop", "a", "captured")]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from meshnet.cni import sandboxes as module
-from meshnet.cni.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.sandboxes import RESULT_CACHE_DIR, Sandbox, SandboxIndex
 from meshnet.model.errors import CniError, NamespaceError
 

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import selection
-from meshnet.cni.config import ANNOTATIONS_CAPABILITY, parse_config
-from meshnet.cni.protocol import Request
-from meshnet.cni.selection import decide, decide_from_manifest, load_configured_spec
+from meshnet.cni.plugin import selection
+from meshnet.cni.plugin.config import ANNOTATIONS_CAPABILITY, parse_config
+from meshnet.cni.plugin.protocol import Request
+from meshnet.cni.plugin.selection import decide, decide_from_manifest, load_configured_spec
 from meshnet.model.errors import CniError
 from tests.cni.api import FakeApi, injected_pod
 from tests.cni.deadlines import NEVER, expire_after_attempts
 
 if TYPE_CHECKING:
-    from meshnet.cni.config import Config
-    from meshnet.cni.selection import Decision
+    from meshnet.cni.plugin.config import Config
+    from meshnet.cni.plugin.selection import Decision
     from meshnet.model.spec import Spec
 
 WEB = {"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": "web", "K8S_POD_UID": "uid-web"}

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import verbs
-from meshnet.cni.attachments import AttachmentStore
-from meshnet.cni.config import parse_config
-from meshnet.cni.log import Logger
-from meshnet.cni.protocol import Request
-from meshnet.cni.verbs import HANDLERS
+from meshnet.cni.plugin import verbs
+from meshnet.cni.plugin.attachments import AttachmentStore
+from meshnet.cni.plugin.config import parse_config
+from meshnet.cni.plugin.log import Logger
+from meshnet.cni.plugin.protocol import Request
+from meshnet.cni.plugin.verbs import HANDLERS
 from meshnet.model.errors import BusyError, CniError, ToolError
 from tests.unit.cni.pods import FakePod, FakeSession, Pods
 
@@ -195,8 +195,8 @@ def test_check_of_a_namespace_that_is_gone(plugin: Plugin, pod: FakePod, pods: P
 
 
 def test_failed_status_returns_code_50_and_all_problems(plugin: Plugin, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnet.cni.readiness.find_readiness_problems", lambda *_: ["no ip", "no table"])
+    monkeypatch.setattr("meshnet.cni.plugin.readiness.find_readiness_problems", lambda *_: ["no ip", "no table"])
     error = plugin.expect_error("STATUS", "", "")
     assert (error.code, error.detail) == (50, "no ip\nno table")
-    monkeypatch.setattr("meshnet.cni.readiness.find_readiness_problems", lambda *_: [])
+    monkeypatch.setattr("meshnet.cni.plugin.readiness.find_readiness_problems", lambda *_: [])
     assert plugin("STATUS", "", "") is None

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni import watcher
-from meshnet.cni.installer import Plan
-from meshnet.cni.watcher import TaintRemover, Watcher
+from meshnet.cni.agent import watcher
+from meshnet.cni.agent.watcher import TaintRemover, Watcher
+from meshnet.cni.install.installer import Plan
 from meshnet.model.errors import NotReady, ToolError
 from tests.unit.cni.nodes import CONFLIST, Node
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from meshnet.diagnosis.context import CheckContext
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from tests.unit.simulate.pods import host, number
 
 ORIGINAL_SOURCE_SIDECAR = SidecarBehaviour(uses_client_address=True, mark=0x539)

@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from meshnet.diagnosis.context import CheckContext
-from meshnet.rules.iptables import parse_iptables
-from meshnet.rules.nft_ruleset import parse_nftables as read_nft
+from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.nftables.nft_ruleset import parse_nftables as read_nft
 from tests.unit.simulate.pods import table
 
 TEXT = "*nat\n:A - [0:0]\n-A A -p tcp -m comment --comment x -j RETURN\n-A A -d {} -j DROP\nCOMMIT\n"

@@ -16,7 +16,7 @@ from meshnet.diagnosis.scenario import parse_cases
 from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.model.errors import SpecError
 from meshnet.model.value import replace
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.spec.load import load_text
 from tests import conformance
 from tests.combinations import sample

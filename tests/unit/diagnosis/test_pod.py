@@ -13,7 +13,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.host import Address
 from meshnet.model.marks import Mark
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD
 from tests.unit.simulate.pods import table

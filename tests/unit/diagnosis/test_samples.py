@@ -5,7 +5,7 @@ import pytest
 from meshnet.diagnosis.context import CheckContext
 from meshnet.diagnosis.samples import TUNNEL_PORT, simulate_connections, simulate_sidecar_packets
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from tests.unit.diagnosis.contexts import PLAIN_SIDECAR, context
 from tests.unit.simulate.pods import host, link, number, table
 

@@ -8,7 +8,7 @@ from meshnet.diagnosis.scenario import parse_cases, predict
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.marks import Mark
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from tests import conformance
 
 PROXY = {

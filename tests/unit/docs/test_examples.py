@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from meshnet.cli import init
 from meshnet.cli.main import meshnet
-from meshnet.cni import conflist
-from meshnet.cni.config import parse_config
+from meshnet.cni.install import conflist
+from meshnet.cni.plugin.config import parse_config
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.facts import Facts
 from meshnet.render.plan import render

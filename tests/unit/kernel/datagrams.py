@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING
 
-from meshnet.kernel import netlink
+from meshnet.kernel.netlink import client as netlink
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.kernel import nft, nft_table
-from meshnet.kernel.tasks import deferred_task
+from meshnet.kernel.netfilter import nft, nft_table
+from meshnet.kernel.process.tasks import deferred_task
 
 if TYPE_CHECKING:
     import pytest

@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-from meshnet.kernel import run, tasks
+from meshnet.kernel.process import run, tasks
 
 
 def fork():

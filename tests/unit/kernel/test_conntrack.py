@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from meshnet.kernel import conntrack
-from meshnet.kernel.netlink import ERROR
+from meshnet.kernel.netlink import conntrack
+from meshnet.kernel.netlink.client import ERROR
 from meshnet.model.errors import PermissionMissing, ToolError
 from tests.unit.kernel.datagrams import dump_replies, error_reply, fake_netlink, reply
 

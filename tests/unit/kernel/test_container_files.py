@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.kernel.container_files import MAX_PATH_COMPONENTS, read_file
+from meshnet.kernel.process.container_files import MAX_PATH_COMPONENTS, read_file
 
 SERVERS = b"nameserver 10.96.0.10\n"
 

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import detect
-from meshnet.kernel.detect import FamilyState, VariantState
-from meshnet.kernel.run import CommandResult
+from meshnet.kernel.netfilter import detect
+from meshnet.kernel.netfilter.detect import FamilyState, VariantState
+from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import EXIT_UNAVAILABLE, ToolError, UnsupportedError
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from meshnet.kernel import ipsets
-from meshnet.kernel.run import CommandResult
+from meshnet.kernel.netfilter import ipsets
+from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import PermissionMissing, ToolError
 from meshnet.model.plan import SetText
 from tests.unit.kernel.datagrams import dump_replies, error_reply, fake_netlink

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.kernel.legacy_child import numbered_lines
+from meshnet.kernel.libiptc.legacy_child import numbered_lines
 
 
 def test_numbered_lines_skips_comments_and_blank_lines():

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel import legacy_entry
-from meshnet.kernel.legacy_entry import RuleHeader
+from meshnet.kernel.libiptc import legacy_entry
+from meshnet.kernel.libiptc.legacy_entry import RuleHeader
 from meshnet.model.errors import ToolError
 
 

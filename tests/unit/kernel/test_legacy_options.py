@@ -6,7 +6,7 @@ import ctypes
 
 import pytest
 
-from meshnet.kernel.legacy_options import option_entries, patch_option_lookup
+from meshnet.kernel.libiptc.legacy_options import option_entries, patch_option_lookup
 
 
 class Entry(ctypes.Structure):

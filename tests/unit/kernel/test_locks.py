@@ -8,9 +8,9 @@ import threading
 
 import pytest
 
-from meshnet.kernel import locks
-from meshnet.kernel.locks import NamespaceLock
 from meshnet.kernel.netns import namespace_ref, open_namespace
+from meshnet.kernel.process import locks
+from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model.errors import BusyError, ToolError
 
 

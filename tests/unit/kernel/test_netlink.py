@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.kernel import netlink
-from meshnet.kernel.netlink import Netlink, attribute, message, parse_attributes, parse_messages
+from meshnet.kernel.netlink import client as netlink
+from meshnet.kernel.netlink.client import Netlink, attribute, message, parse_attributes, parse_messages
 from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel import nft
-from meshnet.kernel.nft import parse_version
+from meshnet.kernel.netfilter import nft
+from meshnet.kernel.netfilter.nft import parse_version
 
 
 @pytest.mark.parametrize(

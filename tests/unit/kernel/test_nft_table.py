@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
-from meshnet.kernel import nft_table
-from meshnet.kernel.netlink import ERROR, attribute, text_attribute
+from meshnet.kernel.netfilter import nft_table
+from meshnet.kernel.netlink.client import ERROR, attribute, text_attribute
 from meshnet.model.errors import PermissionMissing, ToolError
 from tests.unit.kernel.datagrams import done, dump_replies, error_reply, fake_netlink, reply
 from tests.unit.kernel.tables import TABLE

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.kernel import links, netns
-from meshnet.kernel.netlink import ROUTE, Netlink
+from meshnet.kernel.netlink.client import ROUTE, Netlink
 from meshnet.kernel.node import with_node_addresses, with_this_machine_as_node
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import NODE_VARIABLE, Facts

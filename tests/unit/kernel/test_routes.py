@@ -5,7 +5,8 @@ import struct
 
 import pytest
 
-from meshnet.kernel import netlink, routes
+from meshnet.kernel.netlink import client as netlink
+from meshnet.kernel.netlink import routes
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark

@@ -6,8 +6,9 @@ import errno
 
 import pytest
 
-from meshnet.kernel import netlink, rtnetlink
-from meshnet.kernel.rtnetlink import RoutingState
+from meshnet.kernel.netlink import client as netlink
+from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import Mark

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.kernel import run as runner
+from meshnet.kernel.process import run as runner
 from meshnet.model.errors import EXIT_UNAVAILABLE, MissingToolError, ToolError
 from tests.unit.kernel import interrupting
 
@@ -121,7 +121,7 @@ def test_only_sigint_and_sighup_stay_ignored_in_the_child():
     program = (
         "import signal\n"
         "for name in ('SIGINT', 'SIGHUP', 'SIGTERM'): signal.signal(getattr(signal, name), signal.SIG_IGN)\n"
-        "from meshnet.kernel.run import run\n"
+        "from meshnet.kernel.process.run import run\n"
         "print(run(['grep', 'SigIgn', '/proc/self/status']).out.split()[1])"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
@@ -132,7 +132,7 @@ def test_only_sigint_and_sighup_stay_ignored_in_the_child():
 def test_it_works_with_the_standard_streams_closed():
     program = (
         "import os; [os.close(n) for n in (0, 1, 2)]\n"
-        "from meshnet.kernel.run import run\n"
+        "from meshnet.kernel.process.run import run\n"
         "ran = run(['sh', '-c', 'cat; echo e >&2'], text='t')\n"
         "os._exit(7 if (ran.out, ran.err) == ('t', 'e\\n') else 1)"
     )
@@ -142,7 +142,7 @@ def test_it_works_with_the_standard_streams_closed():
 def test_ignored_sigchld_is_reported():
     program = (
         "import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
-        "from meshnet.kernel.run import run\n"
+        "from meshnet.kernel.process.run import run\n"
         "from meshnet.model.errors import ToolError\n"
         "try: run(['true'])\n"
         "except ToolError as error: print(error.message)"
@@ -155,7 +155,7 @@ def test_ctrl_c_kills_and_reaps_the_child(tmp_path):
     pid_file = tmp_path / "pid"
     program = (
         "import os, signal, sys\n"
-        "from meshnet.kernel.run import run\n"
+        "from meshnet.kernel.process.run import run\n"
         "signal.signal(signal.SIGINT, signal.default_int_handler)  # it is ignored under `make test &`\n"
         "try: run(['sh', '-c', \"trap '' INT; echo $$ > $0.new; mv $0.new $0; exec sleep 60\", sys.argv[1]])\n"
         "except KeyboardInterrupt:\n"

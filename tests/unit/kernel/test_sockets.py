@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import links, sockets
-from meshnet.kernel.sockets import SOCK_DIAG, ClientProcesses, listening_sockets
+from meshnet.kernel import links
+from meshnet.kernel.netlink import sockets
+from meshnet.kernel.netlink.sockets import SOCK_DIAG, ClientProcesses, listening_sockets
 from tests.scratch import scratch as scratch
 
 if TYPE_CHECKING:

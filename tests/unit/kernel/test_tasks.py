@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.run import CommandResult
-from meshnet.kernel.tasks import deferred_task, process_task, run_all, run_task, try_all
+from meshnet.kernel.process.run import CommandResult
+from meshnet.kernel.process.tasks import deferred_task, process_task, run_all, run_task, try_all
 from meshnet.model.errors import ToolError
 
 

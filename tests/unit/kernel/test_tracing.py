@@ -7,10 +7,10 @@ import struct
 
 import pytest
 
-from meshnet.kernel import tracing
-from meshnet.kernel.netlink import ERROR, attribute, message, text_attribute
-from meshnet.kernel.run import CommandResult
-from meshnet.kernel.tracing import LOG_PACKET, POLICY, RETURN, RULE, TRACE, Event, Tracer, parse_endpoints
+from meshnet.kernel.netfilter import tracing
+from meshnet.kernel.netfilter.tracing import LOG_PACKET, POLICY, RETURN, RULE, TRACE, Event, Tracer, parse_endpoints
+from meshnet.kernel.netlink.client import ERROR, attribute, message, text_attribute
+from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import ToolError
 from tests.unit.kernel.datagrams import done, error_reply, fake_netlink, reply
 

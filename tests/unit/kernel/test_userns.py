@@ -7,8 +7,8 @@ import os
 
 import pytest
 
-from meshnet.kernel import userns
 from meshnet.kernel.netns import NamespaceRef, open_namespace
+from meshnet.kernel.process import userns
 from meshnet.model.errors import NamespaceError, PermissionMissing
 
 

@@ -6,9 +6,9 @@ import os
 
 import pytest
 
-from meshnet.kernel import xtables
-from meshnet.kernel.run import CommandResult
-from meshnet.kernel.xtables import Xtables, legacy_tables, tool_name
+from meshnet.kernel.netfilter import xtables
+from meshnet.kernel.netfilter.xtables import Xtables, legacy_tables, tool_name
+from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import BusyError, ToolError
 
 
@@ -144,7 +144,7 @@ def test_ip_tables_is_loaded_if_needed(monkeypatch, status, problem):
 
 def test_without_modprobe_ip_tables_is_missing(monkeypatch):
     monkeypatch.setattr(xtables, "TABLE_LIST_FILES", {4: "no-such-file"})
-    monkeypatch.setattr("meshnet.kernel.run.find_program", lambda program: None)
+    monkeypatch.setattr("meshnet.kernel.process.run.find_program", lambda program: None)
     assert xtables.legacy_module_problem() == "kernel module ip_tables is missing"
 
 

@@ -8,8 +8,9 @@ import sys
 
 import pytest
 
-from meshnet.kernel import xtables, xtables_legacy
-from meshnet.kernel.xtables_legacy import LegacyLibrary, start_in_child
+from meshnet.kernel.libiptc import xtables_legacy
+from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary, start_in_child
+from meshnet.kernel.netfilter import xtables
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 
 

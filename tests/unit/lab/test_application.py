@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.lab.application import Server
 from meshnet.sidecar.listener import create_listener
+from meshnet.testbed.application import Server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

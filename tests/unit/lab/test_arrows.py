@@ -6,11 +6,11 @@ import struct
 from xml.etree import ElementTree
 
 from meshnet.lab.arrows import Arrow, SidecarTraits, build_arrows
-from meshnet.lab.capture import Frame
 from meshnet.lab.packets import ACK, PSH, RST, SYN, tcp_packet
-from meshnet.lab.picture import draw_sequence
-from meshnet.lab.topology import ADDRESSES
+from meshnet.lab.report.picture import draw_sequence
 from meshnet.lab.zookeeper import is_inbound_election_handshake
+from meshnet.testbed.capture import Frame
+from meshnet.testbed.topology import ADDRESSES
 
 CLIENT, POD = ADDRESSES["client"][4], ADDRESSES["pod"][4]
 TRAITS = SidecarTraits((1386, 1387))

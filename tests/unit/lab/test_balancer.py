@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, get_args
 import pytest
 
 from meshnet.lab.balancer import balancer_configuration
-from meshnet.lab.installed import haproxy_binary
 from meshnet.lab.scenario import Balancer
+from meshnet.testbed.installed import haproxy_binary
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from meshnet.lab.capture import (
+from meshnet.testbed.capture import (
     BUFFER_BYTES,
     PACKET_OUTGOING,
     SO_RCVBUFFORCE,

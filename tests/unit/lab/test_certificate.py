@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.lab.certificate import certificate, client_context, require_mutual_tls
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.envoy import DeclaredPort, EnvoyOptions, build_bootstrap
+from meshnet.testbed.certificate import certificate, client_context, require_mutual_tls
 
 if TYPE_CHECKING:
     from typing import Any

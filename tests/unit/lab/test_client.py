@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from meshnet.lab import client
-from meshnet.lab.client import (
+from meshnet.testbed import client
+from meshnet.testbed.client import (
     Endpoints,
     HttpConnection,
     _failure_outcome,
@@ -17,7 +17,7 @@ from meshnet.lab.client import (
     query_server_name,
     wait_until,
 )
-from meshnet.lab.resolver import build_reply
+from meshnet.testbed.resolver import build_reply
 
 
 class CurrentNamespace:

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from meshnet.kernel.run import CommandResult
+from meshnet.kernel.process.run import CommandResult
 from meshnet.lab import evidence
 from meshnet.lab.evidence import Snapshot, matched_rules, take_snapshot
 from meshnet.model.errors import MissingToolError

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.lab import installed
 from meshnet.model.errors import MissingToolError
+from meshnet.testbed import installed
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ import pytest
 
 from meshnet.lab.loader import bundled_scenarios, parse_scenario
 from meshnet.lab.scenario import Step, Variant
-from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.spec.check import find_conflicts
+from meshnet.testbed.topology import ADDRESSES
 
 STEPS = "steps: [{name: client, expect: client, through: inbound}]\n"
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.lab.loader import bundled_scenarios
-from meshnet.lab.outcomes import find_problem_and_fix, group_by_variant, rate
+from meshnet.lab.report.outcomes import find_problem_and_fix, group_by_variant, rate
 from meshnet.lab.runner import ScenarioResult
 from meshnet.lab.scenario import Step
 from tests.unit.lab.runs import record

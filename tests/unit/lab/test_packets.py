@@ -4,10 +4,10 @@ import struct
 
 import pytest
 
-from meshnet.lab.capture import Frame, write_pcap
-from meshnet.lab.client import build_dns_query, parse_txt_record
 from meshnet.lab.packets import ACK, RST, SYN, Segment, parse_frame, tcp_packet
-from meshnet.lab.resolver import build_reply
+from meshnet.testbed.capture import Frame, write_pcap
+from meshnet.testbed.client import build_dns_query, parse_txt_record
+from meshnet.testbed.resolver import build_reply
 
 ETHERNET_HEADER = {4: bytes(12) + b"\x08\x00", 6: bytes(12) + b"\x86\xdd"}
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from html.parser import HTMLParser
 
-from meshnet.lab.page import render_page
+from meshnet.lab.report.page import render_page
 from meshnet.model.value import replace
 from tests.unit.lab.test_outcomes import SCENARIOS, expected_result
 

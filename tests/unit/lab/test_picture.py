@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 import pytest
 
 from meshnet.lab.arrows import ARROWS_BEFORE_GAP, STEP
-from meshnet.lab.picture import LANE_X, draw_sequence
+from meshnet.lab.report.picture import LANE_X, draw_sequence
 
 SYN = {
     "kind": "SYN",

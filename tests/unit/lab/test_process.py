@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshnet.lab.process import start, start_application, start_sidecar
 from meshnet.model.errors import ToolError
 from meshnet.sidecar.config import Settings
+from meshnet.testbed.process import start, start_application, start_sidecar
 
 
 def python(text: str) -> list[str]:

@@ -8,9 +8,9 @@ from meshnet.lab import record as module
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.record import measure
 from meshnet.lab.scenario import ForeignRules, Step, Variant
-from meshnet.lab.servers import Counts
 from meshnet.model.errors import ToolError, UnsupportedError
 from meshnet.model.value import replace
+from meshnet.testbed.servers import Counts
 from tests.unit.lab.runs import scenario
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import json
 
-from meshnet.lab.report import differences, format_details, format_evidence, report_data, write_report
+from meshnet.lab.report.files import differences, format_details, format_evidence, report_data, write_report
 from tests.unit.lab.runs import record, scenario_result
 
 GOOD, BAD = record("nft ipv4"), record("nft ipv6", "127.0.0.6")

@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
-from meshnet.lab.client import build_dns_query, parse_txt_record
-from meshnet.lab.resolver import build_reply
+from meshnet.testbed.client import build_dns_query, parse_txt_record
+from meshnet.testbed.resolver import build_reply
 
 
 @pytest.mark.parametrize("name", ["dns-proxy", "resolver", "x" * 200])

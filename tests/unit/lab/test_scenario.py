@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from meshnet.lab.scenario import Application, ForeignRules, Scenario, Sidecar, Step, Variant
-from meshnet.lab.topology import ADDRESSES
 from meshnet.model.errors import InvalidValue
 from meshnet.model.spec import Spec
+from meshnet.testbed.topology import ADDRESSES
 
 REQUEST = Step("a request", "request", "client")
 

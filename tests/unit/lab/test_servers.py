@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.lab.installed import envoy_binary
-from meshnet.lab.servers import Counts, nginx_configuration
 from meshnet.model.errors import MissingToolError
+from meshnet.testbed.installed import envoy_binary
+from meshnet.testbed.servers import Counts, nginx_configuration
 
 
 def test_counts_since() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.tracing import Event
+from meshnet.kernel.netfilter.tracing import Event
 from meshnet.model.flow import Prediction
 from meshnet.model.sockets import ListeningSocket
 from meshnet.probe.flows import Probe
 from meshnet.probe.verify_traced import result_from_trace
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.spec.load import load_text
 from tests.unit.simulate.pods import inbound_flow, table
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.kernel.rtnetlink import RoutingState
-from meshnet.kernel.tasks import deferred_task
+from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.kernel.process.tasks import deferred_task
 from meshnet.model.errors import ToolError
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.reconciler.host import KernelAccess
@@ -14,8 +14,8 @@ from tests.fake import FakeXtables
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from meshnet.kernel.conntrack import Entry
-    from meshnet.kernel.tasks import Task
+    from meshnet.kernel.netlink.conntrack import Entry
+    from meshnet.kernel.process.tasks import Task
     from meshnet.model.cidr import Family
     from meshnet.model.plan import RoutingEntry, SetText, Step
     from meshnet.reconciler.nft_observe import ObservedTable

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.kernel import detect
-from meshnet.kernel.detect import FamilyState, VariantState
+from meshnet.kernel.netfilter import detect
+from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.reconciler.active_rules import ActiveRules, read_active_rules

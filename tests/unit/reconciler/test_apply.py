@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.conntrack import TCP, UDP, Entry
+from meshnet.kernel.netlink.conntrack import TCP, UDP, Entry
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import Plan
 from meshnet.reconciler.apply import apply, pending_changes

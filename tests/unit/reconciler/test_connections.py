@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.conntrack import TCP, UDP, Entry
+from meshnet.kernel.netlink.conntrack import TCP, UDP, Entry
 from meshnet.model.plan import ChainText, EntryText, Plan, TableText
 from meshnet.reconciler.connections import (
     _rewrite_rule_for_drain,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.conntrack import DESTINATION_TRANSLATED, TCP, UDP, Entry
+from meshnet.kernel.netlink.conntrack import DESTINATION_TRANSLATED, TCP, UDP, Entry
 from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.model.plan import ChainText, ChangeSet, Plan, Receipt, TableText
 from meshnet.reconciler import drain as module

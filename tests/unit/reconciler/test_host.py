@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.kernel.rtnetlink import RoutingState
+from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.names import NFT_TABLE_COMMENT, ROUTE_PROTOCOL
@@ -119,7 +119,8 @@ def test_foreign_routing_is_read_only_when_adopting(
 
 
 def test_each_step_goes_to_its_tool(monkeypatch: pytest.MonkeyPatch) -> None:
-    from meshnet.kernel import nft, routes
+    from meshnet.kernel.netfilter import nft
+    from meshnet.kernel.netlink import routes
 
     calls: list[object] = []
 

@@ -2,13 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.kernel.rtnetlink import RoutingState
+from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.model.value import replace
 from meshnet.reconciler.leftovers import find_istio_routing, find_istio_rules, istio_marks
-from meshnet.rules.saved import SavedTable, parse
+from meshnet.rules.iptables.saved import SavedTable, parse
 from tests.sections import with_counters
 
 MASK = "--nfmask 0xffffffff --ctmask 0xffffffff"

@@ -4,7 +4,7 @@ import pytest
 
 from meshnet.model.plan import EarlierRule, EntryText
 from meshnet.reconciler.managed_rules import find_managed_rules
-from meshnet.rules.saved import parse
+from meshnet.rules.iptables.saved import parse
 from tests.sections import with_counters
 
 KEY = ("iptables-nft", 4)

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshnet.kernel.rtnetlink import RoutingState
+from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LocalAddress, PolicyRule, Route

@@ -11,8 +11,8 @@ from meshnet.model.routing import LocalAddress, PolicyRule, Route
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render import iptables
 from meshnet.render.plan import render, routing_entries
+from meshnet.rules.iptables.saved import extract_comment
 from meshnet.rules.program import LoopbackAddress, Program
-from meshnet.rules.saved import extract_comment
 from tests.fake import FakeXtables
 from tests.strategies import specs
 

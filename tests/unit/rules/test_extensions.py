@@ -9,8 +9,8 @@ from meshnet.render.iptables import format_rules
 from meshnet.render.nftables import RuleContext, _TableRenderer
 from meshnet.rules.extensions.protocol import TCP, Protocol
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
-from meshnet.rules.iptables_rule import parse_rule
-from meshnet.rules.nft_rule import parse_rule as parse_nft_rule
+from meshnet.rules.iptables.iptables_rule import parse_rule
+from meshnet.rules.nftables.nft_rule import parse_rule as parse_nft_rule
 from meshnet.rules.program import Program, SpecRule
 from tests.extensions import ICMP, MATCHES, NEED_TCP, TARGETS
 

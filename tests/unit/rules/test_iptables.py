@@ -6,7 +6,7 @@ import pytest
 
 from meshnet.model.errors import RulesError
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import hidden_tables, parse_iptables
+from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
 from tests import conformance
 from tests.extensions import MATCHES, TARGETS
 from tests.saved import format_rule_set

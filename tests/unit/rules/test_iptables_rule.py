@@ -12,7 +12,7 @@ from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Continue, Jump
-from meshnet.rules.iptables_rule import group_options, parse_rule, parse_rules, without_comment
+from meshnet.rules.iptables.iptables_rule import group_options, parse_rule, parse_rules, without_comment
 from meshnet.rules.parsing import Option, RuleSyntaxError
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from meshnet.model.errors import RulesError
 from meshnet.rules.extensions.unknown import UnknownMatch
-from meshnet.rules.iptables import parse_iptables
-from meshnet.rules.listing import is_listing, to_save_format
+from meshnet.rules.iptables.listing import is_listing, to_save_format
+from meshnet.rules.iptables.parse import parse_iptables
 
 COMMAND_LISTING = """-P PREROUTING ACCEPT
 -P INPUT ACCEPT

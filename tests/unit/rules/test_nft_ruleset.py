@@ -14,11 +14,11 @@ from meshnet.model.facts import Facts
 from meshnet.model.hooks import BaseChain
 from meshnet.render import nftables
 from meshnet.render.nft_text import format_table, render_transaction
-from meshnet.rules import nftables as nft_text
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
-from meshnet.rules.nft_ruleset import parse_nftables, table_rule_sets
-from meshnet.rules.nftables import extract_nft_section, is_nft
+from meshnet.rules.nftables import parse as nft_text
+from meshnet.rules.nftables.nft_ruleset import parse_nftables, table_rule_sets
+from meshnet.rules.nftables.parse import extract_nft_section, is_nft
 from meshnet.spec.load import load_text
 from tests.strategies import specs
 

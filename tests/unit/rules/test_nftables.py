@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import RulesError
-from meshnet.rules.nftables import extract_nft_section, is_nft, parse_tables
+from meshnet.rules.nftables.parse import extract_nft_section, is_nft, parse_tables
 
 TABLE = """# written by hand
 table inet mine {

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.saved import SavedChain, SavedRule, parse
+from meshnet.rules.iptables.saved import SavedChain, SavedRule, parse
 from tests import conformance
 from tests.sections import with_counters
 

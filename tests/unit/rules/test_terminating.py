@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.saved import parse
+from meshnet.rules.iptables.saved import parse
 from meshnet.rules.terminating import terminating_rules
 from tests.sections import with_counters
 

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from meshnet.sandbox import bridge
-from meshnet.sandbox.bridge import open_bridge
+from meshnet.sandbox.gateway import bridge
+from meshnet.sandbox.gateway.bridge import open_bridge
 from meshnet.sidecar.connections import reset_on_close
 
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshnet.model.cidr import parse_address
-from meshnet.sandbox import datagrams
-from meshnet.sandbox.datagrams import DatagramForwarder
+from meshnet.sandbox.gateway import datagrams
+from meshnet.sandbox.gateway.datagrams import DatagramForwarder
 from meshnet.sidecar.record import ConnectionRecord
 
 

@@ -8,10 +8,10 @@ from typing import TypeVar
 
 import pytest
 
-from meshnet.sandbox import dns
-from meshnet.sandbox.dns import DnsServer
-from meshnet.sandbox.dns_message import AAAA, PTR, A, ptr_record
-from meshnet.sandbox.names import NameTable
+from meshnet.sandbox.gateway import dns
+from meshnet.sandbox.gateway.dns import DnsServer
+from meshnet.sandbox.gateway.names import NameTable
+from meshnet.wire.dns_message import AAAA, PTR, A, ptr_record
 
 T = TypeVar("T")
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import MeshnetError, PermissionMissing, ToolError, UsageError
-from meshnet.sandbox.error_json import error_from_json, error_to_json
+from meshnet.sandbox.launch.error_json import error_from_json, error_to_json
 
 
 @pytest.mark.parametrize(

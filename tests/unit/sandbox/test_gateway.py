@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshnet.sandbox import gateway
-from meshnet.sandbox.access import build_access_rules, parse_rules
-from meshnet.sandbox.gateway import LOOPBACK_ADDRESSES, Gateway
-from meshnet.sandbox.names import is_synthetic
-from meshnet.sandbox.proxy_address import ProxyAddress
+from meshnet.sandbox.gateway import connect as gateway
+from meshnet.sandbox.gateway.connect import LOOPBACK_ADDRESSES, Gateway
+from meshnet.sandbox.gateway.names import is_synthetic
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+from meshnet.sandbox.policy.access import build_access_rules, parse_rules
 from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.origin import Endpoint

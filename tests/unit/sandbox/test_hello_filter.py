@@ -1,7 +1,7 @@
 import pytest
 
 from meshnet.model.errors import NotAllowed
-from meshnet.sandbox.hello_filter import HelloFilter
+from meshnet.sandbox.gateway.hello_filter import HelloFilter
 from tests.unit.sandbox.test_tls import HELLO
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshnet.sandbox.hostname import normalise_host_name
+from meshnet.wire.hostname import normalise_host_name
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ import ssl
 import subprocess
 from pathlib import Path
 
-from meshnet.sandbox.java_store import build_keystore
-from meshnet.sandbox.trust import system_bundle_path
+from meshnet.sandbox.launch.java_store import build_keystore
+from meshnet.sandbox.launch.trust import system_bundle_path
 
 
 def test_keytool_reads_the_keystore(tmp_path: Path) -> None:

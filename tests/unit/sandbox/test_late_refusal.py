@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from meshnet.sandbox.late_refusal import LateRefusalConnector
+from meshnet.sandbox.gateway.late_refusal import LateRefusalConnector
 from meshnet.sidecar.connector import NotAllowed
 
 

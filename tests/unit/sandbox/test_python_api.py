@@ -8,7 +8,7 @@ import pytest
 import meshnet
 from meshnet.model.errors import UnsupportedError
 from meshnet.sandbox import python_api
-from meshnet.sandbox.error_json import error_to_json
+from meshnet.sandbox.launch.error_json import error_to_json
 from tests.unit.sandbox.test_journal import ALLOWED, REFUSED
 
 PROGRAM = """

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import MissingToolError
-from meshnet.sandbox import rules
+from meshnet.sandbox.launch import rules
 from meshnet.spec.dump import to_yaml
 from meshnet.spec.load import load_text
 

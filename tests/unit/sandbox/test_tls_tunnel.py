@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.sandbox import bridge, tls_tunnel
-from meshnet.sandbox.tls_tunnel import open_tls_tunnel
+from meshnet.sandbox.gateway import bridge, tls_tunnel
+from meshnet.sandbox.gateway.tls_tunnel import open_tls_tunnel
 from meshnet.sidecar.connections import reset_on_close
 from tests.prerequisites import needs
 from tests.unit.sandbox.servers import ECHO_REPLY, echo, request_and_half_close, serving

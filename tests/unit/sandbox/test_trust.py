@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.model.errors import UsageError
-from meshnet.sandbox import trust
+from meshnet.sandbox.launch import trust
 
 CERTIFICATE = f"{trust.PEM_BEGIN}\nown\n-----END CERTIFICATE-----\n"
 

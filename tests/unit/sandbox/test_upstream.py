@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshnet.sandbox import upstream
-from meshnet.sandbox.proxy_address import parse_proxy_url
-from meshnet.sandbox.upstream import _alternate_families, connect
+from meshnet.sandbox.gateway import upstream
+from meshnet.sandbox.gateway.proxy_address import parse_proxy_url
+from meshnet.sandbox.gateway.upstream import _alternate_families, connect
 from tests.unit.sandbox.servers import ECHO_REPLY, echo, echo_request, free_port, reply_with, running_server, serving
 
 

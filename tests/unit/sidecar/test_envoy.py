@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.cli.main import run_command_line
-from meshnet.lab.installed import envoy_binary
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.ports import PortRange
@@ -23,6 +22,7 @@ from meshnet.sidecar.config import Settings, settings_from_spec
 from meshnet.sidecar.envoy import DeclaredPort, EnvoyOptions, build_bootstrap
 from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
 from meshnet.spec.load import load_text
+from meshnet.testbed.installed import envoy_binary
 from tests import strategies
 from tests.combinations import sample
 

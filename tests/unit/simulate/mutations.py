@@ -16,7 +16,7 @@ from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Accept, Drop, Return
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.ruleset import Rule, RuleSet
 from meshnet.simulate.compare import Side
 from tests import conformance

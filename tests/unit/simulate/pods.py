@@ -9,7 +9,7 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.walk import Pod
 
 if TYPE_CHECKING:

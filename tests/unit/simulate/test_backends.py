@@ -22,9 +22,10 @@ from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render import nftables
 from meshnet.render.nft_text import format_table
 from meshnet.render.plan import render
-from meshnet.rules import iptables, nft_ruleset
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.iptables import parse as iptables
+from meshnet.rules.nftables import nft_ruleset
 from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.world import SimulatedKernel, compile_matches

@@ -9,7 +9,7 @@ import pytest
 from meshnet.model.flow import Flow
 from meshnet.model.host import IpSet, Route, SetMember
 from meshnet.model.value import replace
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import compare as compare_module
 from meshnet.simulate.compare import Side, compare

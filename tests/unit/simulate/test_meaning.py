@@ -22,7 +22,7 @@ from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.plan import render
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.trace import ProxyPorts
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod

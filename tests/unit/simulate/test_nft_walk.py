@@ -7,7 +7,8 @@ import pytest
 from meshnet.model.errors import RulesError
 from meshnet.model.host import Listener
 from meshnet.model.value import replace
-from meshnet.rules import iptables, nft_ruleset
+from meshnet.rules.iptables import parse as iptables
+from meshnet.rules.nftables import nft_ruleset
 from meshnet.rules.ruleset import merge_by_family
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.reach import find_unreachable_rules

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate import compare as compare_module
 from meshnet.simulate.compare import compare

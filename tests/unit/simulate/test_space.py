@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.host import IpSet, NetworkConfig, SetMember
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.space import Dimension, MatchedValues, equivalence_classes
 from tests.unit.simulate.pods import host, number, table
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.rules.iptables import parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker
 from meshnet.simulate.space import Dimension
 from meshnet.simulate.watched import WatchedPod

@@ -1,0 +1,220 @@
+"""Finds running pods that should be intercepted but are not, and reports, repairs, labels or evicts them.
+
+A pod that started while the plugin was not installed runs normally, but its traffic silently bypasses the proxy.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from meshnet.cni.agent.evictions import Evictor
+from meshnet.cni.install.node import credentials_path, installed_config
+from meshnet.cni.kubernetes import Api
+from meshnet.cni.plugin import traffic
+from meshnet.cni.plugin.child import run_in_child
+from meshnet.cni.plugin.limits import Deadline
+from meshnet.cni.plugin.pod_netns import run_in_netns
+from meshnet.cni.plugin.protocol import BAD_NAMESPACE
+from meshnet.cni.plugin.selection import decide_from_manifest
+from meshnet.cni.sandboxes import SandboxIndex
+from meshnet.model.errors import CniError, MeshnetError
+from meshnet.model.value import replace, value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any, Literal
+
+    from meshnet.cni.install.paths import NodePaths
+    from meshnet.cni.plugin.config import Config
+    from meshnet.cni.sandboxes import Sandbox
+    from meshnet.model.spec import Spec
+    from meshnet.reconciler.session import BackendOption, Session
+
+    Policy = Literal["report", "apply", "label", "delete"]
+    State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
+
+API_TIMEOUT_SECONDS = 15.0
+CHILD_MEMORY_BYTES = 128 * 1024 * 1024
+"""Limit for each of the up to five processes that check a pod.
+
+Their total must fit in ``manifests.REPAIR_MEMORY_LIMIT``, or Kubernetes kills the whole container.
+"""
+
+MAX_DIFFERENCES = 100
+"""Per pod. A hostile pod can create any number of differences."""
+
+POLICIES: tuple[Policy, ...] = ("report", "apply", "label", "delete")
+UNCAPTURED_LABEL = "cni.meshnet/uncaptured"
+STATES_WITH_CORRECT_RULES = ("captured", "repaired")
+
+
+@value
+class PodReport:
+    """The result of checking one pod that should be intercepted.
+
+    ``state`` is "captured" if the pod's rules treat traffic as its spec says, and "drifted" if they do not. ``details``
+    summarises the differences, or explains why the state is "unknown".
+    """
+
+    namespace: str
+    name: str
+    state: State
+    details: str = ""
+
+    @property
+    def has_correct_rules(self) -> bool:
+        return self.state in STATES_WITH_CORRECT_RULES
+
+
+def repair_node(paths: NodePaths, node: str, policy: Policy, evictor: Evictor) -> list[PodReport]:
+    """Check the node's pods against the installed plugin's configuration, and apply ``policy`` to broken pods.
+
+    Raises ToolError if the plugin is not installed, and CniError if the pods cannot be listed.
+    """
+    config = installed_config(paths)
+    return repair(Api(credentials_path(config, paths.root)), config, node, policy, paths.root, evictor)
+
+
+def repair(
+    api: Api, config: Config, node: str, policy: Policy, root: str = "", evictor: Evictor | None = None
+) -> list[PodReport]:
+    """Check each running pod that should be intercepted, apply the policy, and return reports sorted by pod name.
+
+    ``root`` is where the node's file system is mounted. Reuse one ``evictor`` across calls, because it remembers recent
+    evictions. Raises CniError if the pods cannot be listed. An error that affects one pod goes into that pod's report.
+    """
+    with Deadline("listing the node's pods", API_TIMEOUT_SECONDS):
+        pods = sorted(api.list_pods(node), key=_pod_identity)
+    evictor = evictor or Evictor()
+    evictor.start_round(uid for _, _, uid in map(_pod_identity, pods))
+    sandbox_index = SandboxIndex(root, config.state_dir)
+    reports = []
+    for pod in pods:
+        if _is_running(pod):
+            report = _check_pod(config, pod, sandbox_index, apply=policy == "apply")
+            reports.append(_enforce_policy(api, pod, report, policy, evictor))
+    return [report for report in reports if report is not None]
+
+
+def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex, *, apply: bool) -> PodReport | None:
+    """Compare a pod's rules with its spec and, if ``apply`` is set, fix them.
+
+    Returns None if the pod is not meant to be intercepted.
+    """
+    namespace, name, uid = _pod_identity(pod)
+    if namespace in config.exclude_namespaces:
+        return None
+    report = PodReport(namespace, name, state="captured")  # the state of a pod whose rules are correct
+    try:
+        spec = decide_from_manifest(config, pod, f"{namespace}/{name}", source="the pod's manifest").spec
+        if spec is None:
+            return None
+        pod_sandboxes = sandbox_index.find(f"{namespace}/{name}", uid)
+        if not pod_sandboxes:
+            return replace(report, state="unknown", details="network namespace not found in the runtime's records")
+        drift: list[str] = []
+        drifted_sandboxes = []
+        for sandbox in pod_sandboxes:
+            if lines := _run_in_sandboxes(sandbox_index, [sandbox], lambda session: _differences(session, spec)):
+                drift += lines
+                drifted_sandboxes.append(sandbox)
+        if not drift:
+            return report
+        state: State = "drifted"
+        if apply:
+            remaining_drift = _run_in_sandboxes(
+                sandbox_index, drifted_sandboxes, lambda session: _apply_and_diff(session, spec), config.backend
+            )
+            if remaining_drift:
+                drift = remaining_drift
+            else:
+                state = "repaired"
+        summary = drift[0] if len(drift) == 1 else f'{len(drift)} differences, such as "{drift[0]}"'
+        return replace(report, state=state, details=summary)
+    except MeshnetError as error:
+        return replace(report, state="unknown", details=error.message)
+
+
+def _enforce_policy(
+    api: Api, pod: dict[str, Any], report: PodReport | None, policy: Policy, evictor: Evictor
+) -> PodReport | None:
+    """Apply the "label" or "delete" policy to a pod, and return the updated report.
+
+    The "delete" policy evicts pods whose rules have drifted from their spec. ``report`` is None for a pod outside the
+    mesh.
+    """
+    try:
+        if policy == "label":
+            return _update_label(api, pod, report)
+        if policy != "delete" or report is None or report.state != "drifted":
+            return report
+        refusal_reason = evictor.evict(api, pod)  # empty if the pod was evicted
+        if refusal_reason:
+            return replace(report, details=f"{report.details}; not deleted because {refusal_reason}")
+        return replace(report, state="deleted", details=f"rules had drifted ({report.details})")
+    except CniError as error:
+        if report is None:
+            return None
+        return replace(report, details=f"{error}; {report.details}" if report.details else str(error))
+
+
+def _update_label(api: Api, pod: dict[str, Any], report: PodReport | None) -> PodReport | None:
+    """Add the warning label if the pod's rules are missing or wrong, otherwise remove the label.
+
+    Returns the updated report. ``report`` is None for a pod that should not be intercepted.
+    """
+    if report is not None and report.state == "unknown":
+        return report
+    drifted = report is not None and report.state == "drifted"
+    has_label = UNCAPTURED_LABEL in (pod["metadata"].get("labels") or {})
+    if drifted != has_label:
+        namespace, name, _ = _pod_identity(pod)
+        with Deadline("labelling the pod", API_TIMEOUT_SECONDS):
+            api.label(namespace, name, {UNCAPTURED_LABEL: "true" if drifted else None})
+    return replace(report, state="labelled") if report is not None and drifted else report
+
+
+def _run_in_sandboxes(
+    sandbox_index: SandboxIndex,
+    pod_sandboxes: list[Sandbox],
+    action: Callable[[Session], list[str]],
+    backend: BackendOption = "auto",
+) -> list[str]:
+    """Run ``action`` in each of a pod's sandboxes (network namespaces) and concatenate the results.
+
+    Each run uses a child process, so that a pod with a huge rule set cannot exhaust the agent's memory or time.
+    """
+    lines = []
+    for sandbox in pod_sandboxes:
+        with sandbox_index.open(sandbox) as namespace:
+            if namespace.is_current or namespace.is_initial:
+                raise CniError(BAD_NAMESPACE, "skipped: the pod does not have its own network namespace")
+            lines += run_in_child(
+                "checking the pod's rules", partial(run_in_netns, namespace, action, backend), CHILD_MEMORY_BYTES
+            )
+    return lines
+
+
+def _differences(session: Session, spec: Spec) -> list[str]:
+    """Return one line for each difference from the spec, or [] if the differences don't affect traffic."""
+    lines = list(session.changes(spec).differences[:MAX_DIFFERENCES])
+    return lines if lines and traffic.treats_traffic_differently(session, spec) else []
+
+
+def _apply_and_diff(session: Session, spec: Spec) -> list[str]:
+    """Apply the spec and return any differences that remain afterwards."""
+    session.apply(spec)
+    return _differences(session, spec)
+
+
+def _pod_identity(pod: dict[str, Any]) -> tuple[str, str, str]:
+    """Return a pod's (namespace, name, uid)."""
+    metadata = pod.get("metadata") or {}
+    return (str(metadata.get("namespace", "")), str(metadata.get("name", "")), str(metadata.get("uid", "")))
+
+
+def _is_running(pod: dict[str, Any]) -> bool:
+    status = pod.get("status") or {}
+    metadata = pod.get("metadata") or {}
+    return status.get("phase") == "Running" and not metadata.get("deletionTimestamp")

@@ -1,0 +1,190 @@
+"""Adds or removes the plugin's entry in a CNI configuration list (.conflist), leaving the rest of the text intact.
+
+The text is edited in place, because re-serialising the JSON would reformat a file that another program owns. Functions
+raise NotReady if the text is not a usable configuration.
+"""
+
+from __future__ import annotations
+
+import json
+
+from meshnet.cni.plugin.protocol import SUPPORTED_VERSIONS, is_valid_name
+from meshnet.model.errors import NotReady
+from meshnet.model.value import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+PLUGIN_TYPE = "meshnet-cni"
+CONFLICTING_PLUGINS = ("istio-cni", "linkerd-cni", "kuma-cni")
+"""Plugins of other meshes. Chaining meshnet-cni with one of them would intercept traffic twice."""
+
+WHITESPACE = " \t\r\n"
+
+
+@value
+class Span:
+    """A decoded JSON value (``data``) with its start and end offsets in the source text."""
+
+    start: int
+    end: int
+    data: Any
+
+
+def parse_members(text: str) -> dict[str, Span]:
+    """Parse a JSON object and return the span of each top-level value, by key."""
+    root = _decode_value(text, _skip_whitespace(text, 0))
+    if not isinstance(root.data, dict):
+        raise NotReady("the network configuration is not a JSON object")
+    if text[root.end :].strip(WHITESPACE):
+        raise NotReady(f"unexpected text after the JSON object (at character {root.end})")
+    spans: dict[str, Span] = {}
+    offset = _skip_whitespace(text, root.start + 1)
+    while text[offset] != "}":
+        key = _decode_value(text, offset)
+        colon_offset = _skip_whitespace(text, key.end)
+        member = _decode_value(text, _skip_whitespace(text, colon_offset + 1))
+        spans[key.data] = member
+        offset = _skip_whitespace(text, member.end)
+        offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset
+    return spans
+
+
+def parse_plugins(text: str) -> list[Span]:
+    """Return the span of each entry in "plugins". Raises NotReady if a runtime would reject the configuration."""
+    fields = parse_members(text)
+    array = fields.get("plugins")
+    if array is None:
+        raise NotReady('the "plugins" key is missing from the network configuration')
+    if not isinstance(array.data, list) or not array.data:
+        raise NotReady('"plugins" must be a list with at least one plugin')
+    _validate_name_and_version(fields)
+    plugins: list[Span] = []
+    offset = _skip_whitespace(text, array.start + 1)
+    while text[offset] != "]":
+        plugin = _decode_value(text, offset)
+        if not isinstance(plugin.data, dict) or not isinstance(plugin.data.get("type"), str):
+            raise NotReady(f'entry {len(plugins) + 1} of "plugins" has no "type"')
+        plugins.append(plugin)
+        offset = _skip_whitespace(text, plugin.end)
+        offset = _skip_whitespace(text, offset + 1) if text[offset] == "," else offset
+    return plugins
+
+
+def add_entry(text: str, entry: dict[str, Any]) -> str:
+    """Return the .conflist text with ``entry`` as its last plugin, replacing any existing meshnet-cni entry."""
+    base_text = remove_entry(text)
+    plugins = parse_plugins(base_text)
+    for plugin_type in (plugin.data["type"] for plugin in plugins):
+        if plugin_type in CONFLICTING_PLUGINS:
+            raise NotReady(
+                f"{plugin_type} conflicts with {PLUGIN_TYPE}: both would redirect traffic",
+                f"remove {plugin_type} first",
+            )
+    last = plugins[-1]
+    # Follow the file's layout: if the last plugin starts a line, put the entry on a new line with the same indent.
+    line_start = base_text.rfind("\n", 0, last.start) + 1
+    indent = base_text[line_start : last.start]
+    starts_a_line = line_start > 0 and not indent.strip(WHITESPACE)
+    separator = f",\n{indent}" if starts_a_line else ", "
+    new_text = f"{base_text[: last.end]}{separator}{json.dumps(entry)}{base_text[last.end :]}"
+    return new_text if "cniVersion" in parse_members(new_text) else _insert_version(new_text)
+
+
+def remove_entry(text: str) -> str:
+    """Return the list without meshnet-cni entries, and without the cniVersion that ``add_entry`` may have inserted."""
+    plugins = parse_plugins(text)
+    meshnet_indexes = [index for index, plugin in enumerate(plugins) if plugin.data["type"] == PLUGIN_TYPE]
+    if len(meshnet_indexes) == len(plugins):
+        raise NotReady(
+            f"this CNI network lists only {PLUGIN_TYPE}; it also needs a plugin that creates the pod's interface"
+        )
+    first_other_plugin = next(index for index in range(len(plugins)) if index not in meshnet_indexes)
+    # Cut the entries that follow another plugin. Start at the end, so that the earlier offsets stay valid.
+    for index in reversed(meshnet_indexes):
+        if index > first_other_plugin:
+            text = text[: plugins[index - 1].end] + text[plugins[index].end :]
+    # Cut any entries at the start of the list.
+    text = text[: plugins[0].start] + text[plugins[first_other_plugin].start :]
+    return _remove_inserted_version(text) if meshnet_indexes else text
+
+
+def find_entry(text: str) -> dict[str, Any] | None:
+    """Return the meshnet-cni entry of a list, or None if it is missing, duplicated or not the last plugin."""
+    types = [plugin.data["type"] for plugin in parse_plugins(text)]
+    if types.count(PLUGIN_TYPE) != 1 or types[-1] != PLUGIN_TYPE:
+        return None
+    entry: dict[str, Any] = parse_plugins(text)[-1].data
+    return entry
+
+
+def wrap_in_list(text: str, entry: dict[str, Any]) -> str:
+    """Convert a single-plugin .conf into a .conflist with two plugins: the original one, then ``entry``."""
+    fields = parse_members(text)
+    if "type" not in fields or not isinstance(fields["type"].data, str):
+        raise NotReady('the network configuration must have a "type" string or a "plugins" list')
+    if fields["type"].data in CONFLICTING_PLUGINS or fields["type"].data == PLUGIN_TYPE:
+        raise NotReady(
+            f"cannot add {PLUGIN_TYPE}: this network's only plugin ({fields['type'].data}) "
+            "does not create the pod's interface"
+        )
+    _validate_name_and_version(fields)
+    version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]
+    head = f'"cniVersion": {json.dumps(version)}, "name": {json.dumps(fields["name"].data)}'
+    return f'{{{head}, "plugins": [\n{text.strip(WHITESPACE)},\n{json.dumps(entry)}\n]}}\n'
+
+
+def unwrap_list(text: str) -> str:
+    """Undo ``wrap_in_list``: return the single-plugin configuration. Raises NotReady if plugins were added since."""
+    plugins = [plugin for plugin in parse_plugins(text) if plugin.data["type"] != PLUGIN_TYPE]
+    if len(plugins) != 1:
+        raise NotReady(
+            f"cannot convert the .conflist back to a .conf: it has {len(plugins)} plugins besides {PLUGIN_TYPE}, "
+            "but a .conf holds exactly one"
+        )
+    return text[plugins[0].start : plugins[0].end]
+
+
+INSERTED_VERSION = '"cniVersion" : "0.3.1" , '
+"""Inserted into a list that has no cniVersion, because the default (0.1.0) does not pass results between plugins.
+
+The unusual spacing identifies it as meshnet's, so that uninstalling can remove it.
+"""
+
+
+def _insert_version(text: str) -> str:
+    """Insert a cniVersion as the first key of a JSON object."""
+    offset = text.index("{") + 1
+    return f"{text[:offset]}{INSERTED_VERSION}{text[offset:]}"
+
+
+def _remove_inserted_version(text: str) -> str:
+    """Remove the cniVersion that ``_insert_version`` added, if any."""
+    offset = text.index("{") + 1
+    return text[:offset] + text[offset:].removeprefix(INSERTED_VERSION)
+
+
+def _validate_name_and_version(fields: dict[str, Span]) -> None:
+    name = fields["name"].data if "name" in fields else None
+    if not isinstance(name, str) or not is_valid_name(name):
+        raise NotReady('the "name" of the network is missing or invalid')
+    version = fields["cniVersion"].data if "cniVersion" in fields else SUPPORTED_VERSIONS[0]
+    if version not in SUPPORTED_VERSIONS:
+        raise NotReady(f"cniVersion {version} is not supported: use one of {', '.join(SUPPORTED_VERSIONS)}")
+
+
+def _decode_value(text: str, start: int) -> Span:
+    """Decode the JSON value that begins at offset ``start``."""
+    try:
+        data, end = json.JSONDecoder().raw_decode(text, start)
+    except (ValueError, RecursionError) as error:
+        raise NotReady(f"invalid JSON ({error}); another program may still be writing the file") from None
+    return Span(start, end, data)
+
+
+def _skip_whitespace(text: str, offset: int) -> int:
+    """Return the offset of the first non-whitespace character at or after ``offset``."""
+    while offset < len(text) and text[offset] in WHITESPACE:
+        offset += 1
+    return offset

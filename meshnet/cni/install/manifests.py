@@ -1,0 +1,344 @@
+"""Builds the Kubernetes manifests that deploy the CNI plugin.
+
+The agent is the DaemonSet pod that installs the plugin on each node.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+
+from meshnet.cni.install.paths import NodePaths
+from meshnet.cni.plugin.config import STATE_DIR
+from meshnet.cni.sandboxes import RESULT_CACHE_DIR
+from meshnet.kernel.netns import NETNS_DIRECTORIES
+from meshnet.kernel.process.locks import LOCK_DIRECTORIES
+from meshnet.model.facts import NODE_VARIABLE
+from meshnet.model.value import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from typing import Any
+
+NAME = "meshnet-cni"
+AGENT_ACCOUNT = f"{NAME}-agent"
+"""The agent's service account. The plugin's service account is called ``NAME``."""
+
+HOST_ROOT = "/host"
+PACKED_DIR = "/opt/meshnet/meshnet-cni"
+"""Location of the self-contained plugin in the image built from ``scripts/Containerfile``."""
+
+REPAIR_MEMORY_LIMIT = "1Gi"
+"""Only reached while checking a pod with a very large rule set."""
+
+LOCK_DIR = LOCK_DIRECTORIES[0]
+
+SETTINGS_ANNOTATION = "cni.meshnet/settings"
+"""Holds a digest of the settings on the agent pods."""
+
+NO_SIDECAR = {"sidecar.istio.io/inject": "false"}
+
+HIGHEST_PRIORITY = 1_000_000_000
+"""The maximum for a user-defined PriorityClass. Nothing is intercepted on a node until its agent has run."""
+
+
+@value
+class ClusterOptions:
+    """The cluster-specific options for the manifests.
+
+    ``interception`` holds the default spec fields for all pods. ``taint`` is the key of a taint to remove once a node
+    is ready. ``repair`` is a ``meshnet cni repair`` policy, or "" to disable repair. ``surge`` starts a node's new
+    agent before the old one stops, which needs Kubernetes 1.22.
+    """
+
+    image: str
+    namespace: str = "kube-system"
+    paths: NodePaths = NodePaths()
+    interception: dict[str, Any] | None = None
+    exclude_namespaces: tuple[str, ...] = ("kube-system",)
+    log_level: str = "info"
+    backend: str = "auto"
+    taint: str = ""
+    repair: str = ""
+    surge: bool = True
+
+
+def install_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return the Kubernetes objects that install the plugin, in creation order."""
+    return [
+        *_service_account_objects(cluster, NAME, namespace_rules=(), cluster_rules=[_rbac_rule("pods", "get")]),
+        *_service_account_objects(cluster, AGENT_ACCOUNT, _agent_namespace_rules(), _agent_cluster_rules(cluster)),
+        _kubernetes_object(
+            "scheduling.k8s.io/v1",
+            "PriorityClass",
+            namespace=None,
+            value=HIGHEST_PRIORITY,
+            globalDefault=False,
+            description="For the meshnet-cni agent. Without it, pod traffic bypasses the sidecar proxies.",
+        ),
+        _kubernetes_object("v1", "ConfigMap", cluster.namespace, data={"entry.json": _plugin_config_json(cluster)}),
+        _kubernetes_object("apps/v1", "DaemonSet", cluster.namespace, spec=_daemon_set_spec(cluster)),
+    ]
+
+
+def uninstall_manifests(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return a DaemonSet that uninstalls the plugin. Each pod becomes ready once its node is clean."""
+    name = f"{NAME}-uninstall"
+    labels = {"app.kubernetes.io/name": name}
+    container_defaults = {
+        "image": cluster.image,
+        "imagePullPolicy": "IfNotPresent",
+        "resources": _resources("10m", "64Mi"),
+    }
+    pod = {
+        **_node_pod_spec(cluster, extra_host_paths={}),
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": 1,
+        "initContainers": [
+            {
+                "name": "uninstall",
+                "command": ["meshnet", "cni", "uninstall", *_path_arguments(cluster)],
+                "securityContext": {"privileged": True, "runAsUser": 0},
+                "volumeMounts": _node_mounts(cluster),
+                **container_defaults,
+            }
+        ],
+        "containers": [{"name": "done", "command": ["sleep", "infinity"], **container_defaults}],
+    }
+    template = {"metadata": {"labels": labels, "annotations": NO_SIDECAR}, "spec": pod}
+    metadata = {"name": name, "namespace": cluster.namespace, "labels": labels}
+    spec = {"selector": {"matchLabels": labels}, "template": template}
+    return [{"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec}]
+
+
+def init_container(image: str, arguments: list[str], *, needs_node_ips: bool = False) -> dict[str, Any]:
+    """Return a Pod fragment with an init container that runs ``meshnet-init`` with minimal capabilities.
+
+    With ``needs_node_ips``, the container gets the node's addresses from ``status.hostIPs`` (Kubernetes 1.29 or later).
+    """
+    security = {
+        "runAsUser": 0,
+        "runAsGroup": 0,
+        "runAsNonRoot": False,
+        "privileged": False,
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW"]},
+    }
+    container = {
+        "name": "meshnet-init",
+        "image": image,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ["meshnet-init", *arguments],
+        **({"env": [_env_from_field(NODE_VARIABLE, "status.hostIPs")]} if needs_node_ips else {}),
+        "securityContext": security,
+        "resources": _resources("10m", "64Mi"),
+        # iptables-legacy needs a lock file in /run, and the root file system is read-only.
+        "volumeMounts": [{"name": "meshnet-run", "mountPath": "/run"}],
+    }
+    return {
+        "spec": {
+            "initContainers": [container],
+            "volumes": [{"name": "meshnet-run", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}],
+        }
+    }
+
+
+def _plugin_config_json(cluster: ClusterOptions) -> str:
+    """Return the plugin's configuration as JSON, for the agent's ConfigMap."""
+    entry: dict[str, Any] = {
+        "excludeNamespaces": list(cluster.exclude_namespaces),
+        "logLevel": cluster.log_level,
+        "backend": cluster.backend,
+        # On each node, the agent adds a "kubeconfig" key to this section.
+        "kubernetes": {"agent": f"{cluster.namespace}/{NAME}"},
+    }
+    if cluster.interception is not None:
+        entry["interception"] = cluster.interception
+    return json.dumps(entry, indent=2) + "\n"
+
+
+def _service_account_objects(
+    cluster: ClusterOptions,
+    name: str,
+    namespace_rules: Sequence[dict[str, Any]],
+    cluster_rules: Sequence[dict[str, Any]],
+) -> Iterator[dict[str, Any]]:
+    """Yield a ServiceAccount, plus the roles and bindings that grant it the given RBAC rules."""
+    yield _kubernetes_object("v1", "ServiceAccount", cluster.namespace, name)
+    group = "rbac.authorization.k8s.io"
+    subjects = [{"kind": "ServiceAccount", "name": name, "namespace": cluster.namespace}]
+    for kind, namespace, rules in (("Role", cluster.namespace, namespace_rules), ("ClusterRole", None, cluster_rules)):
+        if rules:
+            role = {"apiGroup": group, "kind": kind, "name": name}
+            yield _kubernetes_object(f"{group}/v1", kind, namespace, name, rules=list(rules))
+            yield _kubernetes_object(f"{group}/v1", f"{kind}Binding", namespace, name, roleRef=role, subjects=subjects)
+
+
+def _agent_namespace_rules() -> list[dict[str, Any]]:
+    """Return the RBAC rules that let the agent create tokens for the plugin and watch its own DaemonSet."""
+    return [
+        {**_rbac_rule("serviceaccounts/token", "create"), "resourceNames": [NAME]},
+        {**_rbac_rule("daemonsets", "list", "watch", group="apps"), "resourceNames": [NAME]},
+    ]
+
+
+def _agent_cluster_rules(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return the cluster-wide RBAC rules that the agent needs for --repair and --taint."""
+    rules = []
+    if cluster.repair:
+        rules.append(_rbac_rule("pods", "list", *(["patch"] if cluster.repair == "label" else [])))
+    if cluster.repair == "delete":
+        rules.append(_rbac_rule("pods/eviction", "create"))
+    if cluster.taint:
+        rules.append(_rbac_rule("nodes", "get", "patch"))
+    return rules
+
+
+def _rbac_rule(resource: str, *verbs: str, group: str = "") -> dict[str, Any]:
+    return {"apiGroups": [group], "resources": [resource], "verbs": list(verbs)}
+
+
+def _daemon_set_spec(cluster: ClusterOptions) -> dict[str, Any]:
+    rolling_update = {"maxSurge": 1, "maxUnavailable": 0} if cluster.surge else {"maxUnavailable": 1}
+    # Agents read their settings only at start-up. The digest triggers a rollout whenever the settings change.
+    digest_annotation = {SETTINGS_ANNOTATION: hashlib.sha256(_plugin_config_json(cluster).encode()).hexdigest()[:16]}
+    return {
+        "selector": {"matchLabels": {"app.kubernetes.io/name": NAME}},
+        "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling_update},
+        "template": {
+            "metadata": {
+                "labels": {"app.kubernetes.io/name": NAME},
+                "annotations": NO_SIDECAR | digest_annotation,
+            },
+            "spec": _agent_pod_spec(cluster),
+        },
+    }
+
+
+def _agent_pod_spec(cluster: ClusterOptions) -> dict[str, Any]:
+    extra_host_paths = {}
+    containers = [_installer_container(cluster)]
+    if cluster.repair:
+        extra_host_paths = {
+            "results": RESULT_CACHE_DIR,
+            "attachments": STATE_DIR,
+            "namespaces": NETNS_DIRECTORIES[0],
+            "locks": LOCK_DIR,
+        }
+        containers.append(_repair_container(cluster))
+    pod = _node_pod_spec(cluster, extra_host_paths)
+    pod["volumes"].append({"name": "entry", "configMap": {"name": NAME}})  # the plugin's CNI configuration
+    return {
+        "serviceAccountName": AGENT_ACCOUNT,
+        "priorityClassName": NAME,
+        **pod,
+        "terminationGracePeriodSeconds": 60,  # uninstalling waits for running plugin processes
+        "containers": containers,
+    }
+
+
+def _node_pod_spec(cluster: ClusterOptions, extra_host_paths: dict[str, str]) -> dict[str, Any]:
+    """Return the spec fields of a pod that runs on every node and mounts the node's file system.
+
+    ``extra_host_paths`` maps the names of additional volumes to their paths on the node.
+    """
+    host = {"name": "host", "hostPath": {"path": "/", "type": "Directory"}}
+    directories = {"binaries": cluster.paths.bin_dir, "networks": cluster.paths.conf_dir} | extra_host_paths
+    volumes = [
+        {"name": name, "hostPath": {"path": path, "type": "DirectoryOrCreate"}} for name, path in directories.items()
+    ]
+    return {
+        # The pod must be able to start before the node's CNI network is ready.
+        "hostNetwork": True,
+        "tolerations": [{"operator": "Exists"}],
+        "nodeSelector": {"kubernetes.io/os": "linux"},
+        "volumes": [host, *volumes],
+    }
+
+
+def _path_arguments(cluster: ClusterOptions) -> list[str]:
+    """Return the command-line options that locate the node's CNI directories from inside the pod."""
+    return ["--root", HOST_ROOT, "--binaries", cluster.paths.bin_dir, "--networks", cluster.paths.conf_dir]
+
+
+def _node_mounts(cluster: ClusterOptions) -> list[dict[str, Any]]:
+    """Return volume mounts for the node's root (read-only) and its CNI directories (writable)."""
+    return [
+        {"name": "host", "mountPath": HOST_ROOT, "readOnly": True},
+        {"name": "binaries", "mountPath": HOST_ROOT + cluster.paths.bin_dir},
+        {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir},
+    ]
+
+
+def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
+    path_arguments = _path_arguments(cluster)
+    taint_arguments = ["--remove-taint", cluster.taint, "--node", "$(NODE_NAME)"] if cluster.taint else []
+    install_arguments = ["--entry", "/etc/meshnet/entry.json", "--packed", PACKED_DIR]
+    install_arguments += ["--daemon-set", f"{cluster.namespace}/{NAME}"]
+    return {
+        "name": "installer",
+        "image": cluster.image,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ["meshnet", "cni", "watch", *path_arguments, *install_arguments, *taint_arguments],
+        "env": [_node_name_env()],
+        "securityContext": {"privileged": True, "runAsUser": 0},  # the readiness probe creates a network namespace
+        "readinessProbe": {
+            "exec": {"command": ["meshnet", "cni", "ready", *path_arguments]},
+            "initialDelaySeconds": 1,
+            "periodSeconds": 10,
+            "timeoutSeconds": 10,
+        },
+        "resources": _resources("20m", "64Mi", memory_limit="128Mi"),
+        "volumeMounts": [*_node_mounts(cluster), {"name": "entry", "mountPath": "/etc/meshnet", "readOnly": True}],
+    }
+
+
+def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
+    arguments = ["--root", HOST_ROOT, "--networks", cluster.paths.conf_dir, "--policy", cluster.repair]
+    return {
+        "name": "repair",
+        "image": cluster.image,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ["meshnet", "cni", "repair", *arguments, "--node", "$(NODE_NAME)", "--every", "60"],
+        "env": [_node_name_env()],
+        "securityContext": {"privileged": True, "runAsUser": 0},  # it enters every pod's namespace
+        "resources": _resources(cpu="20m", memory="128Mi", memory_limit=REPAIR_MEMORY_LIMIT),
+        "volumeMounts": [
+            {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir, "readOnly": True},
+            {"name": "results", "mountPath": HOST_ROOT + RESULT_CACHE_DIR, "readOnly": True},
+            {"name": "attachments", "mountPath": HOST_ROOT + STATE_DIR, "readOnly": True},
+            {
+                "name": "namespaces",
+                "mountPath": HOST_ROOT + NETNS_DIRECTORIES[0],
+                "mountPropagation": "HostToContainer",
+            },
+            {"name": "locks", "mountPath": LOCK_DIR},
+        ],
+    }
+
+
+def _node_name_env() -> dict[str, Any]:
+    return _env_from_field("NODE_NAME", "spec.nodeName")
+
+
+def _env_from_field(name: str, field: str) -> dict[str, Any]:
+    """Return an environment variable that is set from a pod field via the downward API."""
+    return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}
+
+
+def _resources(cpu: str, memory: str, memory_limit: str = "") -> dict[str, Any]:
+    """Return a container's resource requests and limits. The memory limit defaults to the request."""
+    return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory_limit or memory}}
+
+
+def _kubernetes_object(
+    version: str, kind: str, namespace: str | None, name: str = NAME, **fields: Any
+) -> dict[str, Any]:
+    """Return a Kubernetes object. It is cluster-scoped if ``namespace`` is None."""
+    metadata: dict[str, Any] = {"name": name}
+    if namespace is not None:
+        metadata["namespace"] = namespace
+    metadata["labels"] = {"app.kubernetes.io/name": NAME}
+    return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}

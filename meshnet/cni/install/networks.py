@@ -1,0 +1,181 @@
+"""Finds the CNI networks configured on a node and chooses the one to install the plugin in."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+
+from meshnet.cni.config_file import read_config_file
+from meshnet.cni.install.conflist import PLUGIN_TYPE
+from meshnet.cni.install.paths import PROFILES
+from meshnet.cni.sandboxes import read_cached_results
+from meshnet.model.errors import NotReady
+from meshnet.model.value import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from meshnet.cni.install.paths import NodePaths
+    from meshnet.cni.sandboxes import CachedResult
+
+CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
+"""File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""
+
+SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or use --networks DIR to search another directory"
+DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
+
+
+@value
+class Network:
+    """A CNI network configuration file. ``name`` and ``plugins`` are empty if it cannot be parsed.
+
+    ``owner`` is "podman" or "nerdctl" if that tool created the network, otherwise "".
+    """
+
+    file: str
+    name: str = ""
+    plugins: tuple[str, ...] = ()
+    owner: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.file})" if self.name else self.file
+
+    @property
+    def unsuitable_reason(self) -> str:
+        """Why the plugin does not belong in this network, such as "a podman network". Empty if it is suitable."""
+        if self.plugins == ("loopback",):
+            return "a loopback-only network"
+        return f"a {self.owner} network" if self.owner else ""
+
+
+def list_networks(directory: str) -> list[Network]:
+    """Return the networks in a directory, sorted by file name as runtimes do. Return [] if it does not exist."""
+    try:
+        names = sorted(os.listdir(directory))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [_read_network(directory, name) for name in names if name.endswith(CONFIG_EXTENSIONS)]
+
+
+def find_network(directory: str, name: str = "") -> Network:
+    """Return the network called ``name``. Raises NotReady if it is not found.
+
+    Without a name, return the network that pods use, which is the first by file name.
+    """
+    networks = list_networks(directory)
+    if not networks:
+        problem = "has no CNI network yet" if os.path.isdir(directory) else "doesn't exist"
+        raise NotReady(f"{directory} {problem}", f"{SETUP_HINT}\n{DOCKER_HINT}")
+    if not name:
+        return networks[0]
+    for network in networks:
+        if network.name == name:
+            return network
+    raise NotReady(
+        f"network {name} not found in {directory}", f"choose one of these networks: {', '.join(map(str, networks))}"
+    )
+
+
+def choose_target_network(paths: NodePaths) -> Network:
+    """Return the network to install the plugin in.
+
+    Raises NotReady if there is none, or if the default network is not meant for pods. A network that the user selected
+    by name is always accepted.
+    """
+    directory = paths.mounted_conf_dir
+    try:
+        network = find_network(directory, paths.network)
+    except NotReady as error:
+        raise NotReady(error.message, "\n".join(_other_distribution_hints(paths)) or error.hint) from None
+    if paths.network or not network.unsuitable_reason:
+        return network
+    hints = [f"to intercept {network.owner}'s containers, add --network {network.name}"] if network.owner else []
+    pod_network = _first_pod_network(directory)
+    if pod_network:
+        command = f"mv {directory}/{pod_network.file} {directory}/00-{pod_network.file}"
+        hints.append(
+            f"pods use the network whose file name sorts first. To put {pod_network.name} first, run: {command}"
+        )
+    else:
+        hints += _other_distribution_hints(paths) or [SETUP_HINT]
+    raise NotReady(
+        f"refusing to install the plugin in {network.unsuitable_reason}: {directory}/{network.file}", "\n".join(hints)
+    )
+
+
+def count_dependent_containers(host_root: str) -> int:
+    """Count the running containers that cannot be stopped without the plugin binary.
+
+    When podman or CRI-O stops a container, it calls the plugins that the container started with, even if they have been
+    uninstalled since. containerd calls only the currently configured plugins, so its containers are not counted.
+    """
+    return sum(_container_depends_on_plugin(host_root, cni_result) for cni_result in read_cached_results(host_root))
+
+
+def _container_depends_on_plugin(root: str, cached: CachedResult) -> bool:
+    """Return whether the runtime will call the plugin when it stops the container in this libcni cache entry."""
+    # Replace /var/run with /run: /var/run is a symlink that would lead outside ``root``.
+    paths = [root + path.removeprefix("/var") for path in cached.netns_paths]
+    has_containerd_netns = any(os.path.basename(path).startswith("cni-") for path in paths)
+    if has_containerd_netns and "K8S_POD_NAMESPACE" in cached.cni_args:
+        return False  # containerd calls only the plugins that are still configured when the container stops
+    try:
+        uses_plugin = f'"{PLUGIN_TYPE}"'.encode() in base64.b64decode(cached.config_base64)
+    except ValueError:
+        return False
+    is_running = any(map(os.path.exists, paths))  # the cache also has entries from before a reboot
+    return uses_plugin and is_running
+
+
+def _read_network(directory: str, file: str) -> Network:
+    """Parse a network configuration file. If it is unreadable or invalid, only ``Network.file`` is set."""
+    try:
+        data = json.loads(read_config_file(f"{directory}/{file}").decode())
+    except (OSError, ValueError, RecursionError):
+        return Network(file)
+    if not isinstance(data, dict):
+        return Network(file)
+    entries = data.get("plugins", [data])  # a .conf file describes one plugin, and has no "plugins" list
+    plugins = [plugin for plugin in entries if isinstance(plugin, dict)] if isinstance(entries, list) else []
+    types = tuple(plugin["type"] for plugin in plugins if isinstance(plugin.get("type"), str))
+    name = data.get("name")
+    return Network(file, name if isinstance(name, str) else "", types, _detect_owner(file, data, plugins))
+
+
+def _detect_owner(file: str, data: dict[str, Any], plugins: list[dict[str, Any]]) -> str:
+    """Return "podman" or "nerdctl" if that tool created the network, otherwise "".
+
+    Based on the files that podman 4.3 and nerdctl 2 write. podman's macvlan networks cannot be recognised.
+    """
+    if "nerdctlID" in data or "nerdctlLabels" in data:
+        return "nerdctl"
+    args = data.get("args")
+    if (
+        data.get("name") == "podman"
+        or "podman" in file
+        or any(str(plugin.get("bridge")).startswith("cni-podman") for plugin in plugins)
+        or (isinstance(args, dict) and any(key.startswith("podman_") for key in args))
+    ):
+        return "podman"
+    return ""
+
+
+def _first_pod_network(directory: str) -> Network | None:
+    """Return the first network in a directory that is suitable for Kubernetes pods, or None."""
+    return next(
+        (network for network in list_networks(directory) if network.name and not network.unsuitable_reason), None
+    )
+
+
+def _other_distribution_hints(paths: NodePaths) -> list[str]:
+    """Suggest a --profile if there is a pod network in the CNI directory of another distribution, such as k3s."""
+    profile_by_directory = {
+        other.conf_dir: name for name, other in PROFILES.items() if other.conf_dir != paths.conf_dir
+    }
+    return [
+        f"found networks in {directory}: add --profile {name}"
+        for directory, name in profile_by_directory.items()
+        if _first_pod_network(paths.root + directory)
+    ]

@@ -1,0 +1,43 @@
+"""Start a plugin once before the node depends on it. A plugin that can't start keeps every new pod from starting."""
+
+from __future__ import annotations
+
+import json
+import os
+
+from meshnet.cni.plugin.protocol import LATEST_VERSION
+from meshnet.kernel.process.run import run
+from meshnet.model.errors import MissingToolError, ToolError
+
+HINT = "pass --packed a complete build for this node's architecture, or omit --packed on a node with Python"
+
+
+class BrokenPluginError(ToolError):
+    def __init__(self, reason: str, detail: str = "") -> None:
+        super().__init__(f"cannot install a plugin that doesn't start: {reason}", HINT, detail=detail)
+
+
+def require_working_plugin(path: str, root: str) -> None:
+    """Raise BrokenPluginError unless the plugin at ``path`` answers VERSION. ``path`` starts with ``root``."""
+    # The packed plugin needs /proc, but nothing else from the node. A script needs the node's interpreter.
+    enters_node = root and (os.path.exists(f"{root}/proc/self") or (os.path.isdir(f"{root}/usr") and _is_script(path)))
+    argv = ["chroot", root, path.removeprefix(root)] if enters_node else [path]
+    try:
+        result = run(argv, text=json.dumps({"cniVersion": LATEST_VERSION}), env={"CNI_COMMAND": "VERSION"})
+    except MissingToolError as error:
+        raise BrokenPluginError(f"{argv[0]} is not executable") from error
+    except ToolError as error:
+        raise BrokenPluginError(str(error)) from error
+    if not result.ok:
+        raise BrokenPluginError(f"VERSION failed with status {result.code}", detail=result.err or result.out)
+    try:
+        versions = json.loads(result.out)["supportedVersions"]
+    except (ValueError, KeyError, TypeError):
+        versions = None
+    if not isinstance(versions, list) or not versions:
+        raise BrokenPluginError("its reply to VERSION lists no CNI versions", detail=result.out)
+
+
+def _is_script(path: str) -> bool:
+    with open(path, "rb") as file:
+        return file.read(2) == b"#!"

@@ -1,0 +1,1 @@
+"""The CNI plugin, which runs once for each pod."""

@@ -1,0 +1,122 @@
+"""Read the parts of the current namespace that decide what is intercepted, whoever wrote them.
+
+Everything here raises UnknownStateError rather than return an incomplete picture.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from meshnet.kernel.netfilter import detect, ipsets, nft, nft_table
+from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.model.hooks import BUILT_IN_CHAINS
+from meshnet.model.host import LOCAL_TABLE, NetworkConfig, Route, RoutingRule, to_simulated_ipset
+from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES
+from meshnet.model.plan import Plan
+from meshnet.model.routing import LOCAL
+from meshnet.model.text import printable
+from meshnet.model.value import replace
+from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
+from meshnet.reconciler.unreadable import UnknownStateError, iptables_problems, require_readable
+from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.nftables.nft_ruleset import to_rule_sets
+from meshnet.rules.ruleset import Rule, RuleSet, Table, merge_by_family
+from meshnet.simulate.chains import validate_rules
+
+if TYPE_CHECKING:
+    from meshnet.model.cidr import Family
+
+LABEL = "the pod's rules"
+INTERCEPTING_STATEMENT = re.compile(r"\b(redirect|tproxy|dnat)\b", re.IGNORECASE)
+
+
+def read_rules() -> dict[Family, RuleSet]:
+    """Return the rules of both iptables variants, and of meshnet's and Istio's nftables tables."""
+    states = detect.inspect_iptables()
+    require_readable(list(iptables_problems(states, Plan(), any_backend=True)))
+    listings = tuple(list_tables(name for name, comment in nft_table.inet_tables() if _is_mesh_table(name, comment)))
+    require_readable(describe_unlisted(listings))
+    rule_sets = [
+        replace(rule_set, tables=tuple(map(_with_iptables_tproxy, rule_set.tables)))
+        for rule_set in to_rule_sets(listings, LABEL)
+    ]
+    for state in states:
+        parsed = (parse_iptables(dump.text, state.family, LABEL) for dump in state.variants)
+        tables = tuple(table for rule_set in parsed for table in _intercepting_tables(rule_set))
+        if len({table.name for table in tables}) < len(tables):
+            raise UnknownStateError("iptables-nft and iptables-legacy both have rules, and either could run first")
+        rule_sets.append(RuleSet(state.family, tables))
+    merged = merge_by_family(rule_sets)
+    for rule_set in merged:
+        validate_rules(rule_set, LABEL)
+    return {rule_set.family: rule_set for rule_set in merged}
+
+
+def require_no_other_interception() -> None:
+    """Raise UnknownStateError if a table that ``read_rules`` leaves out could be doing the interception."""
+    tables = [("inet", name) for name, comment in nft_table.inet_tables() if not _is_mesh_table(name, comment)]
+    tables += [("ip", name) for name in nft_table.tables(4) if name not in BUILT_IN_CHAINS]
+    tables += [("ip6", name) for name in nft_table.tables(6) if name not in BUILT_IN_CHAINS]
+    for family, name in tables:
+        text = nft.begin_list(name, family).finish()
+        if not text.endswith("\n}\n") or INTERCEPTING_STATEMENT.search(text):
+            raise UnknownStateError(f"table {family} {printable(name)} of another program may intercept traffic")
+
+
+def with_pod_routing(network: NetworkConfig, routing: RoutingState) -> NetworkConfig:
+    """Return a simulated network with the pod's ipsets, and its policy routing for local delivery."""
+    routes = [
+        Route(route.destination, "lo", route.table, "local")
+        for route in routing.routes
+        if route.kind == LOCAL and route.table != LOCAL_TABLE
+    ]
+    tables = {route.table for route in routes}
+    rules = [rule for rule in routing.rules if rule.table in tables]
+    for rule in rules:
+        has_selector = rule.source or rule.destination or rule.incoming or rule.outgoing
+        if has_selector or (rule.message and rule.mark and not rule.inverted):
+            raise UnknownStateError(f"cannot simulate the policy rule {rule}")
+    return replace(
+        network,
+        routes=(*(route for route in network.routes if route.kind != "local"), *routes),
+        policy_rules=tuple(
+            RoutingRule(rule.family, rule.priority, rule.table, rule.mark, negated=rule.inverted) for rule in rules
+        ),
+        sets=tuple(map(to_simulated_ipset, ipsets.read_sets(CHAIN_PREFIX))),
+    )
+
+
+def _is_mesh_table(name: str, comment: str) -> bool:
+    return comment.startswith(COMMENT_PREFIX) or name in ISTIO_TABLES
+
+
+def _with_iptables_tproxy(table: Table) -> Table:
+    """Hide a difference between Istio's backends: without a proxy socket, only iptables drops the packet."""
+
+    def convert(rule: Rule) -> Rule:
+        if isinstance(rule.target, Tproxy):
+            return replace(rule, target=replace(rule.target, continue_if_no_socket=False))
+        return rule
+
+    if table.name.removeprefix("inet ") not in ISTIO_TABLES:
+        return table
+    return replace(
+        table, chains=tuple(replace(chain, rules=tuple(map(convert, chain.rules))) for chain in table.chains)
+    )
+
+
+def _intercepting_tables(rule_set: RuleSet) -> Iterator[Table]:
+    """Yield the iptables tables without the pod's own firewall and source NAT, which repair can't judge."""
+    for table in rule_set.tables:
+        hooks = ("PREROUTING", "OUTPUT") if table.name in ("raw", "mangle", "nat") else ()
+        chains = []
+        for chain in table.chains:
+            if chain.policy and chain.name not in hooks:
+                own = [index for index, rule in enumerate(chain.rules, 1) if rule.comment.startswith(COMMENT_PREFIX)]
+                chain = replace(chain, policy="ACCEPT", rules=chain.rules[: max(own, default=0)])
+            chains.append(chain)
+        if any(chain.policy == "DROP" or (chain.policy and chain.rules) for chain in chains):
+            yield replace(table, chains=tuple(chains))

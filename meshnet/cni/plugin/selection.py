@@ -1,0 +1,155 @@
+"""Decides whether a pod is intercepted, and with which spec.
+
+The criteria match those of Istio's CNI plugin (see ``spec/dialects/istio_annotations``). The Kubernetes API is queried
+only when necessary, so that pods outside the mesh start without delay.
+"""
+
+from __future__ import annotations
+
+from meshnet.cni.plugin.limits import Deadline
+from meshnet.cni.plugin.podinfo import manifest_from_annotations, parse_pod_identity
+from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_POD_SETTINGS
+from meshnet.model.errors import CniError, SpecError
+from meshnet.model.value import replace, value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from meshnet.cni.plugin.config import Config
+    from meshnet.cni.plugin.podinfo import PodIdentity
+    from meshnet.cni.plugin.protocol import Request
+    from meshnet.model.spec import Spec
+
+
+API_TIMEOUT_SECONDS = 3.0
+"""How long to wait for the API before falling back to the annotations from the runtime."""
+
+
+@value
+class Decision:
+    """The spec for a pod, or None if it is not intercepted. ``reason`` explains the decision in the log."""
+
+    spec: Spec | None
+    reason: str
+    pod: str = ""
+
+    @classmethod
+    def skip(cls, reason: str, pod: str = "") -> Decision:
+        """Return the decision not to intercept a pod."""
+        return cls(spec=None, reason=reason, pod=pod)
+
+
+def decide(config: Config, request: Request) -> Decision:
+    """Decide whether and how to intercept the container in a CNI request.
+
+    Raises CniError if the pod's settings or the plugin's configuration are invalid, or if a required Kubernetes API
+    request fails.
+    """
+    identity = parse_pod_identity(request)
+    pod = str(identity) if identity else ""
+    if identity is not None:
+        if identity.namespace in config.exclude_namespaces:
+            return Decision.skip(f"namespace {identity.namespace} is listed in excludeNamespaces", pod)
+        # config.agent identifies meshnet's own DaemonSet pods, as "NAMESPACE/NAME-PREFIX".
+        agent_namespace, _, agent_prefix = config.agent.partition("/")
+        if config.kubeconfig and identity.namespace == agent_namespace and identity.name.startswith(agent_prefix):
+            return Decision.skip(f"it is the meshnet agent ({config.agent})", pod)
+    annotations = config.annotations
+    if config.kubeconfig:
+        if identity is None:
+            # Tools such as podman use the same CNI configuration directory for their containers.
+            return Decision.skip("not a Kubernetes pod (CNI_ARGS lacks K8S_POD_NAMESPACE or K8S_POD_NAME)")
+        return _decide_with_api(config, identity)
+    if annotations is not None:
+        return decide_from_manifest(
+            config, manifest_from_annotations(annotations, identity), pod, source="the annotations from the runtime"
+        )
+    spec, _ = load_configured_spec(config)
+    return Decision(spec, "every pod in this network is intercepted", pod)
+
+
+def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
+    """Fetch the pod's manifest from the Kubernetes API, and decide whether to intercept the pod.
+
+    Some container runtimes pass the pod's annotations to the plugin. These are used to skip pods without a sidecar
+    early, and as a fallback if the API request fails.
+    """
+    from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
+
+    pod = str(identity)
+    annotations = config.annotations
+    if annotations and STATUS_ANNOTATION not in annotations:
+        return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
+    if not annotations:  # there is no fallback, so let API errors propagate
+        return decide_from_manifest(config, _fetch_manifest(config, identity), pod, source="the pod's manifest")
+    source = "the pod's manifest"
+    try:
+        with Deadline("fetching the pod's manifest", API_TIMEOUT_SECONDS):
+            manifest = _fetch_manifest(config, identity)
+    except CniError as error:
+        manifest = manifest_from_annotations(annotations, identity)
+        source = f"its annotations alone ({error})"
+    return decide_from_manifest(config, manifest, pod, source)
+
+
+def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
+    from meshnet.cni.kubernetes import Api
+
+    return Api(config.kubeconfig).pod(identity.namespace, identity.name, identity.uid)
+
+
+def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
+    """Decide whether to intercept a pod, and with which spec. ``config.interception`` provides the defaults.
+
+    ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
+    defaults are invalid.
+    """
+    from meshnet.spec.dialects.istio_annotations import NotIntercepted, explicit_fields, spec_from_pod
+
+    defaults, default_fields = load_configured_spec(config) if config.interception else (None, frozenset())
+    profile = defaults.profile if defaults is not None and "profile" in default_fields else "istio"
+    try:
+        spec = spec_from_pod(manifest, profile=profile)
+    except SpecError as error:
+        raise CniError(BAD_POD_SETTINGS, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
+    if isinstance(spec, NotIntercepted):
+        return Decision.skip(spec.reason, pod)
+    if defaults is not None:
+        spec = _with_defaults(spec, defaults, default_fields - explicit_fields(manifest), pod)
+    return Decision(spec, f"based on {source}", pod)
+
+
+def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
+    """Return the spec in the ``interception`` setting, and its explicitly set fields, such as "inbound.port"."""
+    from meshnet.spec.load import load_data
+
+    try:
+        spec = load_data(config.interception or {}, "interception")
+    except SpecError as error:
+        raise CniError(BAD_CONFIG, f"interception: {error}", "\n".join(error.problems)) from None
+    return spec, frozenset(spec.source.key_lines)  # key_lines has one key per explicitly set field
+
+
+def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod: str) -> Spec:
+    """Return ``spec`` with the fields in ``field_paths``, such as "inbound.port", copied from ``defaults``.
+
+    Raises CniError if the result has conflicting settings.
+    """
+    from meshnet.spec.check import find_conflicts
+    from meshnet.spec.fields import FIELDS, Section
+
+    for field in FIELDS:
+        pod_value = getattr(spec, field.attribute)
+        default_value = getattr(defaults, field.attribute)
+        if isinstance(field.shape, Section):
+            subfields = [subfield for subfield in field.shape.fields if f"{field.key}.{subfield.key}" in field_paths]
+            changes = {subfield.attribute: getattr(default_value, subfield.attribute) for subfield in subfields}
+            spec = replace(spec, **{field.attribute: replace(pod_value, **changes)}) if changes else spec
+        elif field.key in field_paths and field.key != "name":  # the spec always keeps its own name
+            spec = replace(spec, **{field.attribute: default_value})
+    problems = [f"{conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(spec)]
+    if problems:
+        message = f'the settings of {pod or "the pod"} conflict with the "interception" defaults in the CNI config'
+        raise CniError(BAD_POD_SETTINGS, message, "\n".join(problems))
+    return spec

@@ -1,0 +1,96 @@
+"""Decide whether rules that meshnet would write differently still intercept a pod's traffic as its spec says."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from meshnet.cni.plugin.pod_rules import read_rules, require_no_other_interception, with_pod_routing
+from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.pod import PodSettings, simulated_network
+from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
+from meshnet.kernel import localnet
+from meshnet.kernel.netlink.rtnetlink import RoutingState, read_routing
+from meshnet.model.errors import RulesError
+from meshnet.model.facts import Facts
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.names import MARK_MASK, ROUTE_PROTOCOL
+from meshnet.model.spec import Spec
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+from meshnet.model.value import replace
+from meshnet.reconciler.session import Session
+from meshnet.reconciler.unreadable import UnknownStateError
+from meshnet.rules.ruleset import RuleSet
+from meshnet.simulate.compare import Side
+from meshnet.simulate.interception import Verdict, compare_interception
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.dialects.istio import drop_ineffective_cidrs
+
+if TYPE_CHECKING:
+    from meshnet.model.cidr import Family
+
+
+def treats_traffic_differently(session: Session, spec: Spec) -> bool:
+    """Return whether the session's namespace certainly treats some packet unlike the spec, in either profile.
+
+    Raises UnknownStateError if that can't be decided. The caller must limit time and memory.
+    """
+    try:
+        rules = read_rules()
+    except RulesError as error:
+        unparsable = UnknownStateError("the rules cannot be parsed, or the order of their chains is ambiguous")
+        unparsable.detail = error.message  # may quote a tool's output, which is only for the log
+        raise unparsable from error
+    routing = {family: read_routing(family) for family in rules}
+    _, spec_families = session.resolve(spec)
+    families = tuple(family for family in spec_families if _is_in_use(family, session.facts, routing[family]))
+    unknown_reason = ""
+    for reference in _references(spec, session.facts):
+        reason = ""
+        for family in families or spec_families:
+            verdict = _compare_family(reference, rules[family], routing[family])
+            if verdict.result == "different":
+                break
+            reason = reason or verdict.reason
+        else:
+            if not reason:
+                return False
+            unknown_reason = reason
+    if unknown_reason:
+        raise UnknownStateError(printable(unknown_reason, MAX_DISPLAY_LENGTH))
+    require_no_other_interception()
+    return True
+
+
+def _is_in_use(family: Family, facts: Facts, routing: RoutingState) -> bool:
+    """Return whether a family needs rules. istio-cni writes none for ::1 and link-local addresses alone."""
+    if family == 4:
+        return facts.global_ipv4 or not facts.global_ipv6
+    return facts.global_ipv6 or any(route.protocol == ROUTE_PROTOCOL for route in routing.routes)
+
+
+def _references(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
+    """Yield the spec's rules, and then those of the other profile if it supports the same settings."""
+    yield rules_from_spec(spec, facts=facts)
+    if spec.profile == "istio":
+        marks = replace(spec.marks, mask=MARK_MASK)
+        other = replace(spec, profile="meshnet", marks=marks, outbound=drop_ineffective_cidrs(spec.outbound))
+    else:
+        other = replace(spec, profile="istio", marks=replace(spec.marks, mask=FULL_MASK))
+    lacks_resolvers = spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
+    if not lacks_resolvers and not any(find_conflicts(other)):
+        yield rules_from_spec(other, facts=facts)
+
+
+def _compare_family(reference: LoadedRules, rules: RuleSet, routing: RoutingState) -> Verdict:
+    assert reference.program is not None
+    # The proxy's connections need these two, but the comparison lets a socket use any address.
+    for entry in reference.program.loopback_addresses:
+        if entry.address.family == rules.family and str(entry.address) not in routing.loopback:
+            return Verdict("different", f"{entry.address} is not on lo")
+    if rules.family == 4 and reference.route_localnet and not localnet.is_enabled():
+        return Verdict("different", "route_localnet is off")
+    network = simulated_network(reference, Packet(), PodSettings())
+    return compare_interception(
+        Side(reference.ruleset(rules.family), network), Side(rules, with_pod_routing(network, routing))
+    )

@@ -1,0 +1,1 @@
+"""Read, write and trace rules with iptables, nft and ipset."""

@@ -1,0 +1,178 @@
+"""List, look up and delete conntrack entries in the current network namespace."""
+
+from __future__ import annotations
+
+import errno
+import posix
+import struct
+
+from meshnet.kernel.netlink.client import (
+    ACK,
+    NESTED,
+    NETFILTER,
+    NFGENMSG_SIZE,
+    PROTOCOL_FAMILY,
+    REQUEST,
+    UNSUPPORTED_ERRNOS,
+    Netlink,
+    attribute,
+    kernel_error,
+    message,
+    nfgenmsg,
+    parse_attributes,
+)
+from meshnet.model.cidr import ADDRESS_BITS
+from meshnet.model.value import value
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from meshnet.model.cidr import Family
+
+SUBSYSTEM = 1
+GET, DELETE = SUBSYSTEM << 8 | 1, SUBSYSTEM << 8 | 2
+TUPLE_ORIG, TUPLE_REPLY, STATUS, PROTOINFO, MARK, ID, ZONE = 1, 2, 3, 4, 8, 12, 18
+TUPLE_IP, TUPLE_PROTO, PROTO_NUMBER, PROTO_SOURCE, PROTO_DESTINATION = 1, 2, 1, 2, 3
+PROTOINFO_TCP, TCP_STATE = 1, 1
+IP_SOURCE, IP_DESTINATION = {4: 1, 6: 3}, {4: 2, 6: 4}
+"""Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
+
+TCP, UDP = 6, 17
+DESTINATION_TRANSLATED = 0x20
+"""The IPS_DST_NAT status bit from linux/netfilter/nf_conntrack_common.h."""
+
+OPEN_TCP_STATES = range(1, 7)
+"""SYN_SENT to LAST_ACK, from linux/netfilter/nf_conntrack_tcp.h."""
+
+
+@value
+class Entry:
+    """A tracked TCP or UDP connection.
+
+    ``port`` is the original destination port, and ``reply_port`` is the source port of replies. They differ if the
+    connection was redirected to another port. ``raw_tuple`` and ``raw_id`` identify the entry to the kernel.
+    """
+
+    family: Family
+    protocol: int
+    port: int
+    reply_port: int
+    status: int
+    mark: int
+    zone: int
+    tcp_state: int
+    raw_tuple: bytes
+    raw_id: bytes
+
+    @property
+    def translated(self) -> bool:
+        """Whether destination NAT, such as REDIRECT, was applied to the connection."""
+        return bool(self.status & DESTINATION_TRANSLATED)
+
+    @property
+    def open(self) -> bool:
+        """Whether this is a TCP connection that has not finished closing."""
+        return self.protocol == TCP and self.tcp_state in OPEN_TCP_STATES
+
+
+def list_entries(family: Family) -> tuple[Entry, ...]:
+    """Return all TCP and UDP entries of an address family, or () if the kernel has no conntrack.
+
+    Entries may be duplicated or missed if the table changes during the dump. Raises PermissionMissing without
+    CAP_NET_ADMIN, and ToolError if the request fails.
+    """
+    try:
+        with Netlink(NETFILTER, "conntrack entries") as netlink:
+            bodies = netlink.dump(GET, nfgenmsg(PROTOCOL_FAMILY[family]), repeat_until_stable=False)
+    except OSError as error:
+        if error.errno in UNSUPPORTED_ERRNOS:
+            return ()
+        raise kernel_error(error.errno or 0, "listing conntrack entries") from error
+    return tuple(entry for body in bodies if (entry := _parse_entry(family, body)) is not None)
+
+
+def delete_entries(entries: Iterable[Entry]) -> int:
+    """Delete the entries and return the number deleted, ignoring any that have expired.
+
+    Raises ToolError if a deletion fails.
+    """
+    deleted = 0
+    with Netlink(NETFILTER, "conntrack entries") as netlink:
+        for entry in entries:
+            body = nfgenmsg(PROTOCOL_FAMILY[entry.family])
+            body += attribute(TUPLE_ORIG | NESTED, entry.raw_tuple) + attribute(ID, entry.raw_id)
+            if entry.zone:
+                body += attribute(ZONE, struct.pack("!H", entry.zone))
+            code = netlink.send_batch(message(DELETE, flags=REQUEST | ACK, body=body))
+            if code == 0:
+                deleted += 1
+            elif code != errno.ENOENT:
+                raise kernel_error(code, "deleting a conntrack entry")
+    return deleted
+
+
+def original_destination(
+    netlink: Netlink, family: Family, server: tuple[int, int], client: tuple[int, int]
+) -> tuple[int, int] | None:
+    """Return the original (address, port) of a redirected UDP flow, or None if it is not tracked.
+
+    ``server`` and ``client`` are (address, port) pairs as seen by the server that received the datagram. Raises OSError
+    if the lookup fails.
+    """
+    size = ADDRESS_BITS[family] // 8
+    server_address, server_port = server
+    client_address, client_port = client
+    # Look the flow up by its reply direction, from the server to the client.
+    addresses = attribute(IP_SOURCE[family], server_address.to_bytes(size, "big"))
+    addresses += attribute(IP_DESTINATION[family], client_address.to_bytes(size, "big"))
+    ports = attribute(PROTO_NUMBER, bytes((UDP,)))
+    ports += attribute(PROTO_SOURCE, struct.pack("!H", server_port))
+    ports += attribute(PROTO_DESTINATION, struct.pack("!H", client_port))
+    reply_tuple = attribute(TUPLE_IP | NESTED, addresses) + attribute(TUPLE_PROTO | NESTED, ports)
+    query = nfgenmsg(PROTOCOL_FAMILY[family]) + attribute(TUPLE_REPLY | NESTED, reply_tuple)
+    code, body = netlink.request(GET, flags=0, body=query)
+    if code == errno.ENOENT:
+        return None
+    if code:
+        raise OSError(code, posix.strerror(code))
+    original_tuple = _parse_nested(parse_attributes(body, NFGENMSG_SIZE), TUPLE_ORIG)
+    address = _parse_nested(original_tuple, TUPLE_IP).get(IP_DESTINATION[family])
+    port = _parse_nested(original_tuple, TUPLE_PROTO).get(PROTO_DESTINATION)
+    return (_decode_int(address), _decode_int(port)) if address and port else None
+
+
+def _parse_entry(family: Family, body: bytes) -> Entry | None:
+    """Parse a conntrack message. Return None if it is incomplete, or neither TCP nor UDP."""
+    attrs = parse_attributes(body, NFGENMSG_SIZE)
+    if TUPLE_ORIG not in attrs or TUPLE_REPLY not in attrs:
+        return None
+    original = _parse_nested(attrs, TUPLE_ORIG, TUPLE_PROTO)
+    reply = _parse_nested(attrs, TUPLE_REPLY, TUPLE_PROTO)
+    protocol = _decode_int(original.get(PROTO_NUMBER))
+    if protocol not in (TCP, UDP):
+        return None
+    tcp_info = _parse_nested(attrs, PROTOINFO, PROTOINFO_TCP)
+    return Entry(
+        family,
+        protocol,
+        port=_decode_int(original.get(PROTO_DESTINATION)),
+        reply_port=_decode_int(reply.get(PROTO_SOURCE)),
+        status=_decode_int(attrs.get(STATUS)),
+        mark=_decode_int(attrs.get(MARK)),
+        zone=_decode_int(attrs.get(ZONE)),
+        tcp_state=_decode_int(tcp_info.get(TCP_STATE)),
+        raw_tuple=attrs[TUPLE_ORIG],
+        raw_id=attrs.get(ID, bytes(4)),
+    )
+
+
+def _parse_nested(attrs: dict[int, bytes], *path: int) -> dict[int, bytes]:
+    """Follow a path of nested attribute types and return the innermost attributes, or {} if a level is missing."""
+    for attribute_type in path:
+        attrs = parse_attributes(attrs.get(attribute_type, b""))
+    return attrs
+
+
+def _decode_int(body: bytes | None) -> int:
+    return int.from_bytes(body, "big") if body else 0

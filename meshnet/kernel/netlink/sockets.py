@@ -1,0 +1,221 @@
+"""List a namespace's sockets via sock_diag, and find the processes that own them."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import socket
+import struct
+import sys
+import time
+
+from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attributes
+from meshnet.model.sockets import ListeningSocket, Process
+from meshnet.model.text import printable
+from meshnet.model.value import replace
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from meshnet.kernel.netns import Namespace
+    from meshnet.model.cidr import Family
+    from meshnet.model.ports import Transport
+
+SOCK_DIAG, BY_FAMILY = 4, 20
+"""NETLINK_SOCK_DIAG and SOCK_DIAG_BY_FAMILY (linux/sock_diag.h)."""
+
+MESSAGE = struct.Struct("=4x 2s2x 16s16x 24x II")
+"""The local port, local address, uid and inode in an inet_diag_msg (linux/inet_diag.h)."""
+
+REQUEST = struct.Struct("=BB2xI 2s2s 16s16s I8s")
+"""inet_diag_req_v2: family, protocol, states, both ports, both addresses, interface and cookie."""
+
+V6_ONLY, MARK, OPTIONS = 11, 15, 22
+"""Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN."""
+
+TRANSPARENT = 1 << 5
+"""The IP_TRANSPARENT bit in the first byte of ``inet_diag_sockopt``."""
+
+ALL_STATES, NO_COOKIE = 0xFFFFFFFF, b"\xff" * 8
+
+TRANSPORTS: dict[Transport, tuple[int, int]] = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
+"""(protocol number, state mask) of listening sockets: TCP_LISTEN for TCP, and TCP_CLOSE for unconnected UDP."""
+
+NET_ADMIN = 1 << 12
+SEARCH_TIMEOUT_SECONDS = 1.0
+"""Time limit for finding the owners of listeners. A pod can have any number of processes and open files."""
+
+CLIENT_SEARCH_TIMEOUT_SECONDS = 0.05
+"""Time limit for finding the owner of one connection."""
+
+SEARCH_TIME_FRACTION = 0.1
+"""The largest fraction of time to spend on finding the owners of connections."""
+
+SEARCH_BURST_SECONDS = 1.0
+MAX_RECENT_PIDS = 8
+MAX_STATUS_CHARS, MAX_GROUPS = 1 << 16, 100
+SIOCGSKNS = 0x894C
+"""The ioctl that opens a socket's network namespace (linux/sockios.h)."""
+
+
+def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
+    """Return a namespace's listening TCP and unconnected UDP sockets with their owners, sorted by port.
+
+    Identical sockets of one process are listed once. Raises OSError or ToolError if the dump fails.
+    """
+    by_inode: dict[int, ListeningSocket] = {}
+    with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
+        families: tuple[Family, ...] = (4, 6)
+        for transport, (protocol, states) in TRANSPORTS.items():
+            for family in families:
+                request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states)  # inet_diag_req_v2
+                for body in netlink.dump(BY_FAMILY, request):
+                    inode, listener = _parse_socket(transport, family, body)
+                    by_inode[inode] = listener
+    deadline = time.monotonic() + SEARCH_TIMEOUT_SECONDS
+    owners = _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), deadline)
+    sockets = dict.fromkeys(replace(listener, process=owners.get(inode)) for inode, listener in by_inode.items())
+    return tuple(sorted(sockets, key=lambda sock: (sock.port, sock.transport, sock.family, sock.address or 0)))
+
+
+class ClientProcesses:
+    """Finds the process that opened a TCP connection in one namespace.
+
+    ``diag`` is a NETLINK_SOCK_DIAG socket created in that namespace. Raises OSError if CAP_NET_ADMIN is missing.
+    """
+
+    def __init__(self, diag: socket.socket) -> None:
+        self._netlink = Netlink(SOCK_DIAG, subject="sockets", sock=diag)
+        self._namespace = socket_namespace(diag)
+        self._recent_pids: list[int] = []
+        self._next_search_allowed_at = 0.0  # searching /proc is slow, so searches are rate-limited
+
+    def find_process(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> Process | None:
+        """Return the process that connected from ``source`` to ``destination``, each (address, port, scope id).
+
+        Returns None if the process cannot be found. Searching /proc is slow, so searches are rate-limited, and a call
+        that exceeds the limit also returns None.
+        """
+        start = time.monotonic()
+        if start < self._next_search_allowed_at:
+            return None
+        inode = self._find_inode(source, destination)
+        if not inode:
+            return None
+        for pids in (self._recent_pids, _all_pids()):
+            owners = _find_owners({inode}, self._namespace, pids, start + CLIENT_SEARCH_TIMEOUT_SECONDS)
+            if owners:
+                break
+        end = time.monotonic()
+        # Limit searching to SEARCH_TIME_FRACTION of the elapsed time, but allow short bursts.
+        delay = (end - start) / SEARCH_TIME_FRACTION
+        self._next_search_allowed_at = max(self._next_search_allowed_at, end - SEARCH_BURST_SECONDS) + delay
+        process = owners.get(inode)
+        if process is not None:
+            other_pids = [pid for pid in self._recent_pids if pid != process.pid]
+            self._recent_pids = [process.pid, *other_pids][:MAX_RECENT_PIDS]
+        return process
+
+    def _find_inode(self, source: tuple[str, int, int], destination: tuple[str, int, int]) -> int:
+        """Return the inode of a TCP socket, or 0 if it isn't found. Each endpoint is (address, port, IPv6 scope id)."""
+        source_address, _, scope_id = source
+        family = socket.AF_INET6 if ":" in source_address else socket.AF_INET
+        ports = (port.to_bytes(2, "big") for _, port, _ in (source, destination))
+        addresses = (socket.inet_pton(family, address) for address, _, _ in (source, destination))
+        request = REQUEST.pack(family, socket.IPPROTO_TCP, ALL_STATES, *ports, *addresses, scope_id, NO_COOKIE)
+        code, body = self._netlink.request(BY_FAMILY, flags=0, body=request)
+        if code:
+            return 0
+        *_, inode = MESSAGE.unpack_from(body)
+        return int(inode)
+
+
+def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
+    """Parse an inet_diag_msg into (inode, socket)."""
+    port, padded_address, uid, inode = MESSAGE.unpack_from(body)
+    attrs = parse_attributes(body, MESSAGE.size)
+    address = int.from_bytes(padded_address[:4] if family == 4 else padded_address, "big")
+    is_wildcard = address == 0
+    is_v6_only = attrs.get(V6_ONLY) != b"\0"
+    option_bits = attrs[OPTIONS][0] if OPTIONS in attrs else 0
+    return inode, ListeningSocket(
+        transport,
+        family,
+        address=None if is_wildcard else address,
+        port=int.from_bytes(port, "big"),
+        uid=uid,
+        mark=int.from_bytes(attrs.get(MARK, b""), sys.byteorder),
+        transparent=bool(option_bits & TRANSPARENT),
+        dual_stack=family == 6 and is_wildcard and not is_v6_only,
+    )
+
+
+def _all_pids() -> Iterator[int]:
+    """Yield all process ids, highest (usually newest) first."""
+    yield from sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True)
+
+
+def socket_namespace(sock: socket.socket) -> os.stat_result:
+    """Return the stat result that identifies a socket's network namespace. Raises OSError without CAP_NET_ADMIN."""
+    namespace_fd = fcntl.ioctl(sock, SIOCGSKNS)
+    try:
+        return os.fstat(namespace_fd)
+    finally:
+        os.close(namespace_fd)
+
+
+def processes_in(namespace_stat: os.stat_result) -> list[Process]:
+    """Return the processes in a network namespace, skipping those that the caller may not inspect."""
+    processes = []
+    for pid in _all_pids():
+        with contextlib.suppress(OSError):
+            process_stat = os.stat(f"/proc/{pid}/ns/net")
+            if (process_stat.st_dev, process_stat.st_ino) == (namespace_stat.st_dev, namespace_stat.st_ino):
+                processes.append(_read_process(pid))
+    return processes
+
+
+def _find_owners(
+    inodes: set[int], netns_stat: os.stat_result, pids: Iterable[int], deadline: float
+) -> dict[int, Process]:
+    """Map socket inodes to the processes that own them. Searches ``pids``, skipping processes in other namespaces.
+
+    The result is incomplete if the deadline passes first.
+    """
+    owners: dict[int, Process] = {}
+    for pid in pids:
+        if len(owners) == len(inodes) or time.monotonic() > deadline:
+            break
+        with contextlib.suppress(OSError):  # the process exited or belongs to another user
+            process_ns = os.stat(f"/proc/{pid}/ns/net")
+            if (process_ns.st_dev, process_ns.st_ino) != (netns_stat.st_dev, netns_stat.st_ino):
+                continue
+            owned = {inode for inode in _socket_inodes(pid, deadline) if inode in inodes and inode not in owners}
+            if owned:
+                owners |= dict.fromkeys(owned, _read_process(pid))
+    return owners
+
+
+def _socket_inodes(pid: int, deadline: float) -> Iterator[int]:
+    """Yield the inodes of a process's open sockets, stopping at the deadline."""
+    with os.scandir(f"/proc/{pid}/fd") as files:
+        for file in files:
+            if time.monotonic() > deadline:
+                return
+            with contextlib.suppress(OSError):
+                target = os.readlink(file.path)  # such as "socket:[12345]"
+                if target.startswith("socket:["):
+                    yield int(target.removeprefix("socket:[").removesuffix("]"))
+
+
+def _read_process(pid: int) -> Process:
+    """Read a process's name, effective ids, groups and CAP_NET_ADMIN status from /proc."""
+    with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
+        lines = file.read(MAX_STATUS_CHARS).split("\n")
+    fields = {name: text for name, _, text in (line.partition(":") for line in lines)}
+    uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))  # the second column is the effective id
+    groups = tuple(int(group) for group in fields["Groups"].split()[:MAX_GROUPS])
+    net_admin = bool(int(fields["CapEff"], 16) & NET_ADMIN)
+    return Process(pid, printable(fields["Name"].strip()), uid, gid, groups, net_admin)

@@ -1,0 +1,1 @@
+"""Child processes, their locks and mounts, and containers' files."""

@@ -1,0 +1,99 @@
+"""Group a scenario's measurements by variant, and rate each outcome for the report page.
+
+A rating is independent of what the scenario expected: a bug that was reproduced as expected is still rated "bad".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+from meshnet.lab.scenario import LOOP
+from meshnet.model.value import value
+from meshnet.testbed.topology import ADDRESSES, address_name
+
+if TYPE_CHECKING:
+    from meshnet.lab.runner import ScenarioResult
+    from meshnet.lab.scenario import Run, Step, Variant
+
+Rating = Literal["good", "bad", "neutral"]
+NOT_MEASURED = "not measured"
+FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
+
+
+@value
+class VariantResult:
+    """The measurements of one variant. ``runs`` has a (Run, result record) pair per backend and address family."""
+
+    scenario_name: str
+    variant: Variant
+    runs: tuple[tuple[Run, dict[str, Any]], ...]
+
+    @property
+    def mode(self) -> str:
+        """The inbound interception mode: "redirect", "tproxy" or "none"."""
+        if self.variant.rules is not None:
+            return self.variant.rules.mode
+        return self.variant.spec.inbound.mode if self.variant.spec else "none"
+
+    @property
+    def checked_steps(self) -> list[Step]:
+        """The steps that have an expected outcome. The other steps only prepare the pod."""
+        return [step for step in self.variant.steps if step.expect]
+
+    def outcomes(self, step: Step) -> tuple[str, ...]:
+        """Return the distinct outcomes of a step across all backends and address families."""
+        outcomes_and_listeners = (split_outcome(record, step) for _, record in self.runs)
+        return tuple(dict.fromkeys(outcome for outcome, _ in outcomes_and_listeners))
+
+    def bad_steps(self) -> list[Step]:
+        """Return the steps that failed or lost the client's address in any run."""
+        return [
+            step for step in self.checked_steps if any(rate(step, outcome) == "bad" for outcome in self.outcomes(step))
+        ]
+
+
+def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
+    """Return the measurements of each variant, in the order of the scenario file."""
+    runs = list(zip(result.scenario.runs, result.records, strict=True))
+    return [
+        VariantResult(
+            result.scenario.name, variant, tuple((run, record) for run, record in runs if run.variant is variant)
+        )
+        for variant in result.scenario.variants
+    ]
+
+
+def split_outcome(record: dict[str, Any], step: Step) -> tuple[str, str]:
+    """Return a step's measured outcome and the sidecar listener it went through, such as ("127.0.0.6", "inbound")."""
+    outcome, _, listener = record["measured"].get(step.name, NOT_MEASURED).partition(", ")
+    return outcome, listener
+
+
+def rate(step: Step, outcome: str) -> Rating:
+    """Rate an outcome "good" if the application saw its real client, and "bad" if it didn't or the step failed.
+
+    Outcomes that say nothing about the client's address, such as those of outbound connections, are "neutral".
+    """
+    if outcome in FAILURES or outcome.startswith("status "):  # an HTTP error, such as "status 503"
+        return "bad"
+    if outcome == "each other":  # in the ZooKeeper scenario, the servers see each other's real addresses
+        return "good"
+    apparent_client = address_name(outcome)
+    # A name that ends in "-second" is the address of that host's second interface.
+    is_outbound_or_loopback = step.target in ("remote", "client-second", "loopback")
+    if apparent_client not in ADDRESSES or is_outbound_or_loopback:
+        return "neutral"
+    return "good" if apparent_client.removesuffix("-second") == step.origin else "bad"
+
+
+def find_problem_and_fix(
+    result: ScenarioResult, all_variants: list[VariantResult]
+) -> tuple[VariantResult | None, VariantResult | None]:
+    """Return the variant that shows a scenario's problem and the variant that shows its fix.
+
+    A scenario can refer to another scenario's variant, as "scenario/variant". None is returned in place of a variant
+    that is unspecified or was not run.
+    """
+    by_name = {f"{entry.scenario_name}/{entry.variant.name}": entry for entry in all_variants}
+    by_name |= {entry.variant.name: entry for entry in group_by_variant(result) if entry.variant.name}
+    return by_name.get(result.scenario.problem_variant), by_name.get(result.scenario.fix_variant)

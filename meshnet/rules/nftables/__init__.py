@@ -1,0 +1,5 @@
+"""Parsers for nft's syntax."""
+
+from meshnet.compat import former_module
+
+__getattr__ = former_module(__name__, "parse")

@@ -1,0 +1,274 @@
+"""Parse nftables tables, as printed by ``nft list`` or ``meshnet compile --backend nftables``.
+
+This module splits a table into sets and chains, and leaves the rules as text for ``nft_rule`` to parse. Sets of
+unsupported types are skipped, so rules that use them are treated as unknown.
+"""
+
+from __future__ import annotations
+
+import re
+
+from meshnet.model.errors import InvalidValue, RulesError
+from meshnet.model.nft import NftChain, NftSet, NftTable
+from meshnet.model.ranges import merge_ranges
+from meshnet.model.value import value
+from meshnet.rules.nftables.nft_tokens import parse_element
+from meshnet.rules.parsing import RuleSyntaxError, UnknownSyntax
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from meshnet.model.nft import SetType
+
+FAMILIES = ("inet", "ip", "ip6", "arp", "bridge", "netdev")
+SET_TYPES: dict[str, SetType] = {
+    "ipv4_addr": "ipv4_addr",
+    "ipv6_addr": "ipv6_addr",
+    "inet_service": "inet_service",
+    "uid": "uid",
+    "gid": "gid",
+    "ifname": "ifname",
+}
+EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
+TOKEN = re.compile(r'"[^"\n]*"|#[^\n]*|[{};\n]|[^\s{};"#]+|"')
+
+
+ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
+
+
+@value
+class RuleLocations:
+    """The line number and kernel handle of each rule, keyed by ``(chain name, rule index)``.
+
+    Handles are available only in the output of ``nft --handle``.
+    """
+
+    lines: dict[tuple[str, int], int]
+    handles: dict[tuple[str, int], int]
+
+
+@value
+class ListedTable:
+    """A parsed table with its nftables family (such as "inet") and the locations of its rules."""
+
+    family: str
+    table: NftTable
+    locations: RuleLocations
+
+
+def is_nft(text: str) -> bool:
+    """Return whether the text is in nft syntax, judging by its first statement."""
+    lines = (line for line in extract_nft_section(text).split("\n") if not line.startswith("#"))
+    tokens = next((line for line in lines if line.strip()), "").split()[:2]
+    return tokens[:1] == ["table"] or tokens[:2] in (["add", "table"], ["flush", "table"], ["flush", "ruleset"])
+
+
+def extract_nft_section(text: str) -> str:
+    """Return the ``# nft -f`` section of ``meshnet compile`` output. Other input is returned unchanged.
+
+    Lines outside the section are replaced with empty lines, so that line numbers stay correct.
+    """
+    if "\n# nft -f" not in f"\n{text}":
+        return text
+    lines, in_nft_section = [], False
+    for line in text.split("\n"):
+        if line.startswith("# "):
+            in_nft_section = line.startswith("# nft -f")
+        lines.append(line if in_nft_section else "")
+    return "\n".join(lines)
+
+
+def parse_tables(text: str, name: str = "rules") -> tuple[ListedTable, ...]:
+    """Parse all tables in order. ``name`` identifies the input in error messages.
+
+    Raises RulesError at the first syntax error.
+    """
+    return _Parser(extract_nft_section(text), name).parse()
+
+
+class _Parser:
+    """A recursive-descent parser for nft syntax. Tokens are kept as regex matches, to preserve their offsets."""
+
+    def __init__(self, text: str, name: str) -> None:
+        self._text = text
+        self._input_name = name
+        self._tokens = [match for match in TOKEN.finditer(text) if not match.group().startswith("#")]
+        self._position = 0
+        self._line = 1
+        self._counted_offset = 0  # line breaks before this offset are already counted in _line
+
+    def parse(self) -> tuple[ListedTable, ...]:
+        tables: dict[tuple[str, str], ListedTable] = {}
+        try:
+            while self._skip_separators():
+                self._parse_statement(tables)
+        except (RuleSyntaxError, UnknownSyntax) as error:
+            raise RulesError(
+                [f"{self._input_name}:{self._current_line()}: {error}"],
+                hint="use the unmodified output of 'nft list ruleset'",
+            ) from None
+        return tuple(tables.values())
+
+    def _current_line(self) -> int:
+        """Return the line number of the current token. Counting resumes where the previous call stopped."""
+        index = min(self._position, len(self._tokens) - 1)
+        end = self._tokens[index].start() if index >= 0 else 0
+        self._line += self._text.count("\n", self._counted_offset, end)
+        self._counted_offset = max(end, self._counted_offset)
+        return self._line
+
+    def _peek(self) -> str:
+        """Return the next token without consuming it, or "" at the end."""
+        return self._tokens[self._position].group() if self._position < len(self._tokens) else ""
+
+    def _next(self, expected: str) -> str:
+        """Consume and return a keyword or name. Raises RuleSyntaxError if something else comes next.
+
+        ``expected`` describes the token for the error message.
+        """
+        token = self._peek()
+        if not token or token in "{};\n":
+            raise RuleSyntaxError(f"expected {expected}")
+        self._position += 1
+        return token
+
+    def _expect_open_brace(self) -> None:
+        if self._peek() != "{":
+            raise RuleSyntaxError("expected '{' after the name of a table, chain or set")
+        self._position += 1
+
+    def _skip_separators(self) -> bool:
+        """Skip semicolons and line breaks, and return whether any tokens remain."""
+        while self._peek() in (";", "\n"):
+            self._position += 1
+        return bool(self._peek())
+
+    def _block_keywords(self) -> Iterator[str]:
+        """Yield the first token of each statement in a ``{ … }`` block.
+
+        The caller must consume the rest of the statement before requesting the next token.
+        """
+        self._expect_open_brace()
+        while self._skip_separators():
+            if self._peek() == "}":
+                self._position += 1
+                return
+            yield self._next("a chain, a set or '}'")
+        raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
+
+    def _rest_of_statement(self) -> str:
+        """Consume the rest of the current statement, including nested braces, and return it as one line."""
+        begin = end = self._tokens[self._position].start() if self._peek() else len(self._text)
+        depth = 0
+        while (token := self._peek()) and not (depth == 0 and token in "};\n"):
+            depth += {"{": 1, "}": -1}.get(token, 0)
+            end = self._tokens[self._position].end()
+            self._position += 1
+        if depth:
+            raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
+        text = self._text[begin:end]
+        return " ".join(text.split()) if "\n" in text else text
+
+    def _rule_handle(self) -> int:
+        """Return the number in the ``# handle N`` comment after the rule just parsed, or 0 if there is none."""
+        end = self._tokens[self._position - 1].end()
+        rest_of_line = self._text[end : self._text.find("\n", end)]
+        _, _, handle = rest_of_line.partition("# handle ")
+        return int(handle) if handle.isdigit() else 0
+
+    def _parse_statement(self, tables: dict[tuple[str, str], ListedTable]) -> None:
+        """Parse one top-level statement, adding a table definition to ``tables`` under ``(family, name)``.
+
+        Commands such as ``flush ruleset`` and ``add table`` are skipped.
+        """
+        verb = self._next(EXPECTED_TABLE)
+        if verb in ("add", "delete", "flush", "destroy"):
+            object_type = self._next(EXPECTED_TABLE)
+            if object_type not in ("table", "ruleset"):
+                raise RuleSyntaxError(
+                    f"unsupported command '{verb} {object_type}': expected complete table definitions"
+                )
+            self._rest_of_statement()
+            return
+        if verb != "table":
+            raise RuleSyntaxError(f"expected {EXPECTED_TABLE}")
+        family_or_name = self._next("a family or a table name")
+        if family_or_name in FAMILIES:
+            family, name = family_or_name, self._next("a table name")
+        else:
+            family, name = "ip", family_or_name  # nft's default family
+        if (family, name) in tables:
+            raise RuleSyntaxError(f"duplicate table {family} {name}")
+        tables[family, name] = self._parse_table(family, name)
+
+    def _parse_table(self, family: str, name: str) -> ListedTable:
+        """Parse a table's body. Flags and unsupported objects are recorded by name in the table's ``extras``."""
+        sets: list[NftSet] = []
+        chains: dict[str, NftChain] = {}
+        locations = RuleLocations(lines={}, handles={})
+        extras: list[str] = []
+        for keyword in self._block_keywords():
+            if keyword == "chain":
+                chain = self._parse_chain(locations)
+                if chain.name in chains:
+                    raise RuleSyntaxError(f"duplicate chain {chain.name}")
+                chains[chain.name] = chain
+            elif keyword == "set":
+                set_or_name = self._parse_set()  # only the name if the set is unsupported
+                if isinstance(set_or_name, NftSet):
+                    sets.append(set_or_name)
+                else:
+                    extras.append(f"set {set_or_name}")
+            elif keyword == "comment":
+                self._next("a comment")
+            elif keyword == "flags":
+                extras.append(f"flags {self._rest_of_statement()}")
+            else:  # an unsupported object, such as a map, counter or flowtable
+                object_name, _, _ = self._rest_of_statement().partition(" ")
+                extras.append(f"{keyword} {object_name}")
+        return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(extras)), locations)
+
+    def _parse_chain(self, locations: RuleLocations) -> NftChain:
+        """Parse a chain's name and body, recording each rule's line number and handle in ``locations``."""
+        name = self._next("a chain name")
+        header: list[str] = []
+        rules: list[str] = []
+        for keyword in self._block_keywords():
+            if keyword in ("type", "policy", "comment", "flags"):
+                statement = f"{keyword} {self._rest_of_statement()};"
+                if keyword in ("type", "policy"):
+                    header.append(statement)
+                continue
+            self._position -= 1  # the keyword is the first token of a rule
+            locations.lines[name, len(rules)] = self._current_line()
+            rule_text = self._rest_of_statement()
+            if handle := self._rule_handle():
+                locations.handles[name, len(rules)] = handle
+            rules.append(rule_text)
+        return NftChain(name, " ".join(header), tuple(rules))
+
+    def _parse_set(self) -> NftSet | str:
+        """Parse a set definition. For a dynamic or otherwise unsupported set, return just the name."""
+        name = self._next("a set name")
+        type_name = ""
+        elements = ""
+        flags: list[str] = []
+        for keyword in self._block_keywords():
+            if keyword == "type":
+                type_name = self._rest_of_statement()
+            elif keyword == "flags":
+                flags += self._rest_of_statement().replace(",", " ").split()
+            elif keyword == "elements":
+                elements = self._rest_of_statement().removeprefix("=").strip().removeprefix("{").removesuffix("}")
+            else:
+                self._rest_of_statement()
+        set_type = SET_TYPES.get(type_name)
+        if set_type is None or "dynamic" in flags or "timeout" in flags:
+            return name
+        try:
+            texts = (element.strip() for element in ELEMENT.findall(elements))
+            ranges = [parse_element(set_type, text) for text in texts if text]
+        except (UnknownSyntax, InvalidValue):
+            return name
+        return NftSet(name, set_type, merge_ranges(ranges))

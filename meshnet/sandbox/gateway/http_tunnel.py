@@ -1,0 +1,69 @@
+"""Connect through an HTTP proxy with CONNECT (RFC 9110 section 9.3.6)."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import socket
+
+from meshnet.model.errors import TunnelForbidden
+from meshnet.model.text import printable
+from meshnet.sandbox.gateway.proxy_address import join_host_port
+from meshnet.sandbox.gateway.receive import wait_readable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+
+MAX_HEAD_BYTES = 1 << 14
+END_OF_HEADERS = b"\r\n\r\n"
+
+
+async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str, port: int) -> None:
+    """Send a CONNECT request for ``host`` and ``port`` over ``tunnel``, and wait for the proxy to accept it.
+
+    Raises TunnelForbidden if the proxy forbids the request (403 or 405), and another OSError for other failures.
+    """
+    target = join_host_port(host, port)
+    lines = [f"CONNECT {target} HTTP/1.1".encode(), f"Host: {target}".encode(), *auth_headers(proxy)]
+    await asyncio.get_running_loop().sock_sendall(tunnel, b"\r\n".join(lines) + END_OF_HEADERS)
+    status_line = (await receive_head(tunnel)).partition(b"\r\n")[0].decode("latin-1")
+    version, _, status = status_line.partition(" ")
+    if not version.startswith("HTTP/1."):
+        raise ConnectionError("the proxy's reply is not HTTP (check the scheme and port in --proxy)")
+    if status.startswith("2"):
+        return
+    refusal = f"the proxy refused CONNECT {target}: {printable(status)}"
+    if status.startswith("407"):
+        advice = "wrong user name or password" if proxy.user else "add user:password@ to the --proxy URL"
+        raise ConnectionRefusedError(f"{refusal} ({advice})")
+    if status.startswith(("403", "405")):
+        advice = "" if port == 443 else " (many proxies allow CONNECT to port 443 only)"
+        raise TunnelForbidden(refusal + advice)
+    raise ConnectionRefusedError(refusal)
+
+
+def auth_headers(proxy: ProxyAddress) -> list[bytes]:
+    """Return a list with the Proxy-Authorization header line, or an empty list if there are no credentials."""
+    if not proxy.user and not proxy.password:
+        return []
+    return [b"Proxy-Authorization: Basic " + base64.b64encode(f"{proxy.user}:{proxy.password}".encode())]
+
+
+async def receive_head(source: socket.socket) -> bytes:
+    """Read an HTTP start line and headers, leaving any later data in the socket.
+
+    Raises ConnectionError if the connection closes first or the headers are too large.
+    """
+    head = b""
+    while len(head) < MAX_HEAD_BYTES:
+        await wait_readable(source)
+        peeked = source.recv(MAX_HEAD_BYTES - len(head), socket.MSG_PEEK)
+        if not peeked:
+            raise ConnectionError("connection closed before the end of the HTTP headers")
+        end = (head + peeked).find(END_OF_HEADERS)
+        if end >= 0:
+            head_size = end + len(END_OF_HEADERS)
+            return head + source.recv(head_size - len(head))
+        head += source.recv(len(peeked))
+    raise ConnectionError(f"HTTP headers too large (more than {MAX_HEAD_BYTES} bytes)")

@@ -1,0 +1,96 @@
+"""Send plain HTTP through a proxy that forbids CONNECT to port 80, using an absolute URL (RFC 9112 section 3.2.2).
+
+Only one request is forwarded per connection, because a second one could name any host and bypass the access rules. To
+prevent request smuggling, the headers are parsed and rebuilt, and the body's length must be unambiguous.
+"""
+
+from __future__ import annotations
+
+import socket
+
+from meshnet.sandbox.gateway.bridge import CHUNK_BYTES, open_bridge
+from meshnet.sandbox.gateway.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
+from meshnet.sandbox.gateway.proxy_address import join_host_port
+from meshnet.sidecar import tcp
+from meshnet.wire.http import RequestBody
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+
+TOKEN_CHARS = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
+PATH_CHARS = frozenset(range(0x21, 0x7F))
+HEADER_VALUE_CHARS = frozenset(range(0x20, 0x100)) - {0x7F} | {0x09}
+
+DROPPED_HEADERS = (b"host", b"connection", b"proxy-connection", b"keep-alive", b"upgrade", b"proxy-authorization")
+
+MAX_LENGTH_DIGITS = 18
+
+BAD_REQUEST_HEAD = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
+
+
+def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str, port: int) -> socket.socket:
+    """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``."""
+
+    async def send_request(client: socket.socket) -> None:
+        try:
+            head, _ = rewrite_head(await receive_head(client), proxy, host, port)
+        except ValueError as error:
+            await tcp.send(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
+            proxy_socket.shutdown(socket.SHUT_RDWR)
+        else:
+            await tcp.send(proxy_socket, head)
+            await _send_body(RequestBody(head), client, proxy_socket)
+        while await tcp.receive(client, CHUNK_BYTES):
+            pass  # discard further requests: after "Connection: close" the client retries them on a new connection
+
+    async def relay_response(client: socket.socket) -> None:
+        while data := await tcp.receive(proxy_socket, CHUNK_BYTES):
+            await tcp.send(client, data)
+        client.shutdown(socket.SHUT_WR)
+
+    return open_bridge(proxy_socket, send_request, relay_response)
+
+
+async def _send_body(body: RequestBody, client: socket.socket, proxy_socket: socket.socket) -> None:
+    while not body.complete:
+        data = await tcp.receive(client, CHUNK_BYTES)
+        if not data:
+            proxy_socket.shutdown(socket.SHUT_WR)
+            return
+        try:
+            await tcp.send(proxy_socket, body.reencode(data))
+        except ValueError as error:  # too late for status 400, because the response may have begun
+            raise ConnectionAbortedError(str(error)) from error
+
+
+def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, int]:
+    """Rewrite a request line and headers for the proxy, and return them with the Content-Length, or 0.
+
+    Raises ValueError if the request is malformed or ambiguous.
+    """
+    request_line, *headers = head.removesuffix(END_OF_HEADERS).split(b"\r\n")
+    method, _, rest = request_line.partition(b" ")
+    path, _, version = rest.partition(b" ")
+    is_valid_method = method and TOKEN_CHARS.issuperset(method) and method != b"CONNECT"
+    is_valid_path = path.startswith(b"/") and PATH_CHARS.issuperset(path)
+    if not (is_valid_method and is_valid_path and version in (b"HTTP/1.0", b"HTTP/1.1")):
+        raise ValueError("invalid request line: the proxy accepts only plain HTTP/1 requests on port 80")
+    target = join_host_port(host, port).removesuffix(":80").encode()
+    lines = [b"%s http://%s%s %s" % (method, target, path, version), b"Host: " + target, b"Connection: close"]
+    lines += auth_headers(proxy)
+    body_length = None
+    for header in headers:
+        name, colon, content = header.partition(b":")
+        if not (colon and name and TOKEN_CHARS.issuperset(name) and HEADER_VALUE_CHARS.issuperset(content)):
+            raise ValueError("the request has a malformed HTTP header")
+        name = name.lower()
+        if name == b"content-length":
+            digits = content.strip(b" \t")
+            if body_length is not None or not digits.isdigit() or len(digits) > MAX_LENGTH_DIGITS:
+                raise ValueError("invalid or duplicate Content-Length header")
+            body_length = int(digits)
+        if name not in DROPPED_HEADERS:
+            lines.append(header)
+    RequestBody(head)  # checks Transfer-Encoding
+    return b"\r\n".join(lines) + END_OF_HEADERS, body_length or 0

@@ -1,0 +1,72 @@
+"""The TCP proxy, DNS server and UDP forwarder that the parent process runs for a sandbox."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from meshnet.kernel.netlink.sockets import ClientProcesses
+from meshnet.sandbox.gateway.connect import Gateway
+from meshnet.sandbox.gateway.datagrams import DatagramForwarder
+from meshnet.sandbox.gateway.dns import DnsServer
+from meshnet.sandbox.gateway.drain import Drain
+from meshnet.sandbox.gateway.late_refusal import LateRefusalConnector
+from meshnet.sandbox.launch.rules import TCP_PORT
+from meshnet.sidecar.config import Settings
+from meshnet.sidecar.listener import Listener
+from meshnet.sidecar.proxy import Proxy
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+    from meshnet.sandbox.launch.supervisor import Sockets
+    from meshnet.sandbox.policy.access import AccessRules
+    from meshnet.sidecar.record import ConnectionRecord
+
+SETTINGS = Settings(
+    inbound_mode="none", outbound_port=TCP_PORT, max_connections=16384, max_per_client=16384, connect_seconds=86400
+)
+"""``connect_seconds`` is long, because the gateway applies its own timeouts."""
+
+
+async def serve(
+    sockets: Sockets,
+    get_rules: Callable[[], AccessRules],
+    proxy: ProxyAddress | None,
+    report: Callable[[ConnectionRecord], None],
+    *,
+    behind_transparent_proxy: bool = False,
+) -> None:
+    """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record.
+
+    After the first cancellation, data that the command has already sent is still delivered. A second one gives up.
+
+    Set ``behind_transparent_proxy`` if connections arrive through a proxy such as mitmproxy. meshnet then waits for
+    that proxy's first bytes before it refuses a connection.
+    """
+    listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
+    host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port
+    gateway = Gateway(get_rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports)
+    connector = LateRefusalConnector(gateway) if behind_transparent_proxy else gateway
+    dns = DnsServer(gateway.resolve, gateway.names.find_name)
+    tcp_proxy = Proxy(SETTINGS, connector, report)
+    forwarder = DatagramForwarder(gateway, sockets["conntrack"][0], report) if "udp" in sockets else None
+
+    def has_datagrams() -> bool:
+        return forwarder is not None and forwarder.has_unsent(sockets["udp"])
+
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            servers = [tasks.create_task(tcp_proxy.serve(listeners)), tasks.create_task(dns.serve(sockets["dns"]))]
+            if forwarder is not None:
+                servers.append(tasks.create_task(forwarder.serve(sockets["udp"])))
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if not any(server.done() for server in servers):
+                    await Drain(tcp_proxy, sockets["sock_diag"], has_datagrams).run()
+    finally:
+        for group in sockets.values():
+            for sock in group:
+                sock.close()

@@ -1,0 +1,141 @@
+"""Connect to a host outside the sandbox, directly or through an upstream proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from itertools import chain, zip_longest
+
+from meshnet.model.errors import TunnelForbidden
+from meshnet.sandbox.gateway.http_tunnel import open_http_tunnel
+from meshnet.sandbox.gateway.lookup import look_up
+from meshnet.sandbox.gateway.socks_tunnel import open_socks_tunnel
+from meshnet.sandbox.gateway.tls_tunnel import open_tls_tunnel
+from meshnet.sidecar import tcp
+from meshnet.sidecar.connections import reset_on_close
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
+
+ATTEMPT_DELAY_SECONDS = 0.25
+"""The Happy Eyeballs connection attempt delay (RFC 8305 section 5)."""
+
+HTTP_PORT = 80
+"""A proxy that refuses CONNECT to this port usually accepts plain HTTP requests instead."""
+
+
+async def connect(
+    proxy: ProxyAddress | None, host: str, port: int, addresses: Sequence[str], timeout: float
+) -> socket.socket:
+    """Return a non-blocking TCP socket connected to the destination.
+
+    With a proxy, ``host`` (a name or IP address) is sent to the proxy. Without one, ``addresses`` are tried directly.
+    Raises TimeoutError or ConnectionError with the reason, prefixed by the proxy's URL if there is one.
+    """
+    prefix = f"{proxy}: " if proxy else ""
+    try:
+        async with asyncio.timeout(timeout):
+            if proxy is None:
+                return await connect_to_any(addresses, port)
+            return await _connect_through_proxy(proxy, host, port)
+    except TimeoutError as error:
+        raise TimeoutError(f"{prefix}connection timed out after {timeout:g} s") from error
+    except (OSError, EOFError) as error:
+        raise ConnectionError(f"{prefix}{_describe_error(error)}") from error
+
+
+async def connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
+    """Start staggered connection attempts to ``addresses``, and return the first socket that connects.
+
+    Raises ConnectionError, listing the distinct reasons, if they all fail.
+    """
+    untried = _alternate_families(addresses)
+    attempts: set[asyncio.Task[socket.socket]] = set()
+    reasons: dict[str, None] = {}  # ordered set
+    try:
+        while untried or attempts:
+            if untried:
+                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), port)))
+            delay = ATTEMPT_DELAY_SECONDS if untried else None
+            done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                attempts.remove(attempt)
+                error = attempt.exception()
+                if error is None:
+                    return attempt.result()
+                reasons[_describe_error(error)] = None
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+            attempt.add_done_callback(_close_unused)
+    raise ConnectionError(", ".join(reasons) or "the host has no IP address")
+
+
+async def _connect_to(address: str, port: int) -> socket.socket:
+    family, socket_type, _, _, sockaddr = socket.getaddrinfo(
+        address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+    )[0]
+    sock = socket.socket(family, socket_type)
+    try:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await tcp.connect(sock, sockaddr)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> socket.socket:
+    """Open a tunnel through the proxy. If the proxy forbids CONNECT to port 80, fall back to plain HTTP."""
+    tunnel = await _connect_to_proxy(proxy)
+    open_tunnel = open_socks_tunnel if proxy.scheme == "socks5" else open_http_tunnel
+    try:
+        await open_tunnel(tunnel, proxy, host, port)
+        return tunnel
+    except BaseException as error:
+        reset_on_close(tunnel)  # a normal close would wait for the proxy to close its side
+        tunnel.close()
+        if not isinstance(error, TunnelForbidden) or port != HTTP_PORT:
+            raise
+    from meshnet.sandbox.gateway.plain_http import (
+        forward_request,  # slow, so ``run`` preloads it only for an HTTP proxy
+    )
+
+    return forward_request(await _connect_to_proxy(proxy), proxy, host, port)
+
+
+async def _connect_to_proxy(proxy: ProxyAddress) -> socket.socket:
+    """Return a plain socket connected to the proxy. For an https proxy, TLS is handled in the background."""
+    sock = await connect_to_any(await look_up(proxy.host), proxy.port)
+    if proxy.scheme != "https":
+        return sock
+    try:
+        return await open_tls_tunnel(sock, proxy.host)
+    except BaseException:
+        sock.close()
+        raise
+
+
+def _alternate_families(addresses: Sequence[str]) -> list[str]:
+    """Interleave IPv4 and IPv6 addresses, so that both are tried early in case one of the two does not work."""
+    ipv4 = [address for address in addresses if ":" not in address]
+    ipv6 = [address for address in addresses if ":" in address]
+    starts_with_ipv6 = addresses and ":" in addresses[0]
+    preferred, fallback = (ipv6, ipv4) if starts_with_ipv6 else (ipv4, ipv6)
+    return [address for address in chain(*zip_longest(preferred, fallback)) if address]
+
+
+def _describe_error(error: BaseException) -> str:
+    code = getattr(error, "errno", None)
+    return os.strerror(code).lower() if code and code > 0 else str(error)
+
+
+def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
+    """Close the socket of an attempt that connected but is no longer needed."""
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().close()

@@ -1,0 +1,1 @@
+"""Create the sandbox, and start and supervise the command in it."""

@@ -1,0 +1,73 @@
+"""The sandbox's netfilter rules, which are compiled from an ordinary spec."""
+
+from __future__ import annotations
+
+from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.process.run import find_program, install_hint
+from meshnet.kernel.process.tasks import run_task
+from meshnet.model.cidr import parse_cidr
+from meshnet.model.errors import MissingToolError, ToolError
+from meshnet.model.facts import Facts
+from meshnet.model.spec import Dns, Inbound, Outbound, Sidecar, Spec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from meshnet.kernel.netfilter.detect import Backend
+    from meshnet.model.cidr import Family
+
+TCP_PORT, UDP_PORT, DNS_PORT = 15001, 15002, 15053
+RESERVED_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
+
+UNUSED_MARK = 0x53B
+"""A spec must identify the proxy's traffic somehow. This mark never matches, because nothing inside can set marks."""
+
+
+def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
+    """Return a spec that redirects TCP, DNS and optionally UDP to the proxy, and rejects all other traffic."""
+    outbound = Outbound(
+        port=TCP_PORT, otherwise="reject", udp_port=UDP_PORT if udp else None, loopback_cidr=parse_cidr("127.0.0.0/8")
+    )
+    return Spec(
+        name="sandbox",
+        families=families,
+        sidecar=Sidecar(uids=(), gids=(), mark=UNUSED_MARK),  # the proxy runs outside, so no traffic is exempt
+        inbound=Inbound(mode="none"),
+        outbound=outbound,
+        dns=Dns(capture="all", port=DNS_PORT),
+    )
+
+
+def choose_backend() -> Backend:
+    """Return nftables if ``nft`` is installed, otherwise iptables-nft. Raises MissingToolError if neither is.
+
+    iptables-legacy is not an option, because only root can load its kernel modules.
+    """
+    if find_program("nft"):
+        return "nftables"
+    if find_program("iptables-nft-restore"):
+        return "iptables-nft"
+    raise MissingToolError("neither nft nor iptables-nft is installed", hint=install_hint("nft"))
+
+
+def apply_rules(spec: Spec, backend: Backend) -> None:
+    """Load a spec's rules into the current network namespace. Raises MeshnetError on failure.
+
+    Changes are not rolled back on failure, because the sandbox's namespace is then discarded.
+    """
+    from meshnet.compiler.pipeline import compile_spec
+    from meshnet.reconciler.host import KernelAccess
+    from meshnet.reconciler.reconcile import reconcile
+    from meshnet.render.plan import render
+
+    assert spec.families != "auto"
+    plan = render(compile_spec(spec, Facts()), backend)
+    iptables_families = () if backend == "nftables" else spec.families
+    host = KernelAccess({(backend, family): Xtables("nft") for family in iptables_families})
+    try:
+        host.run_steps(reconcile(plan, host.observe(plan)).steps)
+    except ToolError:
+        if backend == "nftables":
+            from meshnet.kernel.netfilter import nft
+
+            run_task(nft.begin_version_check)  # raises a clearer error if nft is too old
+        raise

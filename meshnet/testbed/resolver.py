@@ -1,0 +1,91 @@
+"""A DNS server that identifies itself in every reply, so that a client can tell which server it reached.
+
+Run as ``python -m meshnet.testbed.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``. It serves UDP
+and TCP, and prints ``ready`` once it is listening.
+"""
+
+from __future__ import annotations
+
+import json
+import selectors
+import socket
+import struct
+import sys
+
+from meshnet.model.errors import EXIT_FAILED
+from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges
+
+CLIENT_TIMEOUT_SECONDS = 2.0
+HEADER_BYTES, MAX_QUERY_BYTES, LENGTH_PREFIX_BYTES = 12, 512, 2
+REPLY_FLAGS, QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN = 0x8180, 0xC00C, 16, 1
+
+
+def main(arguments: list[str]) -> int:
+    """Serve until killed, or return an exit code if start-up fails. ``arguments[0]`` is the JSON config."""
+    config = json.loads(arguments[0])
+    kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
+    try:
+        uid = gid = config.get("uid")  # the group has the same id as the user
+        drop_privileges(uid, gid, (CAP_NET_BIND_SERVICE,))
+        die_with_parent()
+        sockets = [_bind_socket(host, config["port"], kind) for host in config["hosts"] for kind in kinds]
+    except OSError as error:
+        print(f"cannot start the resolver: {error}", file=sys.stderr)
+        return EXIT_FAILED
+    print("ready", flush=True)
+    _serve(sockets, config["name"])
+    return 0
+
+
+def build_reply(query: bytes, name: str) -> bytes:
+    """Return a reply to a single-question query, with ``name`` as its TXT record (RFC 1035 sections 4.1, 3.3.14)."""
+    text = name.encode()
+    query_id = query[:2]
+    ttl = 0
+    record_counts = (1, 1, 0, 0)  # one question, one answer, and no authority or additional records
+    header = query_id + struct.pack("!5H", REPLY_FLAGS, *record_counts)
+    record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, ttl, len(text) + 1)
+    return header + query[HEADER_BYTES:] + record_header + bytes((len(text),)) + text
+
+
+def _bind_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((host, port))
+    if kind == socket.SOCK_STREAM:
+        sock.listen(16)
+    return sock
+
+
+def _serve(sockets: list[socket.socket], server_name: str) -> None:
+    selector = selectors.DefaultSelector()
+    for sock in sockets:
+        selector.register(sock, selectors.EVENT_READ)
+    while True:
+        for key, _ in selector.select():
+            readable = key.fileobj
+            assert isinstance(readable, socket.socket)
+            reply = _reply_over_udp if readable.type == socket.SOCK_DGRAM else _reply_over_tcp
+            try:
+                reply(readable, server_name)
+            except OSError:
+                continue  # this client disconnected, so keep serving the others
+
+
+def _reply_over_udp(sock: socket.socket, name: str) -> None:
+    query, client = sock.recvfrom(MAX_QUERY_BYTES)
+    sock.sendto(build_reply(query, name), client)
+
+
+def _reply_over_tcp(sock: socket.socket, name: str) -> None:
+    accepted, _ = sock.accept()
+    with accepted:
+        accepted.settimeout(CLIENT_TIMEOUT_SECONDS)
+        query = accepted.recv(LENGTH_PREFIX_BYTES + MAX_QUERY_BYTES)[LENGTH_PREFIX_BYTES:]
+        if len(query) > HEADER_BYTES:
+            reply = build_reply(query, name)
+            accepted.sendall(struct.pack("!H", len(reply)) + reply)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

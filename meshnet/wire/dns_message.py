@@ -1,0 +1,145 @@
+"""Parse DNS queries and build replies in wire format (RFC 1035 section 4, RFC 6891)."""
+
+from __future__ import annotations
+
+import struct
+
+from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
+from meshnet.model.errors import InvalidValue
+from meshnet.model.value import value
+from meshnet.wire.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH, normalise_host_name
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+A, PTR, AAAA, OPT = 1, 12, 28, 41
+UNSUPPORTED_TYPE = 0
+CLASS_IN = 1
+
+NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED = range(5)
+
+HEADER = struct.Struct("!6H")
+RESPONSE, OPCODE_MASK, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED = (
+    0x8000,
+    0x7800,
+    0x0100,
+    0x0080,
+    0x0010,
+)
+
+TTL_SECONDS = 60
+
+QUESTION_FIELDS = struct.Struct("!2H")
+"""The type and class, which follow the name."""
+
+POINTER_TO_QUESTION_NAME = 0xC000 | HEADER.size
+
+MAX_ADDRESSES = 8
+"""Even with a 255-byte name, this many fit in the 512 bytes that every client accepts."""
+
+OPT_RECORD = struct.pack("!BHHIH", 0, OPT, 1232, 0, 0)
+"""The EDNS record that a reply must include if the query had one. 1232 bytes fit in the minimum IPv6 MTU."""
+
+OPT_RECORD_PREFIX = struct.pack("!BH", 0, OPT)
+"""Every EDNS record starts with an empty name and the type OPT."""
+
+
+@value
+class Query:
+    """A parsed query. ``error_rcode`` is set if it is malformed or unsupported. ``name`` is None if the name is
+    invalid.
+    """
+
+    id: int
+    flags: int
+    error_rcode: int = NO_ERROR
+    question: bytes = b""
+    name: str | None = None
+    record_type: int = 0
+    has_edns: bool = False
+
+
+def parse_query(message: bytes) -> Query | None:
+    """Parse a query. Return None if the message must be ignored because it is a response or is too short."""
+    if len(message) < HEADER.size:
+        return None
+    query_id, flags, question_count, *_ = HEADER.unpack_from(message)
+    if flags & RESPONSE:
+        return None
+    if flags & OPCODE_MASK:  # not a standard query
+        return Query(query_id, flags, NOT_IMPLEMENTED)
+    labels, name_end = _parse_labels(message)
+    question_end = name_end + QUESTION_FIELDS.size
+    if question_count != 1 or question_end > len(message):
+        return Query(query_id, flags, FORMAT_ERROR)
+    record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
+    text = b".".join(labels).decode("ascii", "replace")
+    has_dot_in_label = any(b"." in label for label in labels)
+    return Query(
+        query_id,
+        flags,
+        question=message[HEADER.size : question_end],
+        name=None if has_dot_in_label else normalise_host_name(text),
+        record_type=record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
+        has_edns=message.startswith(OPT_RECORD_PREFIX, question_end),
+    )
+
+
+def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR) -> bytes:
+    """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type."""
+    copied_flags = query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
+    flags = RESPONSE | RECURSION_AVAILABLE | copied_flags | query.error_rcode | rcode
+    question_count = 1 if query.question else 0
+    authority_count = 0
+    additional_count = 1 if query.has_edns else 0
+    header = HEADER.pack(query.id, flags, question_count, len(records), authority_count, additional_count)
+    answers = [
+        struct.pack("!3HIH", POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, TTL_SECONDS, len(record)) + record
+        for record in records
+    ]
+    return b"".join((header, query.question, *answers, OPT_RECORD if query.has_edns else b""))
+
+
+def address_records(record_type: int, addresses: Iterable[str]) -> list[bytes]:
+    """Return the RDATA for an A or AAAA reply, skipping addresses of the other family."""
+    family = 4 if record_type == A else 6
+    matching_addresses = [
+        address for address_family, address in map(parse_address, addresses) if address_family == family
+    ]
+    return [address.to_bytes(ADDRESS_BITS[family] // 8, "big") for address in matching_addresses[:MAX_ADDRESSES]]
+
+
+def ptr_record(name: str) -> bytes:
+    """Return the RDATA of a PTR record for ``name``."""
+    return b"".join(bytes((len(label),)) + label.encode() for label in name.split(".")) + b"\0"
+
+
+def parse_reverse_name(name: str) -> str | None:
+    """Return the address in a reverse DNS name, such as 198.18.1.0 for ``0.1.18.198.in-addr.arpa``, or None."""
+    parts = list(reversed(name.split(".")[:-2]))  # without "in-addr.arpa" or "ip6.arpa"
+    if name.endswith(".in-addr.arpa") and len(parts) == 4:
+        text = ".".join(parts)
+    elif name.endswith(".ip6.arpa") and len(parts) == 32 and all(len(hex_digit) == 1 for hex_digit in parts):
+        text = ":".join("".join(parts[start : start + 4]) for start in range(0, 32, 4))
+    else:
+        return None
+    try:
+        return format_address(*parse_address(text))
+    except InvalidValue:
+        return None
+
+
+def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
+    """Return the labels of the first question's name, and the offset after the name.
+
+    An offset of ``len(message)`` or more means that the name is malformed, truncated or compressed.
+    """
+    labels = []
+    position = HEADER.size
+    while position < len(message) and (length := message[position]):
+        position += 1 + length
+        if length > MAX_LABEL_LENGTH or position - HEADER.size > MAX_NAME_LENGTH + 1:
+            return [], len(message)
+        labels.append(message[position - length : position])
+    return labels, position + 1
