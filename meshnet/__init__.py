@@ -11,6 +11,8 @@ docs/guides/python.md shows the most common tasks. The names below are imported 
 """
 
 import sys
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from meshnet.compat import MovedModules
 
@@ -18,7 +20,6 @@ __version__ = "0.1.0"
 
 sys.meta_path.append(MovedModules())
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.api import apply as apply
     from meshnet.api import compare as compare
@@ -62,8 +63,6 @@ else:
     def __getattr__(name):
         for module, names in _EXPORTS_BY_MODULE.items():
             if name in names.split():
-                from importlib import import_module
-
                 return getattr(import_module(module), name)
         raise AttributeError(f"module 'meshnet' has no attribute {name!r}")
 

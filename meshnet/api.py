@@ -9,23 +9,22 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from os import PathLike
 from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
 
-from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
+from meshnet.kernel.netlink.client import ROUTE, Netlink
+from meshnet.kernel.netns import Namespace, NamespaceRef, namespace_ref, open_namespace, require_capabilities
 from meshnet.model import arguments
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError, UsageError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.reconciler.unreadable import UnknownStateError
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from contextlib import AbstractContextManager
-    from os import PathLike
-
     from meshnet.diagnosis.comparison import Comparison
     from meshnet.diagnosis.explanation import Explanation
     from meshnet.diagnosis.finding import Diagnosis
@@ -33,8 +32,6 @@ if TYPE_CHECKING:
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.kernel.netns import Namespace, NamespaceRef
-    from meshnet.model.cidr import Family
     from meshnet.model.facts import Facts
     from meshnet.model.flow import Flow
     from meshnet.model.sockets import ListeningSocket
@@ -45,8 +42,8 @@ if TYPE_CHECKING:
     from meshnet.reconciler.compiled import CompileResult
     from meshnet.reconciler.session import BackendOption as Backend
 
-    File = str | PathLike[str]
-    Rules = Spec | LoadedRules | File
+File = str | PathLike[str]
+Rules: TypeAlias = "Spec | LoadedRules | File"
 
 BACKENDS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
 MAX_FILE_BYTES = 64 * 1024 * 1024
@@ -575,7 +572,6 @@ def _gather_facts(spec: Spec, netns: File | None, pid: int | None) -> Facts:
     if netns is None and pid is None:
         return _local_facts(spec)
     from meshnet.kernel.facts import gather_facts
-    from meshnet.kernel.netlink.client import ROUTE, Netlink
 
     ref = _namespace_ref(netns, pid)
     with (

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import signal
+import threading
+from threading import Event
+from typing import Any
+
 import click
 
 from meshnet import __version__
+from meshnet.api import read_text
 from meshnet.cli import output
+from meshnet.cli.init_flags import parse_settings, validate_choices
 from meshnet.cli.options import SECONDS, output_option, with_options
-from meshnet.cni.agent.repair import POLICIES
+from meshnet.cni.agent import watcher
+from meshnet.cni.agent.evictions import Evictor
+from meshnet.cni.agent.metrics import format_metrics, write_atomically
+from meshnet.cni.agent.repair import POLICIES, PodReport, Policy, repair_node
+from meshnet.cni.agent.repair_loop import RepairLoop, format_reports
+from meshnet.cni.install import manifests as builder
+from meshnet.cni.install.installer import DesiredState, Installer, Plan
+from meshnet.cni.install.manifests import init_container as build_fragment
+from meshnet.cni.install.node import parse_entry, parse_spec_fields, why_not_ready
 from meshnet.cni.install.paths import PROFILES, resolve_paths
+from meshnet.cni.install.python_plugin import python_plugin
 from meshnet.cni.plugin.config import BACKENDS
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.model.names import SIDECAR_ID
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from threading import Event
-    from typing import Any
-
-    from meshnet.cni.agent.repair import PodReport, Policy
-    from meshnet.cni.install.installer import DesiredState, Plan
+from meshnet.spec.dialects.istio import IdLookup, spec_from_options
 
 IMAGE = f"meshnet:{__version__}"
 
@@ -75,8 +84,6 @@ def install(wait: float, dry_run: bool, output_format: str, **options: Any) -> i
       meshnet cni install --network podman
       meshnet cni install --packed dist/meshnet-cni --profile k3s --wait 120
     """
-    from meshnet.cni.install.installer import Installer
-
     installer = Installer(_desired_state(**options), output.print_log)
     plan = installer.plan() if dry_run else installer.install_with_retry(wait)
     return _print_plan(plan, "installed", output_format, dry_run=dry_run)
@@ -94,8 +101,6 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
       meshnet cni uninstall --dry-run
       meshnet cni uninstall --profile k3s
     """
-    from meshnet.cni.install.installer import DesiredState, Installer
-
     installer = Installer(DesiredState(resolve_paths(**options), entry={}), output.print_log)
     return _print_plan(
         installer.plan_removal() if dry_run else installer.uninstall(), "uninstalled", output_format, dry_run=dry_run
@@ -128,8 +133,6 @@ def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     Example:
       meshnet cni watch --root /host --entry entry.json --packed /opt/meshnet/meshnet-cni
     """
-    from meshnet.cni.agent import watcher
-
     if taint and not node:
         raise click.UsageError("--remove-taint requires --node")
     agent_options = watcher.AgentOptions(daemon_set, taint, node)
@@ -148,8 +151,6 @@ def ready(**options: Any) -> int:
     Example:
       meshnet cni ready --root /host
     """
-    from meshnet.cni.install.node import why_not_ready
-
     if problem := why_not_ready(resolve_paths(**options)):
         output.print_log(problem)
         return EXIT_NEGATIVE
@@ -198,11 +199,6 @@ def repair(
       meshnet cni repair --node "$NODE_NAME"
       meshnet cni repair --node "$NODE_NAME" --policy apply --every 60 --metrics-file /metrics/meshnet.prom
     """
-    from meshnet.cni.agent.evictions import Evictor
-    from meshnet.cni.agent.metrics import format_metrics, write_atomically
-    from meshnet.cni.agent.repair import repair_node
-    from meshnet.cni.agent.repair_loop import RepairLoop, format_reports
-
     evictor = Evictor(delete_limit)
 
     def check_pods() -> list[PodReport]:
@@ -292,10 +288,6 @@ def manifests(
       meshnet cni manifests --profile gke --taint node.example.com/no-mesh --repair delete
       meshnet cni manifests --uninstall | kubectl apply -f -
     """
-    from meshnet.api import read_text
-    from meshnet.cni.install import manifests as builder
-    from meshnet.cni.install.node import parse_spec_fields
-
     cluster = builder.ClusterOptions(
         image,
         namespace,
@@ -328,10 +320,6 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     Example:
       meshnet init-container -- -p 15001 -z 15006 -u 1337 -m REDIRECT -i '*' -b '*' -d 15090,15021,15020
     """
-    from meshnet.cli.init_flags import parse_settings, validate_choices
-    from meshnet.cni.install.manifests import init_container as build_fragment
-    from meshnet.spec.dialects.istio import IdLookup, spec_from_options
-
     # Validate the flags now, so that a mistake does not first show up as a pod that fails to start.
     settings = parse_settings(flags, environment={})
     validate_choices(settings)
@@ -355,11 +343,6 @@ def _desired_state(entry: str | None, packed: str, service_account_dir: str = ""
 
     ``entry`` is the path of the plugin's JSON configuration. ``packed`` is the directory with the built plugin.
     """
-    from meshnet.api import read_text
-    from meshnet.cni.install.installer import DesiredState
-    from meshnet.cni.install.node import parse_entry
-    from meshnet.cni.install.python_plugin import python_plugin
-
     plugin_config = parse_entry(*read_text(entry, "entry")) if entry else {"interception": {}}
     paths = resolve_paths(**options)
     build_dir = packed.rstrip("/") if packed else click.get_current_context().with_resource(python_plugin(paths))
@@ -371,9 +354,6 @@ def _stop_event() -> Event:
 
     Explicit handlers are needed because PID 1 in a container ignores these signals by default.
     """
-    import signal
-    import threading
-
     stop = threading.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: stop.set())

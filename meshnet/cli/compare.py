@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
@@ -9,10 +11,6 @@ from meshnet.cli import output
 from meshnet.cli.conflicts import StrictCommand
 from meshnet.cli.options import output_option, pod_routing_options, pop_pod_settings, rules_backend_option
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 
 @click.command(cls=StrictCommand)

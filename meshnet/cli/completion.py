@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import click
+from click.shell_completion import get_completion_class
+
+from meshnet.cli.main import meshnet
 
 
 @click.command()
@@ -14,10 +17,6 @@ def completion(shell: str) -> None:
     Example:
       eval "$(meshnet completion bash)"
     """
-    from click.shell_completion import get_completion_class
-
-    from meshnet.cli.main import meshnet
-
     completion_class = get_completion_class(shell)
     if completion_class is None:
         raise click.UsageError(f"shell completion is not supported for {shell}")

@@ -6,12 +6,12 @@ import click
 
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, choose_sidecar, output_option, sidecar_option
+from meshnet.kernel.process.run import pip_install_hint
+from meshnet.lab.demo import can_probe, predict, run
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.reconciler.session import BackendOption
-    from meshnet.testbed.servers import ProxyKind
+from meshnet.reconciler.session import BackendOption
+from meshnet.testbed.access import can_switch_users, obtain_access
+from meshnet.testbed.servers import ProxyKind
 
 
 @click.command()
@@ -28,10 +28,6 @@ def demo(backend: BackendOption, sidecar: ProxyKind | None, output_format: str) 
     Without privileges, the demo runs in a user namespace. If that is forbidden, or ip or the netfilter tools are
     missing, it shows the simulator's prediction instead and lists what is missing.
     """
-    from meshnet.kernel.process.run import pip_install_hint
-    from meshnet.lab.demo import can_probe, predict, run
-    from meshnet.testbed.access import can_switch_users, obtain_access
-
     if missing := obtain_access():
         prediction = predict(missing)
         output.print_result(prediction, output_format)

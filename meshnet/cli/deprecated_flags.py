@@ -1,5 +1,6 @@
 """Add the flags in ``compat.FLAGS`` to their commands as hidden options, and translate them before the command runs."""
 
+import json
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any
@@ -56,7 +57,6 @@ def _carries(command: Any, header: str, options: Options) -> Any:
 
 def _dials(command: Any, target: str, options: Options) -> Any:
     """Run the command on a copy of the spec that has ``inbound.connectTo``, so that the spec's checks apply."""
-    import json
     import tempfile
 
     from meshnet.spec.dump import to_document

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
@@ -17,10 +19,6 @@ from meshnet.cli.options import (
     rules_options,
 )
 from meshnet.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 
 @click.command(cls=StrictCommand)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 from click.core import ParameterSource
 
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import PORT, spec_argument
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from meshnet.sidecar.envoy import build_bootstrap, options_from_spec
+from meshnet.sidecar.envoy_warnings import bootstrap_warnings, envoyfilter_warnings, unused_by_envoyfilter
+from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
+from meshnet.testbed.installed import envoy_binary
 
 PATCH_INSTRUCTIONS = (
     "# Apply the EnvoyFilter above with kubectl. It affects every sidecar in its namespace, so add a\n"
@@ -21,8 +23,6 @@ PATCH_INSTRUCTIONS = (
 
 def _print_binary(context: click.Context, _option: click.Parameter, is_requested: bool) -> None:
     if is_requested and not context.resilient_parsing:
-        from meshnet.testbed.installed import envoy_binary
-
         click.echo(envoy_binary())
         context.exit()
 
@@ -96,10 +96,6 @@ def envoy(spec: str, print_envoyfilter: bool, output_format: str, **options: Any
         "$(meshnet envoy --locate)" --disable-hot-restart --config-yaml "$(meshnet envoy pod.yaml --http 80)"
       meshnet envoy pod.yaml --envoyfilter | kubectl apply -f -
     """
-    from meshnet.sidecar.envoy import build_bootstrap, options_from_spec
-    from meshnet.sidecar.envoy_warnings import bootstrap_warnings, envoyfilter_warnings, unused_by_envoyfilter
-    from meshnet.sidecar.envoyfilter import envoyfilter, pod_patch
-
     loaded_spec = meshnet.load(spec)
     if print_envoyfilter:
         resource, patch = envoyfilter(loaded_spec), pod_patch(loaded_spec)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
+from meshnet.api import Rules, load_saved_rules, read_text
 from meshnet.cli import output
 from meshnet.cli.conflicts import StrictCommand, reject_with
 from meshnet.cli.options import (
@@ -17,13 +20,9 @@ from meshnet.cli.options import (
     rules_backend_option,
     rules_options,
 )
+from meshnet.diagnosis.picture import draw_explanation
+from meshnet.diagnosis.scenario import predict_all
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.api import Rules
 
 
 @click.command(cls=StrictCommand)
@@ -86,8 +85,6 @@ def explain(
     explanation = meshnet.explain(rule_source, pop_packet(options), pod=pop_pod_settings(options), **options)
     output.print_notes(explanation.notes)
     if svg is not None:
-        from meshnet.diagnosis.picture import draw_explanation
-
         _write_svg(svg, draw_explanation(explanation))
     # If there is only one step, repeat its fields at the top level of the JSON output.
     step_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}
@@ -100,8 +97,6 @@ def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str
 
     Runs all cases if ``case_names`` is empty. Returns exit code 1 if any prediction is wrong.
     """
-    from meshnet.api import read_text
-    from meshnet.diagnosis.scenario import predict_all
 
     def read_rules(relative_path: str) -> str:
         directory, slash, _ = file.rpartition("/")
@@ -117,8 +112,6 @@ def _explain_scenario(file: str, case_names: tuple[str, ...], output_format: str
 
 def select_rules(spec: str | None, rules: str | None, rules6: str | None) -> Rules | None:
     """Return the input to analyse: the saved rules from --rules and --rules6 if given, otherwise the SPEC argument."""
-    from meshnet.api import load_saved_rules
-
     if rules is None and rules6 is None:
         return spec
     if spec is not None:

@@ -5,23 +5,40 @@ It runs every time a pod starts, so it avoids click and imports modules only whe
 
 from __future__ import annotations
 
-import posix
+import grp
+import json
+import os
+import pwd
 import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from meshnet.cli.init_flags import BACKEND_BY_BINARY, Settings, parse_duration, parse_settings, validate_choices
-from meshnet.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities
+from meshnet import __version__
+from meshnet.cli.init_flags import (
+    BACKEND_BY_BINARY,
+    Settings,
+    help_lines,
+    parse_duration,
+    parse_settings,
+    validate_choices,
+)
+from meshnet.compat import with_old_keys
+from meshnet.compiler.istio.known_bugs import known_bug_warnings
+from meshnet.compiler.pipeline import compile_spec
+from meshnet.kernel.facts import gather_facts
+from meshnet.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities, open_namespace
 from meshnet.kernel.process.run import environment
-from meshnet.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-
-    from meshnet.model.facts import Facts
-    from meshnet.model.plan import ChangeSet
-    from meshnet.model.spec import Families, Profile, Spec
-    from meshnet.reconciler.session import BackendOption, Session
+from meshnet.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, SpecError, UsageError
+from meshnet.model.facts import Facts
+from meshnet.model.plan import ChangeSet, Observed
+from meshnet.model.ports import parse_port
+from meshnet.model.spec import Families, Profile, Spec
+from meshnet.model.value import replace
+from meshnet.reconciler.reconcile import reconcile
+from meshnet.reconciler.session import BackendOption, Session
+from meshnet.render.plan import render
+from meshnet.spec.check import command_line_hint, find_conflicts
+from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
 
 EXIT_VALIDATION_FAILED = 126
 """istio-iptables uses this exit code, and tools that monitor pod start-up look for it."""
@@ -50,7 +67,7 @@ def run() -> None:
     except OSError as error:
         _log(f"cannot write to standard output: {error.strerror}")
         code = code or EXIT_FAILED
-    posix._exit(code)  # skip interpreter shutdown, which takes a tenth of the run time
+    os._exit(code)  # skip interpreter shutdown, which takes a tenth of the run time
 
 
 def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -78,13 +95,9 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int:
 def _dispatch(settings: Settings) -> int:
     """Perform the action that the settings select and return the exit code."""
     if settings.flag("help"):
-        from meshnet.cli.init_flags import help_lines
-
         print("\n".join(help_lines()))
         return EXIT_OK
     if settings.flag("version"):
-        from meshnet import __version__
-
         print(f"meshnet-init, version {__version__}")
         return EXIT_OK
     validate_choices(settings)
@@ -123,8 +136,6 @@ class _Request:
 
     def build_spec(self, facts: Facts) -> None:
         """Build ``self.spec`` from the user's settings and the namespace's properties (``facts``)."""
-        from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, spec_from_options
-
         settings = self.settings
         profile: Profile = "meshnet" if settings.text("profile") == "meshnet" else "istio"
         families: Families = "auto"
@@ -140,8 +151,6 @@ class _Request:
         """Print a warning for each known problem of the istio profile that affects this spec."""
         if self.spec.profile != "istio":
             return
-        from meshnet.compiler.istio.known_bugs import known_bug_warnings
-
         for line in known_bug_warnings(self.spec):
             _log(f"warning: {line}")
         if self.spec.dns.capture == "resolvers" and not (self.spec.dns.resolvers or self.facts.resolvers):
@@ -153,10 +162,6 @@ class _Request:
 
 def _with_connect_to_loopback(spec: Spec) -> Spec:
     """Return the spec with ``inbound.connectTo: loopback``. Raises SpecError if that conflicts with other settings."""
-    from meshnet.model.errors import SpecError
-    from meshnet.model.value import replace
-    from meshnet.spec.check import command_line_hint, find_conflicts
-
     new_spec = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
     if problems := [
         f"--connect-to: {conflict.path}: {conflict.message}: {command_line_hint(conflict)}"
@@ -195,11 +200,6 @@ def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -
 
 def _changes_for_empty_namespace(request: _Request) -> ChangeSet:
     """Return the changes that the request would make to a namespace without any rules."""
-    from meshnet.compiler.pipeline import compile_spec
-    from meshnet.model.plan import Observed
-    from meshnet.reconciler.reconcile import reconcile
-    from meshnet.render.plan import render
-
     facts = request.facts
     if request.spec.inbound.excludes_node:
         from meshnet.kernel.node import with_node_addresses
@@ -229,8 +229,6 @@ def _open_session(settings: Settings, namespace_ref: NamespaceRef, request: _Req
 
     If ``request`` is given, its spec is built as soon as the session has inspected the namespace.
     """
-    from meshnet.reconciler.session import Session
-
     backend = _backend(settings)
     traced = settings.flag("iptables-trace-logging")
     return Session(
@@ -279,7 +277,6 @@ def _log_session_info(session: Session) -> None:
 
 def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     """Check that connections are redirected (--run-validation), print the results and return the JSON report."""
-    from meshnet.model.ports import parse_port
     from meshnet.probe.validation import validate
 
     settings = request.settings
@@ -316,9 +313,6 @@ def _target_namespace(settings: Settings) -> NamespaceRef:
 
 def _read_facts(namespace_ref: NamespaceRef) -> Facts:
     """Enter the namespace and return its facts, such as its address families and DNS resolvers."""
-    from meshnet.kernel.facts import gather_facts
-    from meshnet.kernel.netns import open_namespace
-
     with open_namespace(namespace_ref) as namespace, namespace.entered():
         return gather_facts(namespace_ref)
 
@@ -339,8 +333,6 @@ def _istio_families(facts: Facts, *, dual_stack: bool) -> Families:
 
 
 def _look_up_uid(name: str) -> int | None:
-    import pwd
-
     try:
         return pwd.getpwnam(name).pw_uid
     except KeyError:
@@ -348,8 +340,6 @@ def _look_up_uid(name: str) -> int | None:
 
 
 def _look_up_gid(name: str) -> int | None:
-    import grp
-
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:
@@ -367,8 +357,4 @@ def _log(line: str) -> None:
 
 
 def _print_json(report: Any) -> None:
-    import json
-
-    from meshnet.compat import with_old_keys
-
     print(json.dumps(with_old_keys("meshnet-init", report), indent=2))

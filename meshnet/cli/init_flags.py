@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.value import value
+from meshnet.reconciler.session import BackendOption
 from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio_options import (
     ALL_OPTIONS,
@@ -13,13 +17,6 @@ from meshnet.spec.dialects.istio_options import (
     OptionValue,
     parse_go_bool,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from typing import Any
-
-    from meshnet.reconciler.session import BackendOption
 
 MESHNET_OPTIONS: tuple[Option, ...] = (
     Option(

@@ -6,20 +6,22 @@ import os
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import choose_sidecar, output_option, sidecar_option, spec_argument
+from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
+from meshnet.lab import catalog, keeper, runner
+from meshnet.lab.catalog import list_scenarios
+from meshnet.lab.keeper import stop_lab
+from meshnet.lab.report import files as reports
+from meshnet.lab.scenario import ApplicationKind, LabBackend
 from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.lab.scenario import ApplicationKind, LabBackend
-    from meshnet.testbed.servers import ProxyKind
+from meshnet.model.layout import table
+from meshnet.testbed.servers import ProxyKind
 
 REQUIRED_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
 PROGRESS_SECONDS = 10.0
@@ -34,9 +36,6 @@ def lab() -> None:
 @output_option
 def list_command(output_format: str) -> None:
     """List the scenarios, and report any that cannot run on this machine."""
-    from meshnet.lab.catalog import list_scenarios
-    from meshnet.model.layout import table
-
     scenarios = list_scenarios()
     lines = [(scenario.name, scenario.runs, scenario.about) for scenario in scenarios]
     output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "runs", "about"), lines))
@@ -65,10 +64,6 @@ def run(
       meshnet lab run source-hidden source-kept
       meshnet lab run --all --report out
     """
-    from meshnet.kernel.netns import require_capabilities
-    from meshnet.lab import catalog, runner
-    from meshnet.lab.report import files as reports
-
     if (names and run_all) or not (names or run_all):
         raise meshnet.UsageError(
             "specify either scenario names or --all", hint="run 'meshnet lab list' to see the scenarios"
@@ -181,9 +176,6 @@ def up(
 
     This replaces any running lab with the same prefix. Use `lab shell` to enter the lab and `lab down` to stop it.
     """
-    from meshnet.kernel.netns import require_capabilities
-    from meshnet.lab import keeper
-
     require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     output.print_result(
         keeper.start_lab(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
@@ -195,8 +187,6 @@ def up(
 @output_option
 def down(prefix: str, output_format: str) -> None:
     """Stop the lab that `lab up` started, or clean up after one that was killed."""
-    from meshnet.lab.keeper import stop_lab
-
     stopped, leftovers = stop_lab(prefix)
     text = "no lab is running" if not stopped and not leftovers else "lab stopped"
     output.print_result({"keepers": stopped, "leftovers": leftovers}, output_format, text)
@@ -214,8 +204,6 @@ def shell(host: str, command: tuple[str, ...], prefix: str) -> None:
       meshnet lab shell
       meshnet lab shell client -- curl -s http://10.244.9.10/peer
     """
-    from meshnet.kernel.netns import namespace_ref, open_namespace
-
     argv = list(command) or [os.environ.get("SHELL") or "/bin/sh"]
     try:
         opened = open_namespace(namespace_ref(f"{prefix}{host}"))

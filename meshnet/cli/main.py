@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import sys
+from importlib import import_module
+from typing import Any
 
 import click
 
 from meshnet import __version__
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from meshnet.cli import output
+from meshnet.cli.deprecated_flags import add_deprecated_flags
+from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError
 
 # command name: (module, function, one-line help)
 COMMANDS = {
@@ -76,10 +77,6 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        from importlib import import_module
-
-        from meshnet.cli.deprecated_flags import add_deprecated_flags
-
         module, name, _ = COMMANDS[cmd_name]
         command: click.Command = getattr(import_module(module), name)
         add_deprecated_flags(command, cmd_name)
@@ -136,9 +133,6 @@ def run(arguments: list[str] | None = None) -> None:
 
 def run_command_line(arguments: list[str] | None = None) -> int:
     """Run a command line and return its exit code. Errors are printed as messages, without a traceback."""
-    from meshnet.cli import output
-    from meshnet.model.errors import EXIT_FAILED, EXIT_USAGE, MeshnetError
-
     argv = sys.argv[1:] if arguments is None else arguments
     output.fit_to_terminal()
     try:

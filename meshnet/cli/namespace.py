@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import SECONDS, backend_option, netns_options, output_option, spec_argument, with_options
+from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.spec import Spec
-    from meshnet.reconciler.changes import Changes
-    from meshnet.reconciler.session import BackendOption
+from meshnet.model.spec import Spec
+from meshnet.reconciler.changes import Changes, describe_changes
+from meshnet.reconciler.session import BackendOption, Session
 
 dry_run_options = with_options(
     click.option("-n", "--dry-run", is_flag=True, help="Print the changes without making them."),
@@ -113,10 +111,6 @@ def remove(dry_run: bool, verbose: bool, drain: bool, patience: float, output_fo
 
 def _preview(spec: Spec, netns: str | None, pid: int | None, backend: BackendOption) -> Changes:
     """Return what ``apply`` would do. Unlike a diff, this is known even if the old rules can't be read."""
-    from meshnet.kernel.netns import namespace_ref
-    from meshnet.reconciler.changes import describe_changes
-    from meshnet.reconciler.session import Session
-
     with Session(namespace_ref(netns, pid), backend) as session:
         return describe_changes(session, session.preview(spec))
 

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
 import click
 
 import meshnet
 from meshnet.cli import output
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, TypeVar
-
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.testbed.servers import ProxyKind
 
-    F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., Any])
 
 BACKENDS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
 

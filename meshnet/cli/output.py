@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from collections.abc import Iterable
+from typing import Any
 
 import click
 
 from meshnet.compat import with_old_keys
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Any
-
-    from meshnet.model.errors import MeshnetError
+from meshnet.model.errors import MeshnetError, SpecError
 
 
 def fit_to_terminal() -> None:
@@ -32,8 +29,6 @@ def print_result(result: Any, output_format: str, text: object = None, **extra_k
     ``extra_keys`` are added to the JSON object. ``text`` defaults to ``str(result)``.
     """
     if output_format == "json":
-        import json
-
         data = to_json_value(result)
         context = click.get_current_context(silent=True)
         command = context.find_root().invoked_subcommand if context else None
@@ -100,8 +95,6 @@ def print_notes(lines: Iterable[str]) -> None:
 
 def print_error(error: MeshnetError, output_format: str) -> None:
     """Print an error to stderr. With ``-o json``, also print it to stdout as a JSON object."""
-    from meshnet.model.errors import SpecError
-
     for line in error.lines():
         # Spec errors already start with a location, such as the file name.
         print_stderr(line if isinstance(error, SpecError) else f"meshnet: {line}")

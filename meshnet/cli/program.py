@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
+from meshnet.api import read_text
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.spec import Profile, Spec
-    from meshnet.spec.dialects.istio_annotations import NotIntercepted
+from meshnet.model.spec import Profile, Spec
+from meshnet.spec.dialects import linkerd
+from meshnet.spec.dialects.istio_annotations import NotIntercepted
+from meshnet.spec.dialects.load import load_kuma, load_pod
+from meshnet.spec.dump import to_document, to_yaml
+from meshnet.spec.schema import schema as spec_schema
 
 
 @click.command(name="compile")
@@ -65,16 +67,12 @@ def compile_command(
       meshnet compile --dialect kuma config.yaml
       meshnet compile --dialect linkerd -- -p 4143 -o 4140 -u 2102
     """
-    from meshnet.spec.dialects.istio_annotations import NotIntercepted
-
     spec, extra_json_fields = _load_spec(arguments, dialect, pod, profile)
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
         output.print_result(extra_json_fields, output_format, text="")
         return EXIT_NEGATIVE
     if print_spec:
-        from meshnet.spec.dump import to_document, to_yaml
-
         output.print_result(to_document(spec), output_format, to_yaml(spec))
         return EXIT_OK
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
@@ -91,11 +89,6 @@ def _load_spec(
 
     Returns (spec, extra fields for the JSON output). Raises UsageError if the arguments conflict.
     """
-    from meshnet.api import read_text
-    from meshnet.model.spec import Spec
-    from meshnet.spec.dialects import linkerd
-    from meshnet.spec.dialects.load import load_kuma, load_pod
-
     if pod_file is not None:
         if arguments or dialect:
             other_input = f"--dialect {dialect}" if dialect else f"a spec ({arguments[0]})"
@@ -137,7 +130,5 @@ def schema(output_format: str) -> None:
     Example:
       meshnet schema > interception.schema.json
     """
-    from meshnet.spec.schema import schema as spec_schema
-
     del output_format  # the schema is always printed as JSON
     output.print_result(spec_schema(), "json")

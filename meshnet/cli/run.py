@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from meshnet.cli import output
 from meshnet.cli.options import PORT
 from meshnet.model.errors import EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from meshnet.sandbox.launch.rules import sandbox_spec
+from meshnet.sandbox.run import RunOptions, propagate_exit
+from meshnet.sandbox.run import run as run_in_sandbox
 
 
 class Ports(click.ParamType):  # type: ignore[type-arg]  # not generic in click 8.1
@@ -93,7 +94,6 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
       meshnet run --proxy socks5://127.0.0.1:1080 -- ssh me@host
     """
     if print_spec:
-        from meshnet.sandbox.launch.rules import sandbox_spec
         from meshnet.spec.dump import to_yaml
 
         if command or any(setting for name, setting in options.items() if name != "udp"):
@@ -102,9 +102,6 @@ def run(command: tuple[str, ...], print_spec: bool, **options: Any) -> int:
         return EXIT_OK
     if not command:
         raise click.UsageError("Missing command. For example: meshnet run -- curl -s https://example.com/")
-    from meshnet.sandbox.run import RunOptions, propagate_exit
-    from meshnet.sandbox.run import run as run_in_sandbox
-
     options["allow"] = options["allow"] or None  # without --allow, every host is allowed
     options["host_ports"] = tuple(port for ports in options["host_ports"] for port in ports)
     return propagate_exit(run_in_sandbox(command, RunOptions(**options)))

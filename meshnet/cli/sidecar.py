@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import Seconds, netns_options, spec_argument
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from meshnet.kernel.netns import namespace_ref
+from meshnet.sidecar.process import exec_sidecar
+from meshnet.sidecar.spec_warnings import sidecar_warnings
 
 
 @click.command()
@@ -62,10 +63,6 @@ def sidecar(spec: str, netns: str | None, pid: int | None, **options: Any) -> No
     Example:
       meshnet sidecar pod.yaml --netns pod
     """
-    from meshnet.kernel.netns import namespace_ref
-    from meshnet.sidecar.process import exec_sidecar
-    from meshnet.sidecar.spec_warnings import sidecar_warnings
-
     loaded_spec = meshnet.load(spec)
     for warning in sidecar_warnings(loaded_spec, options["max_connections"], options["max_per_client"]):
         output.print_log(f"warning: {warning}")

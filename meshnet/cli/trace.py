@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
@@ -11,10 +12,6 @@ from meshnet.cli import output
 from meshnet.cli.conflicts import StrictCommand, is_given, reject_with
 from meshnet.cli.options import netns_options, output_option, packet_options, pop_packet
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 
 @click.command(cls=StrictCommand)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
+from typing import Any
 
 import click
 
@@ -11,10 +12,6 @@ import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option, spec_argument
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 
 @click.command()

@@ -7,7 +7,11 @@ pod.
 from __future__ import annotations
 
 import os
+import socket
 import time
+from binascii import a2b_base64
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from meshnet.cni.config_file import read_config_file
 from meshnet.cni.plugin.protocol import NOT_AVAILABLE, TRY_LATER
@@ -17,14 +21,9 @@ from meshnet.model.errors import ApiError, CniError, DeadlineExceeded
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import socket
     import ssl
-    from collections.abc import Iterator
     from http.client import HTTPConnection, HTTPResponse
-    from typing import Any, NoReturn
-
 ATTEMPT_TIMEOUT_SECONDS = 5.0
 """Timeout for one connection attempt or response."""
 
@@ -125,8 +124,6 @@ def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory:
     def load_field(section: dict[str, Any], key: str) -> str:
         """Return a credential that is inline (``<key>-data``, in base64) or in a file (``<key>``), or "" if unset."""
         if section.get(f"{key}-data"):
-            from binascii import a2b_base64
-
             return a2b_base64(str(section[f"{key}-data"])).decode("ascii")
         return _read_file(os.path.join(directory, str(section[key]))) if section.get(key) else ""
 
@@ -374,8 +371,6 @@ def _split_host_port(server: str, default_port: int) -> tuple[str, int]:
 
 def _connect(host: str, port: int) -> socket.socket:
     """Connect to the first reachable address of ``host``. Raises the last OSError if all fail."""
-    import socket
-
     last_error = OSError(f"cannot resolve {host}: no addresses found")
     for address in _resolve(host):
         try:
@@ -390,7 +385,6 @@ def _resolve(host: str) -> list[str]:
 
     The lookup runs in a child process, because getaddrinfo() cannot be interrupted when the request times out.
     """
-    import socket
 
     def look_up(stdout_fd: int, stderr_fd: int) -> NoReturn:
         try:

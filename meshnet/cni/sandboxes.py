@@ -7,25 +7,20 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from meshnet.cni.plugin.attachments import AttachmentStore
 from meshnet.cni.plugin.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
-from meshnet.kernel.netns import NETNS_DIRECTORIES, NamespaceRef, open_namespace
+from meshnet.kernel.netns import NETNS_DIRECTORIES, Namespace, NamespaceRef, open_namespace
 from meshnet.model.errors import CniError
-from meshnet.model.value import value
 from meshnet.spec.jsontext import decode
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.kernel.netns import Namespace
 
 RESULT_CACHE_DIR = "/var/lib/cni/results"
 """libcni, used by containerd and CRI-O, caches the result of each ADD here until DEL."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Sandbox:
     """The path of a pod's network namespace. ``device`` and ``inode`` are 0 unless the plugin recorded them."""
 
@@ -34,7 +29,7 @@ class Sandbox:
     inode: int = 0
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CachedResult:
     """An entry in libcni's cache. ``config_base64`` is the network configuration that the container started with."""
 

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import LOOPBACK, Cidr
+from meshnet.model.cidr import LOOPBACK, Cidr, Family
 from meshnet.model.marks import Mark
-from meshnet.model.ports import PortRange
-from meshnet.rules.extensions.addresses import destination
+from meshnet.model.ports import PortRange, Transport
+from meshnet.model.spec import Spec
+from meshnet.rules.extensions.addresses import Address, destination
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, user
 from meshnet.rules.extensions.ports import destination_ports
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import Transport
-    from meshnet.model.spec import Spec
-    from meshnet.rules.extensions.addresses import Address
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 DNS_TRANSPORTS: tuple[Transport, ...] = ("udp", "tcp")
 TO_DNS_PORT = destination_ports((PortRange(53, 53),))

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import Cidr
-from meshnet.model.hooks import TABLES
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Cidr, Family
+from meshnet.model.hooks import TABLES, Hook, TableName
+from meshnet.model.routing import PolicyRule, Route
+from meshnet.model.spec import Spec
+from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.verdicts import Jump, Return
-from meshnet.rules.program import Entry, Program, SpecChain, SpecRule
+from meshnet.rules.match import Match, Target
+from meshnet.rules.program import Entry, LoopbackAddress, Program, SpecChain, SpecRule
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Hook, TableName
-    from meshnet.model.routing import PolicyRule, Route
-    from meshnet.model.spec import Spec
-    from meshnet.rules.match import Match, Target
-    from meshnet.rules.program import LoopbackAddress
-
-    Chains = dict[tuple[TableName, str], list[SpecRule]]
+Chains = dict[tuple[TableName, str], list[SpecRule]]
 
 PREROUTING_CHAIN, OUTPUT_CHAIN = "MESHNET_PRE", "MESHNET_OUT"
 INBOUND_CHAIN = "MESHNET_INBOUND"
@@ -137,8 +132,6 @@ class Draft:
         ]
         if not without_redirect:
             return chains
-        from meshnet.rules.extensions.conntrack import in_state
-
         family = None if len(without_redirect) == len(self.families) else without_redirect[0]  # None means all
         # The state match exists only to make the kernel keep conntrack on.
         rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), origin="families", family=family)

@@ -7,17 +7,12 @@ compiler passes, so that it can catch their bugs.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import LOCALHOST, LOOPBACK
-from meshnet.model.flow import Prediction
+from collections.abc import Iterable
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.flow import Flow
-    from meshnet.model.ports import PortRange
-    from meshnet.model.spec import Spec
+from meshnet.model.cidr import LOCALHOST, LOOPBACK, Cidr, Family
+from meshnet.model.flow import Flow, Prediction
+from meshnet.model.ports import PortRange
+from meshnet.model.spec import Spec
 
 
 def predict(spec: Spec, flow: Flow) -> Prediction:

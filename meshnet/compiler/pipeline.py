@@ -7,16 +7,12 @@ profile selects which compiler passes run. The passes are imported on demand to 
 from __future__ import annotations
 
 from meshnet.compiler.draft import Draft
+from meshnet.model.cidr import Family
 from meshnet.model.errors import SpecError
-from meshnet.model.facts import NODE_VARIABLE
+from meshnet.model.facts import NODE_VARIABLE, Facts
+from meshnet.model.spec import Spec
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.facts import Facts
-    from meshnet.model.spec import Spec
-    from meshnet.rules.program import Program
+from meshnet.rules.program import Program
 
 
 def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:

@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.explanation import describe_trace
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from meshnet.diagnosis.explanation import PacketPath, describe_trace
 from meshnet.diagnosis.packet import Packet
-from meshnet.diagnosis.pod import simulated_network
+from meshnet.diagnosis.pod import PodSettings, simulated_network
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.model.cidr import format_address
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
+from meshnet.model.flow import Flow
 from meshnet.model.layout import paragraph
-from meshnet.model.value import value
 from meshnet.simulate.compare import Side
 from meshnet.simulate.compare import compare as compare_sides
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
-    from meshnet.diagnosis.explanation import PacketPath
-    from meshnet.diagnosis.pod import PodSettings
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Flow
-
-
-@value
+@dataclass(frozen=True, slots=True)
 class PacketDifference:
     """A packet that two rule sets treat differently, with its path through each (``a`` and ``b``).
 
@@ -57,7 +51,7 @@ class PacketDifference:
         )
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class FamilyComparison:
     """The result for one address family.
 
@@ -73,7 +67,7 @@ class FamilyComparison:
         return self.difference is None
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """The result of comparing the rule sets named ``a`` and ``b``. Truthy if they are equivalent."""
 

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.explanation import describe_trace
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from meshnet.diagnosis.explanation import PacketPath, describe_trace
 from meshnet.diagnosis.finding import RuleLocation
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.model.value import value
+from meshnet.model.host import NetworkConfig
+from meshnet.rules.conversation import SidecarBehaviour, Step
+from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import ProxyPorts
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
-    from meshnet.diagnosis.explanation import PacketPath
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.conversation import SidecarBehaviour, Step
-    from meshnet.rules.ruleset import RuleSet
-
-
-@value
+@dataclass(frozen=True, slots=True)
 class CheckContext:
     """Everything a check needs to simulate traffic through one family's rules.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from meshnet.diagnosis.checks.connections import check_conntrack_usage
 from meshnet.diagnosis.checks.identity import check_identities
 from meshnet.diagnosis.checks.listener import check_listeners
@@ -14,21 +16,16 @@ from meshnet.diagnosis.checks.unreachable_rule import check_unreachable_rules
 from meshnet.diagnosis.context import CheckContext
 from meshnet.diagnosis.finding import Diagnosis, Finding, with_command_prefix
 from meshnet.diagnosis.mesh import describe_setup, detect_mesh
+from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_network
 from meshnet.diagnosis.samples import simulate_connections, simulate_sidecar_packets
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import Family
 from meshnet.model.value import replace
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.model.cidr import Family
-    from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.ruleset import RuleSet
 
 POD_CHECKS = (check_listeners, check_redirection, check_identities, check_marks, check_conntrack_usage)
 """Checks for a running pod, ordered so that the most likely root cause is reported first."""

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import groupby
 
-from meshnet.diagnosis.pod import proxy_ports, sidecar_behaviour, simulated_network
-from meshnet.model.cidr import format_address
+from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_network
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
-from meshnet.model.host import Listener
+from meshnet.model.flow import Disposition, Flow
+from meshnet.model.host import Listener, NetworkConfig
 from meshnet.model.layout import paragraph, table
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-from meshnet.model.value import replace, value
+from meshnet.model.value import replace
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.trace import End, ProxyPorts, Trace
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.diagnosis.packet import Packet
-    from meshnet.diagnosis.pod import PodSettings
-    from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition, Flow
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.conversation import SidecarBehaviour
-    from meshnet.rules.trace import End, ProxyPorts, Trace
 
 RESULT_DESCRIPTIONS = {
     "inbound-proxy": "intercepted",
@@ -38,7 +33,7 @@ RESULT_DESCRIPTIONS = {
 FAILURES_WORST_FIRST = ("loop", "lost-reply", "dropped", "rejected", "undecided")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Hop:
     """One step on a packet's path: a rule that matched, or a kernel decision such as routing (``rule`` is then empty).
 
@@ -58,7 +53,7 @@ class Hop:
     location: str = ""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class HopText:
     """A hop, ready to display: a label such as ``nat OUTPUT:1``, and lines with the rule and its effect."""
 
@@ -86,7 +81,7 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
     return HopText(hop.hook, printable(label), tuple(printable(line, MAX_DISPLAY_LENGTH) for line in lines))
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class PacketPath:
     """The path of one packet and its result.
 
@@ -133,7 +128,7 @@ class PacketPath:
         return self.format_hops()
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Explanation:
     """What happens to a single packet or to a whole connection. ``steps`` lists the path of each packet.
 

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
 
+from meshnet.diagnosis.explanation import PacketPath
+from meshnet.model.cidr import Family
 from meshnet.model.text import printable
-from meshnet.model.value import replace, value
+from meshnet.model.value import replace
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Literal
+Severity = Literal["error", "unknown", "warning", "note"]
+"""error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless.
 
-    from meshnet.diagnosis.explanation import PacketPath
-    from meshnet.model.cidr import Family
-
-    Severity = Literal["error", "unknown", "warning", "note"]
-    """error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless.
-
-    unknown: the rules could not be read.
-    """
+unknown: the rules could not be read.
+"""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class RuleLocation:
     """A rule and its location.
 
@@ -44,7 +41,7 @@ class RuleLocation:
         return f"rule {self.number} of {self.table} {self.chain}"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Finding:
     """One problem (``summary``), its evidence and consequences (``details``), and how to solve it (``fix``).
 
@@ -105,7 +102,7 @@ def with_command_prefix(finding: Finding, prefix: str) -> Finding:
     return replace(finding, fix=COMMAND_PATTERN.sub(lambda match: prefix + match[1], finding.fix))
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Diagnosis:
     """The findings for one pod or rule set, errors first. Iterating yields the findings.
 

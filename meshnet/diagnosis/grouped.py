@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.model.value import replace, value
-from meshnet.rules.conversation import Step
+from collections.abc import Iterable
+from dataclasses import dataclass
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.diagnosis.finding import RuleLocation
-    from meshnet.model.flow import Flow
-    from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.diagnosis.finding import RuleLocation
+from meshnet.model.flow import Flow
+from meshnet.model.value import replace
+from meshnet.rules.conversation import SidecarBehaviour, Step
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class FailureGroup:
     """Simulated connections that fail in the same way: one example (``flow``), and ``similar_count`` others.
 

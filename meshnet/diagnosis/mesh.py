@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.model.value import value
+from dataclasses import dataclass
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.observed import ObservedPod
 
 MESHES = (
     ("ISTIO_PRERT", "Istio ambient"),
@@ -22,7 +20,7 @@ MESHES = (
 """Pairs of (chain or table name prefix, mesh name). The first match wins."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Mesh:
     """A service mesh and the prefix of its chain names."""
 

@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import cached_property
 
 from meshnet.diagnosis.context import CheckContext
+from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.samples import is_ipv6_link_local, neighbour_address
-from meshnet.model.cidr import parse_address
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.flow import Flow
-from meshnet.model.value import value
+from meshnet.model.host import Address as InterfaceAddress
+from meshnet.model.host import NetworkConfig
+from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import saves_mark
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.trace import Hop, Trace
 from meshnet.simulate.compare import REMOTE_ADDRESS
 from meshnet.simulate.walk import Pod
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.envoy import EnvoyListener
-    from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import Address as InterfaceAddress
-    from meshnet.model.host import NetworkConfig
-    from meshnet.model.sockets import ListeningSocket, Process
-    from meshnet.rules.trace import Hop, Trace
 
 PROXY_PROCESS_NAMES = (
     "envoy",
@@ -48,7 +43,7 @@ LOOPBACK_ADDRESSES = {4: range(0x7F000000, 0x80000000), 6: range(2)}
 """127.0.0.0/8 for IPv4, and :: and ::1 for IPv6."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Interception:
     """A simulated connection that a REDIRECT or TPROXY rule intercepts.
 

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from meshnet.model import arguments
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
-from meshnet.model.flow import Flow
+from meshnet.model.flow import Direction, Flow, FlowTransport, State
+from meshnet.model.host import NetworkConfig
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Direction, FlowTransport, State
-    from meshnet.model.host import NetworkConfig
+from meshnet.simulate.routing import Routing
 
 DEFAULT_SERVER: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 DEFAULT_CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
@@ -90,8 +86,6 @@ class Packet:
 
     def flow(self, network: NetworkConfig) -> Flow:
         """Return this packet as a flow, filling in omitted addresses and the output interface from ``network``."""
-        from meshnet.simulate.routing import Routing
-
         family = self.family
         direction = self.direction
         uid = self.uid or 0

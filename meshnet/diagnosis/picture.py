@@ -5,18 +5,13 @@ Colours mean the same as in the lab's report: red is a failure, green is a succe
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from html import escape
 from itertools import groupby
 
-from meshnet.diagnosis.explanation import FAILURES_WORST_FIRST
+from meshnet.diagnosis.explanation import FAILURES_WORST_FIRST, Explanation, PacketPath
 from meshnet.model.layout import wrap
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.diagnosis.explanation import Explanation, PacketPath
 
 # Sizes in pixels. A single narrow column stays readable on a phone.
 WIDTH, MARGIN, PADDING, ARROW_LENGTH = 480, 12, 10, 20

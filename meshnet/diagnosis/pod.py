@@ -5,9 +5,13 @@ A live namespace supplies its real network configuration. For a spec or saved ru
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Literal
+
 from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_address_field
+from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import arguments, names
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
@@ -17,18 +21,10 @@ from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.trace import ProxyPorts
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.diagnosis.subject import LoadedRules
-    from meshnet.model.cidr import Family
-    from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.trace import ProxyPorts
-
-    SidecarMode = Literal["original-source", "passthrough", "loopback"]
+SidecarMode = Literal["original-source", "passthrough", "loopback"]
 
 RULE_PRIORITY, ROUTING_TABLE = 109, 133
 FAMILIES: tuple[Family, ...] = (4, 6)

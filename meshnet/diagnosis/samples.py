@@ -6,10 +6,16 @@ from a client to the pod, from the pod to itself, and from the pod to external s
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
-from meshnet.model.flow import Flow
-from meshnet.model.host import Listener
-from meshnet.model.value import replace, value
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from meshnet.diagnosis.context import CheckContext
+from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address, parse_cidr
+from meshnet.model.flow import Flow, FlowTransport
+from meshnet.model.host import Address, Link, Listener, NetworkConfig
+from meshnet.model.value import replace
+from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
+from meshnet.rules.trace import Trace
 from meshnet.simulate import space
 from meshnet.simulate.compare import REMOTE_ADDRESS
 from meshnet.simulate.conversation import simulate_connection
@@ -17,24 +23,13 @@ from meshnet.simulate.merge import merge_similar_rules
 from meshnet.simulate.routing import Routing
 from meshnet.simulate.walk import Pod
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.context import CheckContext
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import FlowTransport
-    from meshnet.model.host import Address, Link, NetworkConfig
-    from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
-    from meshnet.rules.trace import Trace
-
 TUNNEL_PORT = 15008
 """Istio's HBONE port, which only other sidecars connect to."""
 
 IPV6_LINK_LOCAL = parse_cidr("fe80::/10")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class SimulatedConnection:
     """A simulated connection from a client or the application.
 
@@ -47,7 +42,7 @@ class SimulatedConnection:
     conversation: ConversationTrace
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class SidecarPacket:
     """The simulated first packet of a connection that the sidecar opens. ``sysctl`` is the assumed setting."""
 

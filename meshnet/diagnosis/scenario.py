@@ -8,7 +8,10 @@ redirect loops, because the client's connection can fail before it reaches the l
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
+from typing import Any
 
 from meshnet.model.cidr import Cidr, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
@@ -16,18 +19,12 @@ from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
 from meshnet.model.layout import table
 from meshnet.model.marks import Mark
-from meshnet.model.value import replace, value
+from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from typing import Any
-
-    from meshnet.rules.ruleset import RuleSet
 
 ORIGINAL_DESTINATION = "original destination"
 APPLICATION_PORT = 80
@@ -41,14 +38,14 @@ CASE_FORMAT = (
 )
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Measurement:
     proxy_uid: int
     route_localnet: int
     outcome: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Case:
     """A rule set, the pod that it ran in, and the measured outcomes.
 
@@ -84,7 +81,7 @@ class Case:
         return Pod([rules], replace(self.network, links=links, listeners=tuple(listeners)))
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CasePrediction:
     """The predicted and the measured outcome of one measurement.
 
@@ -100,7 +97,7 @@ class CasePrediction:
     connection: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Predictions:
     cases: tuple[CasePrediction, ...]
 

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from meshnet.compiler.pipeline import compile_spec
+from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
+from meshnet.model.host import IpSet, NetworkConfig, to_simulated_ipset
+from meshnet.model.names import parse_rule_id
+from meshnet.model.spec import Spec
 from meshnet.model.value import value
+from meshnet.reconciler.reconcile import steps_for_empty_namespace
+from meshnet.render.nftables import base_rule_id
+from meshnet.render.plan import render
+from meshnet.rules.iptables.listing import is_listing
+from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
+from meshnet.rules.nftables.nft_ruleset import parse_nftables
+from meshnet.rules.nftables.parse import is_nft
+from meshnet.rules.program import Program
+from meshnet.rules.ruleset import Rule, RuleSet, merge_by_family
 from meshnet.rules.trace import ProxyPorts
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import IpSet, NetworkConfig
-    from meshnet.model.spec import Spec
-    from meshnet.rules.program import Program
-    from meshnet.rules.ruleset import Rule, RuleSet
+from meshnet.simulate.chains import validate_rules
 
 NO_FACTS = Facts()
 MAX_LINES, MAX_WORDS, MAX_LINE_LENGTH = 200_000, 2_000_000, 1 << 20
@@ -39,8 +46,6 @@ class LoadedRules:
 
     def ruleset(self, family: Family) -> RuleSet:
         """Return the rules of one address family, or an empty rule set if there are none."""
-        from meshnet.rules.ruleset import RuleSet
-
         return next((ruleset for ruleset in self.rules if ruleset.family == family), RuleSet(family))
 
     def origin(self, rule: Rule) -> tuple[str, str]:
@@ -48,14 +53,10 @@ class LoadedRules:
 
         Both strings are empty if the rule doesn't come from the spec.
         """
-        from meshnet.model.names import parse_rule_id
-
         rule_id = parse_rule_id(rule.comment)
         if not rule_id or self.program is None or self.spec is None:
             return "", ""
         if rule.text:  # a rule parsed from nft text may have a suffix on its id, such as ".no-owner"
-            from meshnet.render.nftables import base_rule_id
-
             rule_id = base_rule_id(rule_id)
         compiled_rules = (*self.program.rules(), *(entry.rule for entry in self.program.entries))
         origin = next((compiled.origin for compiled in compiled_rules if compiled.id == rule_id), "")
@@ -83,18 +84,10 @@ def rules_from_spec(
     The rules are rendered and then parsed again, so the simulator sees exactly the text that iptables or nft would
     load. To save time, iptables rules are parsed only for ``families``.
     """
-    from meshnet.compiler.pipeline import compile_spec
-    from meshnet.model.host import to_simulated_ipset
-    from meshnet.reconciler.reconcile import steps_for_empty_namespace
-    from meshnet.render.plan import render
-    from meshnet.rules.iptables.parse import parse_iptables
-
     program = compile_spec(spec, facts)
     name = spec.source.file or spec.name
     notes = (facts.node_addresses_notice,) if spec.inbound.excludes_node else ()
     if backend == "nftables":
-        from meshnet.rules.nftables.nft_ruleset import parse_nftables
-
         (text,) = (step.text for step in steps_for_empty_namespace(render(program, backend)) if step.tool == "nft")
         rulesets = tuple(rules for rules in parse_nftables(text) if rules.family in program.families)
         return LoadedRules(name, rulesets, spec, program, notes)
@@ -129,12 +122,6 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
 
     ``family`` applies to iptables rules only. It defaults to IPv6 if the header mentions ``ip6tables-save``.
     """
-    from meshnet.rules.iptables.listing import is_listing
-    from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
-    from meshnet.rules.nftables.nft_ruleset import parse_nftables
-    from meshnet.rules.nftables.parse import is_nft
-    from meshnet.simulate.chains import validate_rules
-
     check_size(text, name)
     notes = []
     if is_nft(text):
@@ -156,9 +143,6 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
 
 def is_saved_rules(text: str) -> bool:
     """Return whether a text contains saved iptables or nftables rules rather than a spec."""
-    from meshnet.rules.iptables.listing import is_listing
-    from meshnet.rules.nftables.parse import is_nft
-
     first_line = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
     is_yaml_start = first_line.startswith("---")
     return (first_line.startswith(("*", "-", ":")) and not is_yaml_start) or is_listing(text) or is_nft(text)
@@ -166,8 +150,6 @@ def is_saved_rules(text: str) -> bool:
 
 def merge_loaded_rules(rule_sources: Sequence[LoadedRules]) -> LoadedRules:
     """Merge the saved rules from several files."""
-    from meshnet.rules.ruleset import merge_by_family
-
     names = " and ".join(loaded_rules.name for loaded_rules in rule_sources)
     rulesets = merge_by_family(ruleset for loaded_rules in rule_sources for ruleset in loaded_rules.rules)
     notes = [note for loaded_rules in rule_sources for note in loaded_rules.notes]

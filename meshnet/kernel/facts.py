@@ -5,13 +5,9 @@ from __future__ import annotations
 from meshnet.kernel.netlink.rtnetlink import addresses
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.kernel.process.container_files import read_file
-from meshnet.model.cidr import Cidr, parse_address
+from meshnet.model.cidr import Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.facts import MAX_RESOLVERS, Facts
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 
 def gather_facts(ref: NamespaceRef) -> Facts:

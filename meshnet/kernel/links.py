@@ -8,17 +8,13 @@ from __future__ import annotations
 
 import os
 import socket
+from types import TracebackType
+from typing import Any
 
 from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netns import Namespace, NamespaceSwitch
 from meshnet.model.errors import ToolError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from types import TracebackType
-    from typing import Any
-
-    from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 
 IFA_F_NODAD = 0x02
 """From linux/if_addr.h. Without it, a new IPv6 address is tentative for a second and cannot be bound."""

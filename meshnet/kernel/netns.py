@@ -7,17 +7,14 @@ belong to the namespace. /proc/net always shows the main thread's namespace, so 
 from __future__ import annotations
 
 import fcntl
-import posix
+import os
+from typing import Literal
 
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import MeshnetError, NamespaceError, PermissionMissing, UsageError
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    Kind = Literal["current", "name", "path", "pid"]
+Kind = Literal["current", "name", "path", "pid"]
 
 NETNS_DIRECTORIES = ("/run/netns", "/var/run/netns")
 """Where ip-netns(8) mounts named namespaces. /var/run is usually a symlink to /run, but not in every image."""
@@ -116,7 +113,7 @@ class Namespace:
     def __init__(self, ref: NamespaceRef, fd: int) -> None:
         self.ref = ref
         self.fd = fd
-        status = posix.fstat(fd)
+        status = os.fstat(fd)
         self.inode = status.st_ino
         self.device = status.st_dev
 
@@ -128,7 +125,7 @@ class Namespace:
     @property
     def is_current(self) -> bool:
         """Whether the calling thread is in this namespace."""
-        current = posix.stat(CURRENT_NAMESPACE_PATH)
+        current = os.stat(CURRENT_NAMESPACE_PATH)
         return (current.st_dev, current.st_ino) == (self.device, self.inode)
 
     @property
@@ -142,7 +139,7 @@ class Namespace:
 
     def close(self) -> None:
         if self.fd >= 0:
-            posix.close(self.fd)
+            os.close(self.fd)
             self.fd = -1
 
     def __enter__(self) -> Namespace:
@@ -169,11 +166,11 @@ class NamespaceSwitch:
 
     def __enter__(self) -> Namespace:
         if not self._namespace.is_current:
-            previous_fd = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
+            previous_fd = os.open(CURRENT_NAMESPACE_PATH, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 _enter_netns(self._namespace.fd, self._namespace.ref)
             except BaseException:
-                posix.close(previous_fd)
+                os.close(previous_fd)
                 raise
             self._previous_fd = previous_fd
         return self._namespace
@@ -184,7 +181,7 @@ class NamespaceSwitch:
             try:
                 _enter_netns(previous_fd, ref=CURRENT_NAMESPACE)  # ref appears only in error messages
             finally:
-                posix.close(previous_fd)
+                os.close(previous_fd)
 
 
 def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
@@ -195,7 +192,7 @@ def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
     path = _namespace_path(ref)
     try:
         # O_PATH has no side effects. A normal open could block on a FIFO or activate a device.
-        path_fd = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)
+        path_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError, ProcessLookupError) as error:
         raise NamespaceError(
             _not_found_message(ref, path), hint="list namespaces with `ip netns list` or `lsns -t net`"
@@ -206,15 +203,15 @@ def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
         raise NamespaceError(f"cannot open {ref}: {error}") from error
     try:
         # All namespace files are on one file system (nsfs), so compare the device with a known namespace file.
-        if posix.fstat(path_fd).st_dev != posix.stat(CURRENT_NAMESPACE_PATH).st_dev:
+        if os.fstat(path_fd).st_dev != os.stat(CURRENT_NAMESPACE_PATH).st_dev:
             raise NamespaceError(
                 f"{path} is not a namespace", hint="check the path; the file may be left over from a deleted namespace"
             )
-        fd = posix.open(f"/proc/self/fd/{path_fd}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
+        fd = os.open(f"/proc/self/fd/{path_fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except PermissionError as error:
         raise _permission_error(ref) from error
     finally:
-        posix.close(path_fd)
+        os.close(path_fd)
     try:
         namespace_type = fcntl.ioctl(fd, NS_GET_NSTYPE)
         if namespace_type != CLONE_NEWNET:
@@ -223,7 +220,7 @@ def open_namespace(ref: NamespaceRef = CURRENT_NAMESPACE) -> Namespace:
             )
         return Namespace(ref, fd)
     except BaseException:
-        posix.close(fd)
+        os.close(fd)
         raise
 
 
@@ -250,7 +247,7 @@ def require_capabilities(required: tuple[str, ...], action: str) -> None:
 
 def _advice_for_root(message: str) -> str:
     """Return what root can do about the permission error ``message``, or "" if this process is not root."""
-    if posix.geteuid() != 0:
+    if os.geteuid() != 0:
         return ""
     is_file_error = "Permission denied" in message  # EACCES, whereas other capability checks fail with EPERM
     usual = ("CAP_DAC_OVERRIDE",) if is_file_error else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
@@ -275,20 +272,20 @@ def create(name: str) -> None:
     """Create a named network namespace with ``ip netns add``. Raises NamespaceError if the name is taken."""
     ref = NamespaceRef("name", name)
     require_capabilities(("CAP_SYS_ADMIN",), f"creating the network namespace {name}")
-    if posix.access(_namespace_path(ref), posix.F_OK):
+    if os.access(_namespace_path(ref), os.F_OK):
         raise NamespaceError(f"network namespace {name} already exists")
     _ip_netns("add", name)
 
 
 def create_anonymous() -> Namespace:
     """Create an unnamed network namespace. The kernel frees it when the handle is closed or this process dies."""
-    previous_fd = posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC)
+    previous_fd = os.open(CURRENT_NAMESPACE_PATH, os.O_RDONLY | os.O_CLOEXEC)
     try:
         unshare(CLONE_NEWNET)
         try:
             return Namespace(
                 NamespaceRef("path", CURRENT_NAMESPACE_PATH),
-                posix.open(CURRENT_NAMESPACE_PATH, posix.O_RDONLY | posix.O_CLOEXEC),
+                os.open(CURRENT_NAMESPACE_PATH, os.O_RDONLY | os.O_CLOEXEC),
             )
         finally:
             setns(previous_fd, CLONE_NEWNET)
@@ -297,12 +294,12 @@ def create_anonymous() -> Namespace:
             "creating a network namespace needs CAP_SYS_ADMIN", hint="run meshnet as root"
         ) from error
     finally:
-        posix.close(previous_fd)
+        os.close(previous_fd)
 
 
 def delete(name: str) -> None:
     """Delete a named namespace. The kernel frees it once no process, socket or open file refers to it."""
-    if not posix.access(_namespace_path(NamespaceRef("name", name)), posix.F_OK):
+    if not os.access(_namespace_path(NamespaceRef("name", name)), os.F_OK):
         raise NamespaceError(f"network namespace {name} not found")
     _ip_netns("delete", name)
 
@@ -326,7 +323,7 @@ def _namespace_path(ref: NamespaceRef) -> str:
     if ref.kind == "path":
         return ref.text
     paths = [f"{directory}/{ref.text}" for directory in NETNS_DIRECTORIES]
-    return next((path for path in paths if posix.access(path, posix.F_OK)), paths[0])
+    return next((path for path in paths if os.access(path, os.F_OK)), paths[0])
 
 
 def _not_found_message(ref: NamespaceRef, path: str) -> str:
@@ -344,7 +341,7 @@ def _permission_error(ref: NamespaceRef) -> PermissionMissing:
 def _identity(path: str) -> tuple[int, int]:
     """Return the (device, inode) that identifies the namespace at ``path``, or (0, 0) if it is inaccessible."""
     try:
-        status = posix.stat(path)
+        status = os.stat(path)
     except OSError:  # /proc is not mounted; open_namespace reports that later
         return (0, 0)
     return (status.st_dev, status.st_ino)
@@ -377,7 +374,7 @@ def unshare(flags: int) -> None:
 
 def _syscall(name: str, *arguments: int) -> None:
     """Make a system call via ``posix`` if available (Python 3.12+), and via libc otherwise."""
-    native = getattr(posix, name, None)
+    native = getattr(os, name, None)
     if native is not None:
         native(*arguments)
         return
@@ -385,4 +382,4 @@ def _syscall(name: str, *arguments: int) -> None:
 
     if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
         error_number = ctypes.get_errno()
-        raise OSError(error_number, posix.strerror(error_number))
+        raise OSError(error_number, os.strerror(error_number))

@@ -6,20 +6,15 @@ kube-proxy may assign every service IP to the node.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from meshnet.kernel.netlink.client import ROUTE, Netlink
 from meshnet.kernel.netlink.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
 from meshnet.kernel.process.run import environment
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.model.facts import NODE_VARIABLE
+from meshnet.model.facts import NODE_VARIABLE, Facts
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.facts import Facts
 
 FAMILIES: tuple[Family, ...] = (4, 6)
 MAX_ADDRESSES = 16

@@ -6,16 +6,12 @@ inferred from the packet's addresses and the sidecar's settings.
 
 from __future__ import annotations
 
-from meshnet.lab.packets import UDP, parse_frame
-from meshnet.model.value import value
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from meshnet.lab.packets import UDP, Segment, parse_frame
+from meshnet.testbed.capture import Frame
 from meshnet.testbed.topology import ADDRESSES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.lab.packets import Segment
-    from meshnet.testbed.capture import Frame
 
 CLIENT, SIDECAR, APPLICATION = "client", "sidecar", "application"
 SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
@@ -28,7 +24,7 @@ ARROWS_BEFORE_GAP, ARROWS_AFTER_GAP = 22, 4
 INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT = range(15006, 15010), 15001, 15053
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Arrow:
     """One packet in the diagram, drawn from the ``source`` lane to the ``target`` lane.
 
@@ -57,7 +53,7 @@ class Arrow:
         }
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class SidecarTraits:
     """How to recognise the sidecar's packets. ``segment_sizes`` are the MSS values that its listeners announce."""
 

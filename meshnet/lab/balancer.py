@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from meshnet.lab.scenario import Balancer
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE
 from meshnet.testbed.installed import haproxy_binary
+from meshnet.testbed.process import Child, Enterable
 from meshnet.testbed.servers import is_listening, launch_server
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.lab.scenario import Balancer
-    from meshnet.testbed.process import Child, Enterable
 
 PORT = 80
 HAPROXY_UID = 1000

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from meshnet.lab import conformance
 from meshnet.lab.loader import bundled_scenarios
+from meshnet.lab.scenario import Scenario
 from meshnet.model.errors import MissingToolError, UnsupportedError, UsageError
-from meshnet.model.value import value
 from meshnet.testbed.installed import (
     envoy_binary,
     haproxy_binary,
@@ -17,12 +19,6 @@ from meshnet.testbed.installed import (
     openssl_binary,
     zookeeper_classpath,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from meshnet.lab.scenario import Scenario
 
 TOOL_FINDERS: dict[str, tuple[Callable[[], str], ...]] = {
     "envoy": (envoy_binary,),
@@ -33,7 +29,7 @@ TOOL_FINDERS: dict[str, tuple[Callable[[], str], ...]] = {
 }
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ScenarioSummary:
     """One line of ``meshnet lab list``. ``skip_reason`` is "" if the scenario can run on this machine."""
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 
 from meshnet.compiler.pipeline import resolve
@@ -11,24 +13,16 @@ from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
 from meshnet.model.cidr import format_address
 from meshnet.model.layout import table
 from meshnet.model.spec import Inbound, Sidecar, Spec
-from meshnet.model.value import value
-from meshnet.probe.verify import verify
-from meshnet.reconciler.session import Session
+from meshnet.probe.verify import ProbeResult, verify
+from meshnet.reconciler.session import BackendOption, Session
 from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.testbed import servers
 from meshnet.testbed.access import can_switch_users
 from meshnet.testbed.client import Endpoints, HttpConnection
 from meshnet.testbed.process import start_application
+from meshnet.testbed.servers import ProxyKind
 from meshnet.testbed.topology import ADDRESSES, FAMILIES, Layout, Topology
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.probe.verify import ProbeResult
-    from meshnet.reconciler.session import BackendOption
-    from meshnet.testbed.servers import ProxyKind
 
 CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
@@ -52,7 +46,7 @@ SETUPS: tuple[tuple[str, Inbound | None], ...] = (
 )
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class SetupResult:
     """The result for one pod setup.
 
@@ -78,7 +72,7 @@ class SetupResult:
         )
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class DemoResult:
     """The outcome of a demo."""
 
@@ -107,14 +101,14 @@ class DemoResult:
         return f"{intro}\n\n{table(TABLE_HEADER, lines)}\n\nFor more, see: meshnet lab list"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class PredictedSetup:
     """The simulator's answer for one pod setup. It has the fields of SetupResult too, which stay empty."""
 
     name: str
     expected: dict[str, str]
     predicted: dict[str, str]
-    measured: dict[str, str] = {}
+    measured: dict[str, str] = field(default_factory=dict)
     proxied_requests: int = 0
     probes: int = 0
     probes_ok: int = 0
@@ -124,7 +118,7 @@ class PredictedSetup:
         return self.predicted == self.expected
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class DemoPrediction:
     """The outcome of a demo without traffic. ``missing`` lists what this machine lacks for real traffic."""
 

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.netfilter.xtables import Xtables
-from meshnet.kernel.process.run import run
-from meshnet.model.errors import MissingToolError
-from meshnet.model.value import value
+from dataclasses import dataclass
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netns import Namespace
-    from meshnet.lab.scenario import LabBackend
-    from meshnet.model.cidr import Family
+from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.netns import Namespace
+from meshnet.kernel.process.run import run
+from meshnet.lab.scenario import LabBackend
+from meshnet.model.cidr import Family
+from meshnet.model.errors import MissingToolError
 
 MAX_LINES = 24
 """A loop creates hundreds of sockets, and the first few are enough to show it."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """The non-listening TCP sockets and the conntrack entries, as lines of ``ss`` and ``conntrack`` output."""
 

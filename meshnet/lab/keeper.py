@@ -13,14 +13,17 @@ import os
 import signal
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
+from typing import Any
 
 from meshnet.kernel import netns
-from meshnet.lab.scenario import Application, Run, Scenario, Sidecar, Variant
+from meshnet.lab.scenario import Application, ApplicationKind, LabBackend, Run, Scenario, Sidecar, SidecarKind, Variant
 from meshnet.lab.testbed import Testbed
 from meshnet.model.errors import MeshnetError, NamespaceError
 from meshnet.model.layout import table
-from meshnet.model.value import value
+from meshnet.model.spec import Spec
 from meshnet.sidecar.envoy import DeclaredPort
 from meshnet.sidecar.process import module_command
 from meshnet.spec.dump import to_document
@@ -28,28 +31,20 @@ from meshnet.spec.load import load_data
 from meshnet.testbed.process import start
 from meshnet.testbed.topology import ADDRESSES
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from types import FrameType
-    from typing import Any
-
-    from meshnet.lab.scenario import ApplicationKind, LabBackend, SidecarKind
-    from meshnet.model.spec import Spec
-
 PREFIX = "mnlab-"
 HOSTS = ("client", "pod")
 MODULE = "meshnet.lab.keeper"
 STOP_TIMEOUT_SECONDS = 15.0
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class LabHost:
     namespace: str
     ipv4: str
     ipv6: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class RunningLab:
     """A running interactive lab. ``keeper`` is the pid of its background process."""
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import socket
 import struct
+from dataclasses import dataclass
 
-from meshnet.model.value import value
+from meshnet.model.cidr import Family
 from meshnet.testbed.capture import Frame
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 IP_OFFSET, IPV4, IPV6, TCP, UDP = 14, 0x0800, 0x86DD, 6, 17
 SYN, RST, PSH, ACK, FIN = 0x02, 0x04, 0x08, 0x10, 0x01
@@ -23,7 +20,7 @@ IPV4_VERSION_AND_IHL, IPV6_VERSION_WORD, TCP_DATA_OFFSET = 0x45, 6 << 28, 5 << 4
 TTL, TCP_WINDOW = 64, 512
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Segment:
     """A captured TCP segment or UDP datagram.
 

@@ -10,26 +10,20 @@ from __future__ import annotations
 from meshnet.diagnosis.packet import address_to_int
 from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
-from meshnet.lab.scenario import LOOP
+from meshnet.lab.scenario import LOOP, Run, Step
 from meshnet.lab.testbed import sidecar_settings
-from meshnet.model.cidr import Cidr, format_address, parse_cidr
+from meshnet.model.cidr import Cidr, Family, format_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
 from meshnet.model.marks import Mark
 from meshnet.model.value import replace
-from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
 from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.trace import Trace
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import Pod
 from meshnet.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.lab.scenario import Run, Step
-    from meshnet.model.cidr import Family
-    from meshnet.rules.conversation import ConversationTrace
-    from meshnet.rules.trace import Trace
 
 NEIGHBOURS = ("client", "node", "second-pod")
 ISTIO_TABLE, ISTIO_MARK, ISTIO_PRIORITY = 133, 1337, 32765

@@ -5,24 +5,19 @@ from __future__ import annotations
 import signal
 import time
 import traceback
+from pathlib import Path
+from typing import Any
 
 from meshnet.lab.arrows import SidecarTraits, build_arrows
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.predict import predict_outcomes
-from meshnet.lab.scenario import LOOP
+from meshnet.lab.scenario import LOOP, Run
 from meshnet.lab.steps import run_step
 from meshnet.lab.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
 from meshnet.lab.zookeeper import is_inbound_election_handshake
 from meshnet.model.errors import EXIT_FAILED, MeshnetError
 from meshnet.testbed.capture import write_pcap
 from meshnet.testbed.servers import Counts
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from pathlib import Path
-    from typing import Any
-
-    from meshnet.lab.scenario import Run
 
 RUN_TIMEOUT_SECONDS = 150
 """The slowest run starts three JVMs and waits for a quorum, which takes up to 90 seconds on a busy machine."""

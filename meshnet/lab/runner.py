@@ -5,25 +5,21 @@ A worker's namespaces and servers disappear when it exits, even if it is killed.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import dataclass
 from multiprocessing import active_children, get_context
+from pathlib import Path
+from typing import Any
 
 from meshnet.lab.record import measure
-from meshnet.model.value import value
+from meshnet.lab.scenario import Scenario
 from meshnet.sidecar.privilege import die_with_parent
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-    from typing import Any
-
-    from meshnet.lab.scenario import Scenario
 
 DEFAULT_WORKERS = 3
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ScenarioResult:
     """A scenario and one JSON-serialisable record for each of its runs, in order."""
 

@@ -6,18 +6,15 @@ step's *outcome* is a short string: the client address that the application saw,
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Literal
 
+from meshnet.model.cidr import Family
 from meshnet.model.errors import InvalidValue
-from meshnet.model.value import value
-from meshnet.sidecar.envoy import ClientHeader
+from meshnet.model.spec import ConnectTo, Spec
+from meshnet.sidecar.envoy import ClientHeader, DeclaredPort
 from meshnet.testbed.topology import ADDRESSES, Layout
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.spec import ConnectTo, Spec
-    from meshnet.sidecar.envoy import DeclaredPort
+from meshnet.testbed.topology import APPLICATION_UID as APPLICATION_UID
 
 Action = Literal[
     "request",
@@ -41,13 +38,12 @@ Listens = Literal["any", "pod", "loopback"]
 Balancer = Literal["none", "plain", "proxy-protocol", "x-forwarded-for"]
 LabBackend = Literal["iptables-legacy", "iptables-nft", "nftables"]
 
-APPLICATION_UID = 1000
 LOOP = "loop"
 LOOP_THRESHOLD = 500
 """A step counts as a loop if the sidecar accepts more connections than this. Must be below its connection limit."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Sidecar:
     """The sidecar that a scenario runs. Fields that are None take their value from the spec.
 
@@ -69,7 +65,7 @@ class Sidecar:
             raise InvalidValue("sidecar.requireClientCertificate works only with Envoy", "set sidecar.kind to envoy")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Application:
     """The application that a scenario runs, and the TCP ports and addresses that it listens on.
 
@@ -84,7 +80,7 @@ class Application:
     uid: int | None = APPLICATION_UID
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Step:
     """One action in a scenario, and its expected outcome.
 
@@ -115,7 +111,7 @@ class Step:
         return f"{outcome}, {self.through}" if self.through else outcome
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ForeignRules:
     """A rule set in iptables-save format that meshnet did not compile, with the routing and sidecar settings for it."""
 
@@ -126,7 +122,7 @@ class ForeignRules:
     mark: int = 0
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Variant:
     """One setup of the pod: with a spec, with ready-made iptables rules, or without rules.
 
@@ -154,7 +150,7 @@ class Variant:
             raise InvalidValue(f"duplicate step name {duplicates[0]!r}", "give each step a unique name")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Scenario:
     """A problem to reproduce: its description, its variants and the network that they run in."""
 
@@ -192,7 +188,7 @@ class Scenario:
         return frozenset(requirements)
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Run:
     """A scenario variant, together with the backend and IP family to run it on."""
 

@@ -9,22 +9,18 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+from collections.abc import Callable
 
 from meshnet.kernel.process.run import run
 from meshnet.lab import packets
-from meshnet.lab.scenario import LOOP, LOOP_THRESHOLD
+from meshnet.lab.scenario import LOOP, LOOP_THRESHOLD, Step
+from meshnet.lab.testbed import Testbed
+from meshnet.lab.zookeeper import run_ensemble
 from meshnet.model.errors import UsageError
 from meshnet.testbed.certificate import client_context
 from meshnet.testbed.client import Endpoints, HttpConnection, open_socket, query_server_name, wait_until
+from meshnet.testbed.servers import Counts
 from meshnet.testbed.topology import address
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.lab.scenario import Step
-    from meshnet.lab.testbed import Testbed
-    from meshnet.testbed.servers import Counts
 
 SUSPECTED_LOOP_CONNECTIONS = 20
 SETTLE_TIMEOUT_SECONDS = 15.0
@@ -217,8 +213,6 @@ def _keep_conntrack(testbed: Testbed, _: Step) -> str:
 
 def _start_ensemble(testbed: Testbed, _: Step) -> str:
     """Start ZooKeeper in three pods and report which addresses its members see."""
-    from meshnet.lab.zookeeper import run_ensemble
-
     return run_ensemble(testbed)
 
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+from typing import Any
 
 from meshnet.kernel import links
 from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.netns import Namespace
 from meshnet.lab.balancer import start_balancer
 from meshnet.lab.evidence import Snapshot, matched_rules, take_snapshot
+from meshnet.lab.scenario import Run
+from meshnet.model.cidr import Family
 from meshnet.model.ports import PortRange
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
@@ -16,20 +20,11 @@ from meshnet.sidecar.config import Settings, settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.sidecar.process import module_command
 from meshnet.testbed import servers
-from meshnet.testbed.capture import Capture
+from meshnet.testbed.capture import Capture, Frame
+from meshnet.testbed.client import HttpConnection
 from meshnet.testbed.process import Child, start, start_application
 from meshnet.testbed.servers import Counts
 from meshnet.testbed.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_batch
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.lab.scenario import Run
-    from meshnet.model.cidr import Family
-    from meshnet.testbed.capture import Frame
-    from meshnet.testbed.client import HttpConnection
 
 SEGMENT_SIZES = (1386, 1387)
 """The MSS of the sidecar's inbound and outbound listeners, which identifies them in a captured SYN-ACK."""

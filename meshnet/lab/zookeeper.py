@@ -11,18 +11,15 @@ import socket
 import time
 
 from meshnet.lab.packets import parse_frame
+from meshnet.lab.testbed import Testbed
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import ToolError
+from meshnet.testbed.capture import Frame
 from meshnet.testbed.client import Endpoints, open_socket
 from meshnet.testbed.installed import java_binary, zookeeper_classpath
 from meshnet.testbed.process import Child, wait_until_ready
 from meshnet.testbed.servers import is_listening, launch_server
 from meshnet.testbed.topology import ADDRESSES, address
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.lab.testbed import Testbed
-    from meshnet.testbed.capture import Frame
 
 MAIN_CLASS = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 CLIENT_PORT, PEER_PORT, ELECTION_PORT = 2181, 2888, 3888

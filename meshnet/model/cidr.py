@@ -7,15 +7,13 @@ because iptables parses ``010`` as eight and ``10.0.0`` as ``10.0.0.0``.
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    Family = Literal[4, 6]
+Family = Literal[4, 6]
 
 ADDRESS_BITS = {4: 32, 6: 128}
 CIDR_EXAMPLES = "such as 10.0.0.0/8 or 2001:db8::/32"

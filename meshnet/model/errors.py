@@ -28,10 +28,12 @@ DeadlineExceeded (a BaseException)
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+
+if TYPE_CHECKING:
     from meshnet.model.flow import Disposition
 
 EXIT_OK = 0
@@ -90,8 +92,6 @@ class MeshnetError(Exception):
 
     def lines(self, *, with_detail: bool = True) -> list[str]:
         """Return the lines to print: the problems, the tool's output (if ``with_detail``) and the next steps."""
-        from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-
         output = self.detail.strip().expandtabs().splitlines()[:MAX_TOOL_OUTPUT_LINES] if with_detail else []
         # Escape control characters, because the tool's output can contain untrusted text.
         output_lines = [f"  output: {printable(line, MAX_DISPLAY_LENGTH)}" for line in output]

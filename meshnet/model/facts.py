@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import Cidr
+from meshnet.model.cidr import Cidr, Family
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 MAX_RESOLVERS = 32
 """A generous limit: libc uses the first three servers in resolv.conf, and other resolvers only a few more."""

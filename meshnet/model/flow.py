@@ -5,30 +5,26 @@ A flow describes the first packet of a connection. Its disposition is the outcom
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
+from typing import Literal
+
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-
-    FlowTransport = Literal["tcp", "udp", "icmp"]
-    Direction = Literal["in", "out"]
-    State = Literal["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]
-    Disposition = Literal[
-        "inbound-proxy",
-        "outbound-proxy",
-        "dns-proxy",
-        "redirected",
-        "direct",
-        "dropped",
-        "rejected",
-        "loop",
-        "lost-reply",
-        "undecided",
-    ]
+FlowTransport = Literal["tcp", "udp", "icmp"]
+Direction = Literal["in", "out"]
+State = Literal["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]
+Disposition = Literal[
+    "inbound-proxy",
+    "outbound-proxy",
+    "dns-proxy",
+    "redirected",
+    "direct",
+    "dropped",
+    "rejected",
+    "loop",
+    "lost-reply",
+    "undecided",
+]
 
 
 @value

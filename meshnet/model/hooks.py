@@ -6,16 +6,14 @@ priority. The priority orders the chains at a hook and determines whether they r
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    Kind = Literal["filter", "route", "nat"]
-    Stage = Literal["before_conntrack", "before_nat", "nat", "after_nat"]
-    TableName = Literal["raw", "mangle", "nat", "filter"]
-    Hook = Literal["PREROUTING", "OUTPUT"]
+Kind = Literal["filter", "route", "nat"]
+Stage = Literal["before_conntrack", "before_nat", "nat", "after_nat"]
+TableName = Literal["raw", "mangle", "nat", "filter"]
+Hook = Literal["PREROUTING", "OUTPUT"]
 
 PREROUTING_TABLES: tuple[TableName, ...] = ("raw", "mangle", "nat")
 """The tables that have a PREROUTING chain."""

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import Cidr
+from typing import Literal
+
+from meshnet.model.cidr import Cidr, Family
 from meshnet.model.marks import Mark
+from meshnet.model.plan import SetText
+from meshnet.model.ports import Transport
+from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.plan import SetText
-    from meshnet.model.ports import Transport
-    from meshnet.model.ranges import Ranges
-
-    RouteKind = Literal["unicast", "local", "blackhole", "unreachable", "prohibit", "throw"]
+RouteKind = Literal["unicast", "local", "blackhole", "unreachable", "prohibit", "throw"]
 
 LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
 """Routing table numbers from linux/rtnetlink.h."""

@@ -6,13 +6,10 @@ Control characters are escaped, because the text can include chain names and rul
 from __future__ import annotations
 
 import textwrap
+from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 
 from meshnet.model.text import printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 line_width: ContextVar[int | None] = ContextVar("line_width", default=None)
 """The width to wrap at. The CLI sets it on a terminal. In a pipe nothing is wrapped, so that grep sees whole rows."""

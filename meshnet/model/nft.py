@@ -6,14 +6,12 @@ varies between versions, so rules read from the kernel are parsed and rendered a
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model.text import UNRECOGNISED_MARKER as UNRECOGNISED_MARKER
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
+SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
 
 ADOPTED_MARKER = "no meshnet comment"
 """Entry in ``NftTable.extras`` for a table created by istio-iptables. meshnet may delete it, but never writes it."""

@@ -7,20 +7,18 @@ comparing two plans. An iptables rule is stored as the text after ``-A CHAIN``. 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import Hook, TableName
+from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 from meshnet.model.text import printable
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Hook, TableName
     from meshnet.model.nft import NftTable
-    from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
-
-    RoutingEntry = PolicyRule | Route | LocalAddress
+RoutingEntry = PolicyRule | Route | LocalAddress
 
 
 NFT_FAMILIES = {4: "ip", 6: "ip6", "inet": "inet"}

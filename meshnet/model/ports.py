@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    Transport = Literal["tcp", "udp"]
+Transport = Literal["tcp", "udp"]
 
 MAX_PORT = 65535
 

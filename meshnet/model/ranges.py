@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, format_address
+from collections.abc import Iterable
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from meshnet.model.cidr import ADDRESS_BITS, Family, format_address
+from meshnet.model.nft import SetType
 
-    from meshnet.model.cidr import Family
-    from meshnet.model.nft import SetType
-
-    Ranges = tuple[tuple[int, int], ...]
+Ranges = tuple[tuple[int, int], ...]
 
 
 NAME_BYTES = 16

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
+from collections.abc import Iterable
+from typing import Literal
+
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family
+from meshnet.model.marks import Mark
 from meshnet.model.names import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshnet.model.text import printable
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.marks import Mark
 
 LOCAL = 2
 TYPES = {

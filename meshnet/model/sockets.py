@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
-from meshnet.model.value import value
+from dataclasses import dataclass
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import Transport
+from meshnet.model.cidr import Family, format_address
+from meshnet.model.ports import Transport
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Process:
     """A process. ``net_admin`` is whether it may bind non-local addresses and set marks (CAP_NET_ADMIN)."""
 
@@ -26,7 +23,7 @@ class Process:
         return f"{self.name} (pid {self.pid}, uid {self.uid})"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ListeningSocket:
     """A listening socket in a live namespace.
 

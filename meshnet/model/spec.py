@@ -6,35 +6,30 @@ In list fields, ``"*"`` means all and an empty tuple means none. Attribute names
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
 from meshnet.model import names
-from meshnet.model.cidr import Cidr, parse_cidr
+from meshnet.model.cidr import Cidr, Family, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import Mark
-from meshnet.model.ports import PortRange
+from meshnet.model.ports import PortRange, Transport
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import Transport
-
-    Ports = tuple[PortRange, ...] | Literal["*"]
-    Cidrs = tuple[Cidr, ...] | Literal["*"]
-    Clients = tuple[Cidr | Literal["node"], ...]
-    Groups = tuple[int, ...] | Literal["*"]
-    InboundMode = Literal["redirect", "tproxy", "none"]
-    OutboundMode = Literal["redirect", "none"]
-    ConnectTo = Literal["original", "loopback"]
-    Otherwise = Literal["direct", "reject"]
-    DnsCapture = Literal["off", "resolvers", "all"]
-    Families = tuple[Family, ...] | Literal["auto"]
-    Profile = Literal["meshnet", "istio"]
-    Transports = Literal["tcp", "udp", "all"]
-    Enrol = Literal["new-connections", "any-segment"]
-    ClientAddress = Literal["connection", "proxy-protocol", "x-forwarded-for"]
+Ports = tuple[PortRange, ...] | Literal["*"]
+Cidrs = tuple[Cidr, ...] | Literal["*"]
+Clients = tuple[Cidr | Literal["node"], ...]
+Groups = tuple[int, ...] | Literal["*"]
+InboundMode = Literal["redirect", "tproxy", "none"]
+OutboundMode = Literal["redirect", "none"]
+ConnectTo = Literal["original", "loopback"]
+Otherwise = Literal["direct", "reject"]
+DnsCapture = Literal["off", "resolvers", "all"]
+Families = tuple[Family, ...] | Literal["auto"]
+Profile = Literal["meshnet", "istio"]
+Transports = Literal["tcp", "udp", "all"]
+Enrol = Literal["new-connections", "any-segment"]
+ClientAddress = Literal["connection", "proxy-protocol", "x-forwarded-for"]
 
 ALL: Literal["*"] = "*"
 NODE: Literal["node"] = "node"

@@ -8,9 +8,9 @@ patterns. Type checkers treat it as a dataclass.
 
 from __future__ import annotations
 
-from _operator import attrgetter  # avoids importing the pure-Python ``operator`` wrapper
+from operator import attrgetter
+from typing import TYPE_CHECKING
 
-TYPE_CHECKING = False  # type checkers treat this as true; importing ``typing`` would add a third to start-up time
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, TypeVar, dataclass_transform

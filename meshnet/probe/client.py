@@ -8,18 +8,13 @@ import errno
 import os
 import socket
 import struct
+from collections.abc import Sequence
 
 from meshnet.model.cidr import LOOPBACK, format_address
 from meshnet.model.errors import PermissionMissing
+from meshnet.model.flow import Flow
 from meshnet.probe.craft import DNS_QUERY
 from meshnet.probe.listen import ADDRESS_FAMILY, make_transparent
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.model.flow import Flow
-
 
 SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM, "icmp": socket.SOCK_RAW}
 ICMP_PROTOCOLS = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}

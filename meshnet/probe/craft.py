@@ -6,18 +6,14 @@ millisecond, so each is built once and then sent as bytes.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import Any
+
 from meshnet.kernel.netfilter.tracing import split_headers
 from meshnet.kernel.process.run import pip_install_hint
-from meshnet.model.cidr import format_address, parse_address
+from meshnet.model.cidr import Family, format_address, parse_address
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Flow, FlowTransport
+from meshnet.model.flow import Flow, FlowTransport
 
 DNS_QUERY = bytes.fromhex("6d6e01000001000000000000") + b"\x05probe\x07meshnet\x00" + bytes.fromhex("00010001")
 """An A query for probe.meshnet (RFC 1035 section 4)."""
@@ -26,7 +22,7 @@ INITIAL_SEQUENCE = 1000
 ETHERNET_HEADER_BYTES = 14
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Segment:
     """A parsed TCP segment, UDP datagram or ping.
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 import contextlib
 import http.client
 import time
+from collections.abc import Iterable
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.kernel.netns import Namespace
+from meshnet.kernel.netns import Namespace
 
 ADMIN_PORTS = (15000, 9901, 19000)
 """The admin ports used by Istio and Kuma, by Envoy's documentation, and by Consul."""

@@ -6,23 +6,19 @@ no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
 from meshnet.compiler.meaning import predict
-from meshnet.model.cidr import LOOPBACK, Cidr, parse_cidr
-from meshnet.model.flow import Flow
-from meshnet.model.value import replace, value
+from meshnet.model.cidr import LOOPBACK, Cidr, Family, parse_cidr
+from meshnet.model.flow import Flow, Prediction
+from meshnet.model.ports import PortRange, Transport
+from meshnet.model.spec import InterfaceNetwork, Spec
+from meshnet.model.value import replace
+from meshnet.probe.layout import NetworkLayout, PodLink
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from typing import TypeVar
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Prediction
-    from meshnet.model.ports import PortRange, Transport
-    from meshnet.model.spec import InterfaceNetwork, Spec
-    from meshnet.probe.layout import NetworkLayout, PodLink
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 MAIN_LINK = 0
 """The link index of the pod's main interface. Flows that stay inside the pod use it too."""
@@ -52,7 +48,7 @@ FIRST_APP_ID = 54321
 """The first uid and gid to try for the simulated application."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Probe:
     name: str
     flow: Flow

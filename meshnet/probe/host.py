@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.kernel import links
 from meshnet.kernel.netfilter import ipsets
 from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.netns import Namespace
+from meshnet.model import routing
+from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
 from meshnet.model.host import (
     LOCAL_TABLE,
@@ -13,19 +18,11 @@ from meshnet.model.host import (
     Link,
     NetworkConfig,
     Route,
+    RouteKind,
     RoutingRule,
     to_simulated_ipset,
 )
 from meshnet.model.names import CHAIN_PREFIX
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model import routing
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import RouteKind
 
 ROUTE_KINDS: dict[int, RouteKind] = {
     1: "unicast",

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
-from meshnet.model.value import value
+from dataclasses import dataclass
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
+from meshnet.model.cidr import Family, format_address
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class PodLink:
     """A link between the pod and the peer: the pod's ``interface``, and the address of each end by IP family.
 
@@ -28,7 +25,7 @@ class PodLink:
         return format_address(family, addresses[role][family])
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class NetworkLayout:
     """The links available for probing.
 

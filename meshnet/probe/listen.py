@@ -9,18 +9,14 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from collections.abc import Iterable
 
+from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, ToolError
+from meshnet.model.flow import Disposition
+from meshnet.model.ports import Transport
+from meshnet.model.spec import Spec
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition
-    from meshnet.model.ports import Transport
-    from meshnet.model.spec import Spec
 
 MSS_BY_LISTENER: dict[Disposition, int] = {
     "direct": 1111,

@@ -9,24 +9,19 @@ from __future__ import annotations
 import errno
 import socket
 import string
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from meshnet.kernel import links, netns
 from meshnet.kernel.netlink import flow_routes
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, format_address, parse_address
+from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family, format_address, parse_address
 from meshnet.model.errors import UsageError
-from meshnet.model.value import value
+from meshnet.model.spec import Spec
 from meshnet.probe.flows import MAIN_LINK, Probe, matches_interface
 from meshnet.probe.layout import NetworkLayout, PodLink
 from meshnet.probe.listen import ADDRESS_FAMILY
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.model.spec import Spec
 
 VETH_BASE4, VETH_BASE6 = "198.18.109.0", "fd6d:6573:686e:6574::"
 """Base addresses for temporary veth pairs: the benchmarking range (RFC 2544) and a unique local range."""
@@ -35,7 +30,7 @@ OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
 INTERFACE_NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class VethPair:
     """A link between the pod and the peer, with the details needed to send raw frames from the peer's end.
 

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
+import socket
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
+from difflib import SequenceMatcher
 
 from meshnet.kernel import links
 from meshnet.kernel.netfilter.trace_stream import PacketStream
-from meshnet.kernel.netfilter.tracing import Tracer
-from meshnet.model.cidr import format_address
+from meshnet.kernel.netfilter.tracing import Event, RuleNumbers, Tracer
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
+from meshnet.model.flow import Disposition, Flow
 from meshnet.model.layout import paragraph, table
-from meshnet.model.value import value
+from meshnet.probe.client import ProbeClient
+from meshnet.probe.craft import first_packet
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.reject import Reject
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Drop
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from meshnet.kernel.netfilter.tracing import Event, RuleNumbers
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition, Flow
-    from meshnet.rules.match import Target
-    from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.trace import Trace
+from meshnet.rules.match import Target
+from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.trace import Trace
 
 IDLE_TIMEOUT_SECONDS = 0.3
 """A trace is complete after this long without a new event."""
@@ -35,7 +33,7 @@ IDLE_TIMEOUT_SECONDS = 0.3
 POLL_SECONDS, LOSS_REPORT_SECONDS = 0.05, 0.5
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class MatchedRule:
     """A rule that matched a packet. ``number`` is its 1-based position in the chain.
 
@@ -57,7 +55,7 @@ class MatchedRule:
         return f"{self.table} {self.chain}:{self.number}"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class TraceResult:
     """The rules that were ``predicted`` to match a packet, and the ``real`` ones that the kernel reported.
 
@@ -109,8 +107,6 @@ class TraceResult:
 
     def _rows(self) -> Iterator[tuple[MatchedRule | None, MatchedRule | None]]:
         """Yield aligned (predicted, real) pairs. One side is None if a rule appears in only one of the paths."""
-        from difflib import SequenceMatcher
-
         predicted = [rule.position for rule in self.predicted]
         real = [rule.position for rule in self.real]
         matcher = SequenceMatcher(a=predicted, b=real, autojunk=False)
@@ -130,7 +126,7 @@ def _format_cells(rule: MatchedRule | None) -> tuple[str, str]:
     return str(rule), mark
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class LivePacket:
     """A packet observed in a pod. ``time`` is a Unix timestamp, and ``result`` describes what the rules did with it.
 
@@ -254,8 +250,6 @@ def send_and_trace(
                 )
             _inject(namespace, flow, peer)
             return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
-        from meshnet.probe.client import ProbeClient
-
         client = ProbeClient(flow, flow.source_port)  # sends the packet
         try:
             if client.error:
@@ -270,10 +264,6 @@ def send_and_trace(
 
 def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> None:
     """Send the first packet of an inbound flow as a raw frame from the peer namespace."""
-    import socket
-
-    from meshnet.probe.craft import first_packet
-
     interface = _find_peer_interface(namespace, flow, peer)
     macs = links.mac_address(peer, interface), links.mac_address(namespace, flow.interface)
     with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:

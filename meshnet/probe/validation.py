@@ -15,18 +15,13 @@ import struct
 import time
 
 from meshnet.kernel.netlink import rtnetlink
-from meshnet.kernel.netns import missing_capabilities, open_namespace
-from meshnet.model.cidr import format_address
+from meshnet.kernel.netns import NamespaceRef, missing_capabilities, open_namespace
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import ToolError
+from meshnet.model.ports import PortRange
+from meshnet.model.spec import Spec
 from meshnet.model.value import value
 from meshnet.probe.listen import ADDRESS_FAMILY, WILDCARD_ADDRESS, make_transparent
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netns import NamespaceRef
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import PortRange
-    from meshnet.model.spec import Spec
 
 SO_ORIGINAL_DST = 80
 """linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST of linux/netfilter_ipv6/ip6_tables.h has the same number."""

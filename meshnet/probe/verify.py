@@ -8,27 +8,22 @@ from __future__ import annotations
 import selectors
 import socket
 import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Literal
 
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family
+from meshnet.model.flow import Disposition, Flow
 from meshnet.model.layout import table
-from meshnet.model.value import value
+from meshnet.model.ports import Transport
+from meshnet.model.spec import Spec
 from meshnet.probe import craft
 from meshnet.probe.client import ProbeClient
+from meshnet.probe.craft import Segment
 from meshnet.probe.flows import Probe, generate_probes, matches_interface
 from meshnet.probe.listen import LISTENER_BY_MSS, Listeners, listener_configs
-from meshnet.probe.testbed import ProbeTestbed
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Literal
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition, Flow
-    from meshnet.model.ports import Transport
-    from meshnet.model.spec import Spec
-    from meshnet.probe.craft import Segment
-    from meshnet.probe.testbed import VethPair
+from meshnet.probe.testbed import ProbeTestbed, VethPair
 
 REPLY_TIMEOUT_SECONDS = 1.6
 """Pending probes count as dropped after this long without progress. It allows for one SYN retransmission (RFC 6298)."""
@@ -57,7 +52,7 @@ ETH_P_ALL = 3
 MAX_FRAMES_PER_POLL = 20_000
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ProbeResult:
     """The predicted and observed outcome of a probe. ``spec_field`` is the field that the prediction is based on."""
 
@@ -76,7 +71,7 @@ class ProbeResult:
         return self.observed == self.predicted
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class SkippedInterface:
     """An interface in the spec that could not be probed."""
 
@@ -84,7 +79,7 @@ class SkippedInterface:
     reason: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class UntouchedRule:
     """A meshnet rule that matched none of the probes."""
 
@@ -94,7 +89,7 @@ class UntouchedRule:
     rule: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Verification:
     """The result of ``verify``: the outcome of every probe, and the rules that no probe matched."""
 

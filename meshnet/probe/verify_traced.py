@@ -8,30 +8,22 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from meshnet.kernel.netfilter.tracing import Tracer
-from meshnet.model.cidr import format_address
+from meshnet.kernel.netfilter.tracing import Event, RuleNumbers, Tracer
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family, format_address
+from meshnet.model.flow import Flow
+from meshnet.model.sockets import ListeningSocket
+from meshnet.model.spec import Spec
 from meshnet.probe import craft
 from meshnet.probe.client import ProbeClient
-from meshnet.probe.flows import generate_probes
+from meshnet.probe.flows import Probe, generate_probes
 from meshnet.probe.testbed import ProbeTestbed
 from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS, find_target, matched_rules, redirect_port
-from meshnet.probe.verify import SkippedInterface, Verification, probe_result, source_ports
+from meshnet.probe.verify import ProbeResult, SkippedInterface, Verification, probe_result, source_ports
 from meshnet.rules.extensions.reject import Reject
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from meshnet.kernel.netfilter.tracing import Event, RuleNumbers
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Flow
-    from meshnet.model.sockets import ListeningSocket
-    from meshnet.model.spec import Spec
-    from meshnet.probe.flows import Probe
-    from meshnet.probe.verify import ProbeResult
-    from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.ruleset import RuleSet
 
 BATCH_SIZE = 64
 """How many packets to trace at once. Each causes about ten events, and the kernel drops events if its buffer fills."""

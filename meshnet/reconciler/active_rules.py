@@ -6,29 +6,26 @@ listed by name but not read.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
 from meshnet.kernel.netfilter import detect, nft_table
+from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netfilter.xtables import is_hidden
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.text import printable
-from meshnet.model.value import value
 from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.nftables.nft_ruleset import rule_numbers, to_rule_sets
+from meshnet.rules.nftables.parse import ListedTable
 from meshnet.rules.ruleset import RuleSet, merge_by_family
 from meshnet.simulate.chains import find_priority_ties, validate_rules
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
-    from meshnet.kernel.netfilter.detect import FamilyState, VariantState
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.rules.nftables.parse import ListedTable
-
-
-@value
+@dataclass(frozen=True, slots=True)
 class ActiveRules:
     """The active rules of a namespace.
 

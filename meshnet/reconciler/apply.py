@@ -5,14 +5,15 @@ To remove everything, apply an empty plan.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.errors import MeshnetError, ToolError
+from meshnet.model.plan import ChangeSet, Observed, Plan
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import reconcile
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.model.plan import ChangeSet, Observed, Plan
     from meshnet.reconciler.host import KernelAccess
 
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from typing import Literal
+
+from meshnet.model.cidr import Family
+from meshnet.model.plan import ChangeSet, Step
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.plan import ChangeSet, Step
-    from meshnet.reconciler.session import Session
+from meshnet.reconciler.session import Session
 
 
 @value

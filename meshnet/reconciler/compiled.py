@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
 from meshnet.compiler.pipeline import compile_spec
-from meshnet.model.value import replace, value
-from meshnet.reconciler.changes import tool_inputs
+from meshnet.model.cidr import Family
+from meshnet.model.facts import Facts
+from meshnet.model.plan import Plan
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
+from meshnet.reconciler.changes import ToolInput, tool_inputs
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.iptables import render_rule
+from meshnet.render.nftables import extract_rule_id
 from meshnet.render.plan import render
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.facts import Facts
-    from meshnet.model.plan import Plan
-    from meshnet.model.spec import Spec
-    from meshnet.reconciler.changes import ToolInput
-    from meshnet.rules.program import Program
+from meshnet.rules.program import Program
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CompiledRule:
     """One generated rule. ``origin`` is the spec field that produced it, and ``line`` is that field's line number.
 
@@ -38,7 +36,7 @@ class CompiledRule:
     line: int | None
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CompileResult:
     """A spec compiled for one backend. ``str()`` gives the input for each tool. ``notices`` lists any assumptions."""
 
@@ -78,8 +76,6 @@ def _iptables_rules(spec: Spec, program: Program) -> Iterator[CompiledRule]:
 
 def _nft_rules(spec: Spec, program: Program, plan: Plan) -> Iterator[CompiledRule]:
     """Yield the plan's nftables rules, each with the spec field that produced it."""
-    from meshnet.render.nftables import extract_rule_id
-
     origins = {rule.id: rule.origin for rule in program.rules()}
     for table in plan.nft:
         for chain in table.chains:

@@ -11,22 +11,18 @@ intercepted connections have closed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeVar
+
+from meshnet.kernel.netlink.conntrack import Entry
 from meshnet.model.names import COMMENT_PREFIX
-from meshnet.model.nft import UNRECOGNISED_MARKER
+from meshnet.model.nft import UNRECOGNISED_MARKER, NftTable
+from meshnet.model.plan import Plan, TableText
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace, value
 from meshnet.reconciler.restorable import restorable_iptables, restorable_nft
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import TypeVar
-
-    from meshnet.kernel.netlink.conntrack import Entry
-    from meshnet.model.nft import NftTable
-    from meshnet.model.plan import Plan, TableText
-
-    T = TypeVar("T", TableText, NftTable)
+T = TypeVar("T", TableText, NftTable)
 
 DNS_SERVER_PORT = 53
 IPPROTO_UDP = 17

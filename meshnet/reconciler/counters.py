@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from meshnet.model.cidr import Family
 from meshnet.model.names import parse_rule_id
+from meshnet.reconciler.host import KernelAccess
 from meshnet.rules.iptables import saved
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.reconciler.host import KernelAccess
-
-    RuleKey = tuple[Family | str, str, str, str]
-    Counters = dict[RuleKey, int]
+RuleKey = tuple[Family | str, str, str, str]
+Counters = dict[RuleKey, int]
 
 
 def read_counters(kernel: KernelAccess) -> Counters:

@@ -8,23 +8,16 @@ reach the application instead of the proxy, and the connections would be reset.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from meshnet.kernel import netns
 from meshnet.kernel.netlink import conntrack
+from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.value import replace
-from meshnet.reconciler.changes import describe_changes
-from meshnet.reconciler.connections import connection_matcher, draining_plan
+from meshnet.reconciler.changes import Changes, describe_changes
+from meshnet.reconciler.connections import ConnectionMatcher, connection_matcher, draining_plan
 from meshnet.reconciler.host import EMPTY_PLAN
-from meshnet.reconciler.session import Session
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.kernel.netns import NamespaceRef
-    from meshnet.reconciler.changes import Changes
-    from meshnet.reconciler.connections import ConnectionMatcher
-    from meshnet.reconciler.session import BackendOption
+from meshnet.reconciler.session import BackendOption, Session
 
 POLL_INTERVAL_SECONDS = 0.25
 

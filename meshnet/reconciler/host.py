@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, assert_never
+
 from meshnet.kernel.netfilter import ipsets, nft_table
-from meshnet.kernel.netlink import rtnetlink
-from meshnet.kernel.process.tasks import deferred_task, run_all
+from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.netlink import routes, rtnetlink
+from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.kernel.process.tasks import Task, deferred_task, run_all
+from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
-from meshnet.model.plan import Plan
+from meshnet.model.plan import Observed, Plan, SetText, Step
 from meshnet.model.routing import is_localnet_marker
-from meshnet.model.value import assert_never, replace
+from meshnet.model.value import replace
 from meshnet.reconciler.observe import observe
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from meshnet.kernel.netfilter.xtables import Xtables
     from meshnet.kernel.netlink.conntrack import Entry
-    from meshnet.kernel.netlink.rtnetlink import RoutingState
-    from meshnet.kernel.process.tasks import Task
-    from meshnet.model.cidr import Family
-    from meshnet.model.plan import Observed, SetText, Step
     from meshnet.reconciler.nft_observe import ObservedTable
 
-    Key = tuple[str, Family]
-    """A backend name and an IP family."""
+Key = tuple[str, Family]
+"""A backend name and an IP family."""
 
 EMPTY_PLAN = Plan()
 ANY_PROTOCOL = 0
@@ -154,8 +152,6 @@ class KernelAccess:
 
                 return nft.begin_apply(step.text)
             case "ip":
-                from meshnet.kernel.netlink import routes  # imported lazily: not needed if the routes are up to date
-
                 return deferred_task(lambda: routes.apply_changes(step.routing))
             case "sysctl":
                 from meshnet.kernel import localnet

@@ -6,7 +6,8 @@ tables that istio-iptables has written to are searched.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import parse_cidr
+from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.model.cidr import Family, parse_cidr
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import (
     DNS_PROXY_PORT,
@@ -17,12 +18,13 @@ from meshnet.model.names import (
     ROUTE_PROTOCOL,
     ROUTE_TABLE,
 )
+from meshnet.model.plan import RoutingEntry
 from meshnet.model.ports import PortRange
-from meshnet.model.routing import LOCAL, LocalAddress
+from meshnet.model.routing import LOCAL, LocalAddress, PolicyRule
 from meshnet.render.rewrite import normalise_iptables_rule
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import HasConnectionMark, RestoreMark, SaveMark, SetConnectionMark
-from meshnet.rules.extensions.interfaces import Interface
+from meshnet.rules.extensions.interfaces import Interface, InterfaceDirection
 from meshnet.rules.extensions.log import Log
 from meshnet.rules.extensions.mark import HasMark, SetMark
 from meshnet.rules.extensions.nat import redirect_to
@@ -32,17 +34,9 @@ from meshnet.rules.extensions.protocol import TCP, UDP
 from meshnet.rules.extensions.track import Track, zone
 from meshnet.rules.extensions.verdicts import Continue, Jump, Return
 from meshnet.rules.iptables.iptables_rule import parse_rule
+from meshnet.rules.iptables.saved import SavedTable
+from meshnet.rules.match import Match
 from meshnet.rules.ruleset import Rule
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netlink.rtnetlink import RoutingState
-    from meshnet.model.cidr import Family
-    from meshnet.model.plan import RoutingEntry
-    from meshnet.model.routing import PolicyRule
-    from meshnet.rules.extensions.interfaces import InterfaceDirection
-    from meshnet.rules.iptables.saved import SavedTable
-    from meshnet.rules.match import Match
 
 RESERVED_TABLES = (0, 253, 254, 255)
 DIRECTION_BY_HOOK: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}

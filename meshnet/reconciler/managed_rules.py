@@ -6,6 +6,9 @@ their comment or by the chain they jump to.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterator, Mapping
+
+from meshnet.model.cidr import Family
 from meshnet.model.names import (
     AMBIENT_NODE_CHAIN,
     AMBIENT_POD_CHAIN,
@@ -16,14 +19,11 @@ from meshnet.model.names import (
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
 from meshnet.model.text import MAX_DISPLAY_LENGTH, UNRECOGNISED_MARKER, printable
+from meshnet.reconciler.leftovers import find_istio_rules
+from meshnet.render.rewrite import requote_iptables_rule
 from meshnet.rules.iptables import saved
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Mapping
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.iptables.saved import SavedRule, SavedTable
+from meshnet.rules.iptables.saved import SavedRule, SavedTable
+from meshnet.rules.terminating import terminating_rules
 
 HOOKS = ("PREROUTING", "OUTPUT")
 USER_CHAIN_POLICY = "-"  # what iptables-save prints as the policy of a user-defined chain
@@ -78,8 +78,6 @@ def _managed_part(
     adopted_rules: frozenset[tuple[str, str]] = frozenset()
     adopts_istio_rules = adopting and not uses_istio_profile and _has_istio_iptables_rules(table)
     if adopts_istio_rules:
-        from meshnet.reconciler.leftovers import find_istio_rules
-
         adopted_rules = find_istio_rules(table, family)
     prefixes = (CHAIN_PREFIX, ISTIO_PREFIX) if uses_istio_profile or adopts_istio_rules else (CHAIN_PREFIX,)
     rules_by_chain: dict[str, list[str]] = {
@@ -113,8 +111,6 @@ def _managed_part(
 
 def _safe_rule_text(rule: SavedRule, family: Family) -> str:
     """Return the rule as text that is safe to pass back to iptables, or "" if that isn't possible."""
-    from meshnet.render.rewrite import requote_iptables_rule  # imported lazily because it loads every extension
-
     return requote_iptables_rule(rule.text, family)
 
 
@@ -126,8 +122,6 @@ def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRul
         # Up to meshnet's last entry, every position holds either an entry or a foreign rule.
         earlier_foreign_count = last_position - len(entry_positions)
         if earlier_foreign_count > 0:
-            from meshnet.rules.terminating import terminating_rules
-
             for position, rule in terminating_rules(table, hook):
                 if position < last_position and position not in entry_positions:
                     text = printable(rule.text, MAX_DISPLAY_LENGTH)

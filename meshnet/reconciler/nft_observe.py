@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
+
+from meshnet.kernel.netfilter import nft
+from meshnet.kernel.process.tasks import run_all
 from meshnet.model.errors import RulesError
 from meshnet.model.nft import NftTable
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.render.rewrite import normalise_nft_rule
 from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_tables
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 UNREADABLE = "nft cannot list this table"
 
@@ -29,9 +29,6 @@ def list_tables(names: Iterable[str]) -> Iterator[ListedTable]:
 
     An unreadable table is yielded as an empty placeholder, which can only be replaced or deleted as a whole.
     """
-    from meshnet.kernel.netfilter import nft
-    from meshnet.kernel.process.tasks import run_all
-
     names = tuple(names)
     for name, text in zip(names, run_all(nft.begin_list, names), strict=True):
         yield parse_listing(name, text)

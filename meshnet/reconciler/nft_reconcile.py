@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from meshnet.model.errors import ToolError
-from meshnet.model.nft import NftTable
-from meshnet.model.plan import Step
+from meshnet.model.nft import NftChain, NftTable
+from meshnet.model.plan import Observed, Step
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import chain_differences, label_diff_line
 from meshnet.render.nft_text import render_missing_sets, render_transaction, set_differences
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.nft import NftChain
-    from meshnet.model.plan import Observed
 
 
 def reconcile_tables(

@@ -7,18 +7,17 @@ tagged, so meshnet adds a marker route for each address it owns.
 
 from __future__ import annotations
 
+from collections.abc import Container
+from typing import TYPE_CHECKING
+
+from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.model.cidr import Family
 from meshnet.model.names import PASSTHROUGH6, ROUTE_PROTOCOL, ROUTE_TABLE
-from meshnet.model.plan import Observed
+from meshnet.model.plan import Observed, RoutingEntry
 from meshnet.model.routing import LOCAL, LocalAddress
 from meshnet.model.value import replace
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from meshnet.kernel.netlink.rtnetlink import RoutingState
-    from meshnet.model.cidr import Family
-    from meshnet.model.plan import RoutingEntry
     from meshnet.rules.iptables.saved import SavedTable
 
 

@@ -17,17 +17,23 @@ built-in iptables chains. "Foreign" means created by another program.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterator, Sequence
+
+from meshnet.model.cidr import Cidr, Family
+from meshnet.model.hooks import Hook, TableName
 from meshnet.model.names import ROUTE_LOCALNET
-from meshnet.model.plan import APPENDED, ChangeSet, Observed, Plan, Step, TableText
+from meshnet.model.plan import (
+    APPENDED,
+    ChangeSet,
+    EarlierRule,
+    EntryText,
+    Observed,
+    Plan,
+    RoutingEntry,
+    Step,
+    TableText,
+)
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange, is_localnet_marker
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
-
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.hooks import Hook, TableName
-    from meshnet.model.plan import EarlierRule, EntryText, RoutingEntry
 
 FAMILIES: tuple[Family, ...] = (4, 6)
 IPTABLES_BY_FAMILY: dict[Family, str] = {4: "iptables", 6: "ip6tables"}

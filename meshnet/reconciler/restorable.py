@@ -5,16 +5,11 @@ Text from a pod is untrusted, so meshnet only restores rules that it could have 
 
 from __future__ import annotations
 
-from meshnet.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, is_safe_name
-from meshnet.model.plan import ChainText
+from meshnet.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, NftTable, is_safe_name
+from meshnet.model.plan import ChainText, Plan, TableText
 from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.render.rewrite import normalise_iptables_rule
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.nft import NftTable
-    from meshnet.model.plan import Plan, TableText
 
 
 def rollback_plan(previous: Plan, current: Plan) -> tuple[Plan, list[str]]:

@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal
+
+from meshnet.compiler.pipeline import compile_spec, resolve
 from meshnet.kernel import netns
 from meshnet.kernel.facts import gather_facts
 from meshnet.kernel.netfilter import detect, ipsets
+from meshnet.kernel.netfilter.detect import Backend, FamilyState
 from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.kernel.netlink.client import ROUTE, Netlink
+from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.kernel.process.run import install_hint
 from meshnet.model import names
+from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, InvalidValue, MeshnetError, UnsupportedError
-from meshnet.model.plan import Plan, Receipt
+from meshnet.model.facts import Facts
+from meshnet.model.plan import ChangeSet, Plan, Receipt
+from meshnet.model.spec import Spec
 from meshnet.model.value import replace
+from meshnet.reconciler.apply import apply, pending_changes
+from meshnet.reconciler.host import KernelAccess
+from meshnet.render.iptables import has_long_lists
+from meshnet.render.plan import render
+from meshnet.rules.program import Program
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, Literal
-
-    from meshnet.kernel.netfilter.detect import Backend, FamilyState
-    from meshnet.kernel.netns import Namespace, NamespaceRef
-    from meshnet.model.cidr import Family
-    from meshnet.model.facts import Facts
-    from meshnet.model.plan import ChangeSet
-    from meshnet.model.spec import Spec
     from meshnet.reconciler.counters import Counters
     from meshnet.reconciler.host import KernelAccess
-    from meshnet.rules.program import Program
-
-    BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
+BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
 BACKEND_OPTIONS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
 
@@ -106,7 +108,6 @@ class Session:
 
     def changes(self, spec: Spec) -> ChangeSet:
         """Return how the namespace differs from the spec. Raises UnknownStateError if its rules can't be read."""
-        from meshnet.reconciler.apply import pending_changes
         from meshnet.reconciler.unreadable import iptables_problems, require_readable
 
         plan = self.compile(spec)
@@ -119,8 +120,6 @@ class Session:
 
     def preview(self, spec: Spec) -> ChangeSet:
         """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""
-        from meshnet.reconciler.apply import pending_changes
-
         return self._collect_notices(pending_changes(self.kernel, self.compile(spec)))
 
     def apply(self, spec: Spec, *, rewrite: bool = False) -> Receipt:
@@ -131,8 +130,6 @@ class Session:
         On failure, the changes are rolled back and MeshnetError is raised. If IPv6 was auto-detected but the namespace
         has no global IPv6 address, meshnet first retries with IPv4 only.
         """
-        from meshnet.reconciler.apply import apply
-
         facts = self._facts_for(spec)
         plan = self._build_plan(spec, facts)
         try:
@@ -150,8 +147,6 @@ class Session:
 
     def removal_changes(self) -> ChangeSet:
         """Return the changes that ``remove`` would make, without making them."""
-        from meshnet.reconciler.apply import pending_changes
-
         empty_plan = Plan()
         return self._collect_notices(pending_changes(self.kernel, empty_plan))
 
@@ -165,8 +160,6 @@ class Session:
 
     def apply_plan(self, plan: Plan) -> Receipt:
         """Apply a compiled plan and return the changes made. The plan determines which backends are used."""
-        from meshnet.reconciler.apply import apply
-
         return self._receipt(apply(self.kernel, plan))
 
     def compile(self, spec: Spec) -> Plan:
@@ -175,8 +168,6 @@ class Session:
 
     def resolve(self, spec: Spec) -> tuple[Spec, tuple[Family, ...]]:
         """Return the spec with its namespace-dependent defaults filled in, and the IP families that need rules."""
-        from meshnet.compiler.pipeline import resolve
-
         return resolve(spec, self._facts_with_node(spec))
 
     @property
@@ -234,11 +225,6 @@ class Session:
 
     def _preload_and_gather_facts(self) -> None:
         """Preload the compiler and gather the facts. This is called while waiting for iptables-save, to save time."""
-        import meshnet.compiler.pipeline
-        import meshnet.reconciler.apply
-        import meshnet.reconciler.host
-        import meshnet.render.plan  # noqa: F401
-
         self.facts: Facts = gather_facts(self.namespace_ref)
         if self._on_facts is not None:
             self._on_facts(self.facts)
@@ -248,8 +234,6 @@ class Session:
 
         It covers every usable iptables variant (nft and legacy), because an earlier run may have left rules in either.
         """
-        from meshnet.reconciler.host import KernelAccess
-
         dumps = {
             (detect.BACKEND[dump.variant], state.family): dump
             for state in family_states
@@ -297,9 +281,6 @@ class Session:
 
     def _build_plan(self, spec: Spec, facts: Facts) -> Plan:
         """Compile a spec and render it for the chosen backend."""
-        from meshnet.compiler.pipeline import compile_spec
-        from meshnet.render.plan import render
-
         # The istio profile uses the same chain names as istio-iptables, so it must take over those chains.
         self.kernel.adopting = self._adopting or spec.profile == "istio"
         if spec.profile == "istio" and self._in_ambient_mode:
@@ -317,8 +298,6 @@ class Session:
 
         The iptables backends need the ipset program for this. If ipset is missing, add a notice and return False.
         """
-        from meshnet.render.iptables import has_long_lists
-
         needs_ipset = self.backend != "nftables" and has_long_lists(program)
         if not needs_ipset or ipsets.is_installed():
             return True

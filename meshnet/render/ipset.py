@@ -7,19 +7,13 @@ atomically. An existing set is modified only to undo changes made by another pro
 from __future__ import annotations
 
 from binascii import crc32
+from collections.abc import Iterator
 
-from meshnet.model.cidr import ADDRESS_BITS, format_address
+from meshnet.model.cidr import ADDRESS_BITS, Family, format_address
 from meshnet.model.names import CHAIN_PREFIX
 from meshnet.model.plan import SetText
-from meshnet.model.ranges import merge_ranges
+from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.render.iptables import MIN_SET_ENTRIES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.ranges import Ranges
 
 MIN_HASH_SIZE = 1024
 """The minimum number of hash buckets. Larger sets get more, so that the kernel need not rehash while filling them."""

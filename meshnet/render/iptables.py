@@ -6,24 +6,22 @@ its values in one rule.
 
 from __future__ import annotations
 
-from meshnet.model.hooks import TABLES
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import TABLES, Hook, TableName
 from meshnet.model.names import rule_comment
 from meshnet.model.plan import APPENDED, ChainText, EntryText, TableText
 from meshnet.model.value import replace
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
+from meshnet.rules.match import Match, Target
+from meshnet.rules.program import Program, SpecRule
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Hook, TableName
     from meshnet.model.ranges import Ranges
     from meshnet.render.ipset import SetRegistry
-    from meshnet.rules.match import Match, Target
-    from meshnet.rules.program import Program, SpecRule
-
 MIN_SET_ENTRIES = 100
 """Lists of this length or more become ipsets. For shorter ones, a rule per entry is as fast and needs no ipset tool."""
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from meshnet.model.names import NFT_TABLE_COMMENT
+from meshnet.model.nft import NftSet, NftTable
 from meshnet.model.ranges import format_range
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.model.nft import NftSet, NftTable
 
 ELEMENTS_PER_LINE = 8
 

@@ -7,10 +7,13 @@ shared by all rules that use the same values.
 
 from __future__ import annotations
 
-from meshnet.model.hooks import NAT_PRIORITIES, PRIORITIES, TABLES
+from collections.abc import Iterable, Iterator
+
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import NAT_PRIORITIES, PRIORITIES, TABLES, Hook, TableName
 from meshnet.model.names import parse_rule_id, rule_comment
-from meshnet.model.nft import NftChain, NftSet, NftTable, is_safe_name
-from meshnet.model.ranges import format_range, merge_ranges
+from meshnet.model.nft import NftChain, NftSet, NftTable, SetType, is_safe_name
+from meshnet.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.interfaces import Interface
@@ -18,18 +21,8 @@ from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Jump, Return
-from meshnet.rules.match import nft_negation
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Hook, TableName
-    from meshnet.model.nft import SetType
-    from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import Match, Target
-    from meshnet.rules.program import Program, SpecChain, SpecRule
+from meshnet.rules.match import Match, Target, nft_negation
+from meshnet.rules.program import Program, SpecChain, SpecRule
 
 HOOKS: tuple[Hook, ...] = ("PREROUTING", "OUTPUT")
 NO_LISTENER_SUFFIX = ".no-listener"

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.model.plan import Plan
+from meshnet.model.plan import Plan, RoutingEntry
 from meshnet.model.routing import LocalAddress, Route
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.plan import RoutingEntry
-    from meshnet.rules.program import Program
+from meshnet.rules.program import Program
 
 
 def render(program: Program, backend: str = "", *, traced: bool = False, sets: bool = True) -> Plan:

@@ -6,28 +6,22 @@ comparable, because different versions of these tools print the same rule differ
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.names import CHAIN_PREFIX, ISTIO_PREFIX
-from meshnet.model.nft import UNRECOGNISED_MARKER, is_quotable
-from meshnet.model.ranges import format_range, merge_ranges
+from meshnet.model.nft import UNRECOGNISED_MARKER, NftSet, SetType, is_quotable
+from meshnet.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.model.text import printable, split_tokens
 from meshnet.render.iptables import format_rules
 from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.iptables.iptables_rule import parse_rule, quote
-from meshnet.rules.match import nft_negation
+from meshnet.rules.match import Match, nft_negation
 from meshnet.rules.nftables.nft_rule import parse_rule as parse_nft_rule
 from meshnet.rules.parsing import RuleSyntaxError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.nft import NftSet, SetType
-    from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import Match
 
 
 def normalise_iptables_rule(text: str, family: Family) -> str:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from meshnet.model import names
+from meshnet.model.flow import Disposition
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.flow import Disposition
-    from meshnet.rules.trace import Trace
+from meshnet.rules.trace import Trace
 
 
 @value

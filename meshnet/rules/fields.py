@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Literal, Protocol
+
+from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any, Literal, Protocol
-
     from meshnet.model.ranges import Ranges
 
-    Field = Literal[
-        "protocol", "source", "destination", "source_port", "port", "in_interface", "out_interface", "mark", "connmark",
-        "state", "uid", "gid", "groups", "flags", "icmp",
-    ]  # fmt: skip
+Field = Literal[
+    "protocol", "source", "destination", "source_port", "port", "in_interface", "out_interface", "mark", "connmark",
+    "state", "uid", "gid", "groups", "flags", "icmp",
+]  # fmt: skip
 
-    class Values(Protocol):
-        """A set of values for one packet field. Sets that compare equal must match the same values."""
 
-        def build_test(self) -> Callable[[Any], bool]: ...
+class Values(Protocol):
+    """A set of values for one packet field. Sets that compare equal must match the same values."""
+
+    def build_test(self) -> Callable[[Any], bool]: ...
 
 
 @value
@@ -67,16 +69,12 @@ class InterfaceNames:
 def build_range_test(ranges: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
     """Return a predicate that tests whether a number is in any of the inclusive ranges."""
     # Imported lazily: only the simulator needs it, and this module is loaded whenever a pod starts.
-    from meshnet.model.ranges import merge_ranges
-
     merged = merge_ranges(ranges)
     if len(merged) == 1:
         ((low, high),) = merged
         if low == high:
             return low.__eq__  # a faster form of ``lambda number: number == low``
         return lambda number: low <= number <= high
-    from bisect import bisect_right
-
     starts = [first for first, _ in merged]
     ends = [last for _, last in merged]
 

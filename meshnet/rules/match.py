@@ -2,82 +2,80 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Any, Protocol
-
-    from meshnet.model.cidr import Family
     from meshnet.model.host import IpSet
     from meshnet.model.nft import SetType
     from meshnet.model.ranges import Ranges
     from meshnet.rules.fields import Field, Values
     from meshnet.rules.packet import Packet, Sock
 
-    PacketTest = Callable[[Packet], Any]
-    Action = Callable[[Packet], tuple[str | None, str] | None]
-    """Applies a target to a packet and returns ``(verdict, description for the trace)``.
+PacketTest: TypeAlias = "Callable[[Packet], Any]"
+Action: TypeAlias = "Callable[[Packet], tuple[str | None, str] | None]"
+"""Applies a target to a packet and returns ``(verdict, description for the trace)``.
 
-    ``NO_VERDICT`` continues with the next rule. Returning None instead of a tuple means the rule did not match.
-    """
+``NO_VERDICT`` continues with the next rule. Returning None instead of a tuple means the rule did not match.
+"""
 
-    class IptablesContext(Protocol):
-        """The iptables rule being rendered. ``protocol`` is its protocol name, or "" if it has none."""
 
-        family: Family
-        protocol: str
+class IptablesContext(Protocol):
+    """The iptables rule being rendered. ``protocol`` is its protocol name, or "" if it has none."""
 
-        def ipset_name(self, set_type: str, ranges: Ranges) -> str:
-            """Return the name of an ipset holding these ranges, or "" to list them in rules instead."""
+    family: Family
+    protocol: str
 
-    class NftContext(Protocol):
-        """The nftables rule being rendered. ``family`` is None if it applies to both IPv4 and IPv6."""
+    def ipset_name(self, set_type: str, ranges: Ranges) -> str:
+        """Return the name of an ipset holding these ranges, or "" to list them in rules instead."""
 
-        family: Family | None
-        protocol: str
-        matches: tuple[Match, ...]
 
-        def format_comparison(self, field: str, set_type: SetType, ranges: Ranges, negated: bool) -> str:
-            """Return an expression that tests whether ``field`` is in the ranges."""
+class NftContext(Protocol):
+    """The nftables rule being rendered. ``family`` is None if it applies to both IPv4 and IPv6."""
 
-        def chain_name(self, name: str) -> str:
-            """Return the nftables name of an iptables chain."""
+    family: Family | None
+    protocol: str
+    matches: tuple[Match, ...]
 
-    class Simulator(Protocol):
-        """The simulator as matches and targets see it: packet tests, sockets, routing and NAT."""
+    def format_comparison(self, field: str, set_type: SetType, ranges: Ranges, negated: bool) -> str:
+        """Return an expression that tests whether ``field`` is in the ranges."""
 
-        family: Family
-        sets: dict[str, IpSet]
+    def chain_name(self, name: str) -> str:
+        """Return the nftables name of an iptables chain."""
 
-        def field_test(
-            self, field: Field, values: Values, negated: bool = False, if_missing: bool = False
-        ) -> PacketTest:
-            """Return a test for whether a packet's ``field`` is in ``values``.
 
-            ``if_missing`` is the result for packets that lack the field.
-            """
+class Simulator(Protocol):
+    """The simulator as matches and targets see it: packet tests, sockets, routing and NAT."""
 
-        def custom_test(
-            self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None
-        ) -> PacketTest:
-            """Return a test for a match that cannot be reduced to packet fields, identified by its tokens.
+    family: Family
+    sets: dict[str, IpSet]
 
-            ``test`` evaluates the match. Without it, the result is undecided.
-            """
+    def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
+        """Return a test for whether a packet's ``field`` is in ``values``.
 
-        def find_socket(self, packet: Packet) -> Sock | None:
-            """Return the local socket that the packet belongs to, if any (xt_socket.c)."""
+        ``if_missing`` is the result for packets that lack the field.
+        """
 
-        def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
-            """Return whether an address has one of these types, such as LOCAL (xt_addrtype.c)."""
+    def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
+        """Return a test for a match that cannot be reduced to packet fields, identified by its tokens.
 
-        def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
-            """Apply a NAT target and return ``(verdict, description for the trace)``."""
+        ``test`` evaluates the match. Without it, the result is undecided.
+        """
 
-        def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
-            """Return the socket that TPROXY would deliver the packet to, if any (nf_tproxy_core.c)."""
+    def find_socket(self, packet: Packet) -> Sock | None:
+        """Return the local socket that the packet belongs to, if any (xt_socket.c)."""
+
+    def has_address_type(self, address: int, types: tuple[str, ...], link: str) -> bool:
+        """Return whether an address has one of these types, such as LOCAL (xt_addrtype.c)."""
+
+    def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
+        """Apply a NAT target and return ``(verdict, description for the trace)``."""
+
+    def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
+        """Return the socket that TPROXY would deliver the packet to, if any (nf_tproxy_core.c)."""
 
 
 ACCEPTED, DROPPED, REJECTED, UNDECIDED, RETURNED = "accept", "drop", "reject", "undecided", "return"

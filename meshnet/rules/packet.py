@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from typing import Any
 
-    from meshnet.model.cidr import Family
-    from meshnet.rules.ruleset import Rule
+from meshnet.model.cidr import Family
+from meshnet.rules.ruleset import Rule
 
-    FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
+FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
 
 TCP, UDP = 6, 17
 PROTOCOL_NUMBERS = {"tcp": TCP, "udp": UDP}

@@ -6,27 +6,25 @@ reports "undecided" instead of guessing.
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
+
+from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.errors import RuleSyntaxError as RuleSyntaxError
 from meshnet.model.errors import UnknownSyntax as UnknownSyntax
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
+from meshnet.rules.match import Match, Target
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import TypeVar
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Match, Target
     from meshnet.rules.nftables.nft_tokens import NftTokens
 
-    IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
-    IptablesTargetParser = Callable[[dict[str, str], Family], Target]
-    NftMatchParser = Callable[[NftTokens], Iterable[Match]]
-    NftStatementParser = Callable[[NftTokens], Target]
-    R = TypeVar("R", bound=Callable[..., object])
+IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
+IptablesTargetParser = Callable[[dict[str, str], Family], Target]
+NftMatchParser: TypeAlias = "Callable[[NftTokens], Iterable[Match]]"
+NftStatementParser: TypeAlias = "Callable[[NftTokens], Target]"
+R = TypeVar("R", bound=Callable[..., object])
 
 IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}
 IPTABLES_TARGETS: dict[str, IptablesTargetParser] = {}

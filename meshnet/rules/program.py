@@ -7,15 +7,12 @@ per value.
 
 from __future__ import annotations
 
+from meshnet.model.cidr import Cidr, Family
+from meshnet.model.hooks import Hook, TableName
 from meshnet.model.names import NFT_TABLE
+from meshnet.model.routing import PolicyRule, Route
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.hooks import Hook, TableName
-    from meshnet.model.routing import PolicyRule, Route
-    from meshnet.rules.match import Match, Target
+from meshnet.rules.match import Match, Target
 
 
 @value

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.hooks import built_in_chain
+from collections.abc import Iterable, Iterator
+
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import BaseChain, built_in_chain
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import BaseChain
-    from meshnet.rules.match import Match, Target
+from meshnet.rules.match import Match, Target
 
 
 @value

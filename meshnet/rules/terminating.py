@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.model.text import split_tokens
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.rules.iptables.saved import SavedRule, SavedTable
+from meshnet.rules.iptables.saved import SavedRule, SavedTable
 
 _NON_TERMINATING_NAMES = """
 AUDIT CHECKSUM CLASSIFY CONNMARK CONNSECMARK CT DSCP ECN HL HMARK IDLETIMER LED LOG MARK NFLOG NOTRACK RATEEST SECMARK

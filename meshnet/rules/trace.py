@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model import names
+from meshnet.model.cidr import Family
+from meshnet.model.flow import Disposition
 from meshnet.model.ports import PortRange
 from meshnet.model.value import value
+from meshnet.rules.ruleset import Rule
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition
-    from meshnet.rules.ruleset import Rule
-
-    End = Literal["delivered", "left", "forwarded", "dropped", "rejected", "undecided", "unsent"]
+End = Literal["delivered", "left", "forwarded", "dropped", "rejected", "undecided", "unsent"]
 
 
 @value

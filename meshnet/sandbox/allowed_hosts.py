@@ -5,14 +5,13 @@ pytest loads this plugin wherever meshnet is installed, so the rest of meshnet i
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
-
     from meshnet.sandbox.policy.access import AccessRules
     from meshnet.sandbox.pytest_child import SandboxedCall
 

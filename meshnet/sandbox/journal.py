@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 
 from meshnet.model.text import printable
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.sidecar.record import ConnectionRecord, RecordWriter
+from meshnet.sidecar.record import ConnectionRecord, RecordWriter
 
 SHUTDOWN_ERROR = "the proxy shut down"
 """The error that ``sidecar.proxy`` records for connections that are still open at shutdown."""

@@ -10,7 +10,7 @@ import sys
 import traceback
 import warnings
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import pytest
 
@@ -21,12 +21,9 @@ from meshnet.sandbox.gateway.service import serve
 from meshnet.sandbox.launch.enter import Sandbox
 from meshnet.sandbox.launch.isolation import can_map_other_users
 from meshnet.sandbox.launch.rules import RESERVED_PORTS
-from meshnet.sandbox.launch.supervisor import supervise
-
-if TYPE_CHECKING:
-    from meshnet.sandbox.launch.supervisor import Serve
-    from meshnet.sandbox.policy.access import AccessRules
-    from meshnet.sidecar.record import ConnectionRecord
+from meshnet.sandbox.launch.supervisor import Serve, supervise
+from meshnet.sandbox.policy.access import AccessRules
+from meshnet.sidecar.record import ConnectionRecord
 
 MAX_HOST_PORTS = 100
 

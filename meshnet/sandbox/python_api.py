@@ -5,21 +5,18 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from meshnet.kernel import libc
 from meshnet.model import arguments
 from meshnet.model.errors import UsageError
-from meshnet.model.value import value
 from meshnet.sandbox.launch.error_json import error_from_json
 from meshnet.sidecar.process import module_command, module_environment
 from meshnet.sidecar.record import ConnectionRecord
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
-
-@value
+@dataclass(frozen=True, slots=True)
 class RunResult:
     """A command's exit code and connections. ``stdout`` and ``stderr`` are empty unless they were captured."""
 

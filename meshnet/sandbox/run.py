@@ -4,31 +4,27 @@ from __future__ import annotations
 
 import os
 import pwd
+import resource
 import signal
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from importlib import import_module
 
 from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
-from meshnet.model.value import replace, value
-from meshnet.sandbox.gateway.proxy_address import parse_proxy_url
+from meshnet.model.value import replace
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress, parse_proxy_url
+from meshnet.sandbox.gateway.service import serve
 from meshnet.sandbox.journal import Journal, print_notice
 from meshnet.sandbox.launch import trust
 from meshnet.sandbox.launch.enter import Sandbox
 from meshnet.sandbox.launch.isolation import can_map_other_users
 from meshnet.sandbox.launch.rules import RESERVED_PORTS
-from meshnet.sandbox.launch.supervisor import run_command
-from meshnet.sandbox.policy.access import build_access_rules, parse_rules
+from meshnet.sandbox.launch.supervisor import Serve, run_command
+from meshnet.sandbox.policy.access import AccessRules, Rule, build_access_rules, parse_rules
 from meshnet.sandbox.policy.file import PolicyFile
 from meshnet.sandbox.policy.rule_warnings import DNS_PORT, rule_warnings
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
-    from meshnet.sandbox.launch.supervisor import Serve
-    from meshnet.sandbox.policy.access import AccessRules, Rule
-    from meshnet.sidecar.record import RecordWriter
+from meshnet.sidecar.record import RecordWriter
 
 MAX_RULE_WARNINGS = 20
 
@@ -36,7 +32,7 @@ PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "ftp_proxy", "no_pr
 """Removed from the command's environment. A program that used them would hide its destinations from the rules."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class RunOptions:
     """The options of ``meshnet run``.
 
@@ -110,8 +106,6 @@ def propagate_exit(code: int) -> int:
     This makes meshnet end the same way as the command did. A calling shell script relies on that to stop on Ctrl-C.
     """
     if code < 0:
-        import resource
-
         signum = -code
         _, hard_limit = resource.getrlimit(resource.RLIMIT_CORE)
         resource.setrlimit(resource.RLIMIT_CORE, (0, hard_limit))
@@ -190,8 +184,6 @@ def _sandbox_settings(options: RunOptions) -> Sandbox:
 
 
 def _open_log(path: str) -> RecordWriter:
-    from meshnet.sidecar.record import RecordWriter
-
     try:
         return RecordWriter(path)
     except OSError as error:
@@ -224,8 +216,6 @@ def _load_proxy(
     behind_transparent_proxy: bool,
 ) -> Serve:
     """Import meshnet's built-in proxy, which is slow to load, and return a function that runs it."""
-    from meshnet.sandbox.gateway.service import serve
-
     if upstream_proxy is not None and upstream_proxy.scheme != "socks5":
         import_module("meshnet.sandbox.gateway.plain_http")  # nothing may be imported once the command runs
     return lambda sockets: serve(

@@ -6,16 +6,13 @@ servers could parse in different ways therefore raises AmbiguousHello.
 
 from __future__ import annotations
 
+import socket
 import struct
 
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
 from meshnet.sandbox.gateway.receive import wait_readable
 from meshnet.wire.hostname import normalise_host_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
 
 RECORD_TYPES, HANDSHAKE = range(20, 25), 22
 MAX_MAJOR_VERSION = 15

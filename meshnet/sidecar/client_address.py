@@ -10,24 +10,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
-from meshnet.model.cidr import format_address, parse_address, parse_cidr
+from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
 from meshnet.model.errors import NotAllowed
+from meshnet.sidecar.config import Settings
+from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.forwarded_for import MAX_HEAD_BYTES, parse_entry, parse_forwarded_for
+from meshnet.sidecar.ledger import Ledger
 from meshnet.sidecar.origin import Endpoint
 from meshnet.sidecar.proxy_header import could_be_header, has_signature, parse_header
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import TypeVar
-
-    from meshnet.model.cidr import Family
-    from meshnet.sidecar.config import Settings
-    from meshnet.sidecar.connections import Connection
-    from meshnet.sidecar.ledger import Ledger
-
-    Result = TypeVar("Result")
+Result = TypeVar("Result")
 
 HEADER_TIMEOUT_SECONDS = 10.0
 MAX_PROXY_HOPS = 32

@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import Any
 
-from meshnet.model.cidr import parse_address, parse_cidr
+from meshnet.model.cidr import Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.names import INBOUND_MARK, OUTBOUND_PORT, PASSTHROUGH4, PASSTHROUGH6, SIDECAR_ID
 from meshnet.model.ports import MAX_PORT, PortRange, parse_port_range
-from meshnet.model.spec import ALL, Spec, port
-from meshnet.model.value import value
-
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.spec import ClientAddress, ConnectTo, Inbound, InboundMode, OutboundMode
+from meshnet.model.spec import ALL, ClientAddress, ConnectTo, Inbound, InboundMode, OutboundMode, Spec, port
 
 MAX_CONNECTIONS = 100_000
 MAX_TIMEOUT_SECONDS = 366 * 86400
 TCP_MIN_MSS = 88
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Settings:
     """The sidecar's listeners, upstream connections, identity and limits.
 

@@ -7,15 +7,12 @@ import socket
 import struct
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.model.sockets import Process
-    from meshnet.sidecar.ledger import Direction, Flow, Ledger
-    from meshnet.sidecar.origin import Endpoint
-    from meshnet.sidecar.stream_filter import StreamFilter
+from meshnet.model.sockets import Process
+from meshnet.sidecar.ledger import Direction, Flow, Ledger
+from meshnet.sidecar.origin import Endpoint
+from meshnet.sidecar.stream_filter import StreamFilter
 
 EVICTION_IDLE_SECONDS = 60.0
 """A client at its limit may evict one of its connections that has been idle for this long."""

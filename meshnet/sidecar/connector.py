@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+import socket
+from typing import Protocol
 
 from meshnet.model.errors import NotAllowed as NotAllowed
-
-if TYPE_CHECKING:
-    import socket
-
-    from meshnet.sidecar.connections import Connection
+from meshnet.sidecar.connections import Connection
 
 
 class Connector(Protocol):

@@ -10,25 +10,18 @@ cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Literal
 
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import parse_port
-from meshnet.model.value import value
-from meshnet.sidecar.config import settings_from_spec
+from meshnet.model.spec import Spec
+from meshnet.sidecar.config import Settings, settings_from_spec
 from meshnet.sidecar.envoy_log import access_logger
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Any
-
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.spec import Spec
-    from meshnet.sidecar.config import Settings
-
-    Config = dict[str, Any]
+Config = dict[str, Any]
 
 Protocol = Literal["http", "tcp"]
 ClientHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
@@ -41,7 +34,7 @@ IPPROTO_TCP, TCP_MAXSEG = 6, 2
 """From asm-generic/socket.h and linux/tcp.h. Envoy takes socket options by number."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class DeclaredPort:
     """An application port with a known protocol. It gets a dedicated inbound filter chain."""
 
@@ -53,7 +46,7 @@ class DeclaredPort:
             raise InvalidValue(f"invalid protocol {self.protocol} for port {self.port}", "use http or tcp")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class EnvoyOptions:
     """The inputs for an Envoy bootstrap configuration.
 

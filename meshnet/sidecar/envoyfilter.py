@@ -6,14 +6,11 @@ Istio generates the ``virtualInbound`` listener itself and has no setting for th
 
 from __future__ import annotations
 
+from typing import Any
+
 from meshnet.model.errors import UsageError
+from meshnet.model.spec import Spec
 from meshnet.sidecar.envoy import TYPE_URL_PREFIX
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.spec import Spec
 
 
 def envoyfilter(spec: Spec) -> dict[str, Any]:

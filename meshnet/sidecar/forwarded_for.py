@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 MAX_HEAD_BYTES = 32 * 1024
 """The default limit in nginx (large_client_header_buffers)."""

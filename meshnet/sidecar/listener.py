@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
-from meshnet.model.value import value
+from meshnet.model.cidr import Family
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.ledger import Direction
-
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75
 """From linux/in.h and linux/in6.h. The socket module lacks them before Python 3.14."""
@@ -21,7 +18,7 @@ BACKLOG = 4096
 LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Listener:
     """A listening socket, with its port and the direction of the traffic that it accepts."""
 

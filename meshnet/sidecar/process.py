@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from typing import Any
 
 import meshnet
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.kernel.netns import NamespaceRef
-    from meshnet.model.spec import Spec
+from meshnet.compiler.pipeline import resolve_families
+from meshnet.kernel import facts, netns
+from meshnet.kernel.netns import NamespaceRef
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
+from meshnet.sidecar.config import settings_from_spec
 
 
 def exec_sidecar(spec: Spec, namespace_ref: NamespaceRef, **overrides: Any) -> None:
@@ -22,11 +22,6 @@ def exec_sidecar(spec: Spec, namespace_ref: NamespaceRef, **overrides: Any) -> N
     ``overrides`` sets fields of ``Settings``. Raises PermissionMissing or NamespaceError if the namespace cannot be
     entered.
     """
-    from meshnet.compiler.pipeline import resolve_families
-    from meshnet.kernel import facts, netns
-    from meshnet.model.value import replace
-    from meshnet.sidecar.config import settings_from_spec
-
     netns.require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN"), "running the sidecar in a network namespace")
     with netns.open_namespace(namespace_ref) as namespace, namespace.entered():
         families = resolve_families(spec, facts.gather_facts(namespace_ref))

@@ -4,30 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import socket
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
 
 from meshnet.sidecar import tcp
 from meshnet.sidecar.client_address import ClientAddressReader
+from meshnet.sidecar.config import Settings
 from meshnet.sidecar.connections import Connection, ConnectionPool, reset_on_close
-from meshnet.sidecar.connector import NotAllowed
-from meshnet.sidecar.ledger import Ledger
-from meshnet.sidecar.listener import BACKLOG
-from meshnet.sidecar.origin import choose_destination, endpoint_from_sockaddr, original_destination
-from meshnet.sidecar.record import build_record, error_text
+from meshnet.sidecar.connector import Connector, NotAllowed
+from meshnet.sidecar.ledger import Direction, Ledger
+from meshnet.sidecar.listener import BACKLOG, Listener
+from meshnet.sidecar.origin import Endpoint, choose_destination, endpoint_from_sockaddr, original_destination
+from meshnet.sidecar.record import ConnectionRecord, build_record, error_text
 from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
 from meshnet.sidecar.upstream import DirectConnector
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from meshnet.sidecar.config import Settings
-    from meshnet.sidecar.connector import Connector
-    from meshnet.sidecar.ledger import Direction
-    from meshnet.sidecar.listener import Listener
-    from meshnet.sidecar.origin import Endpoint
-    from meshnet.sidecar.record import ConnectionRecord
 
 RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 """accept(2) errors that leave the connection queued. Retrying immediately would busy-loop."""

@@ -6,15 +6,11 @@ Version 1 is a line of text. Version 2 is binary and may have extra fields (TLVs
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
 from meshnet.model.ports import MAX_PORT, parse_decimal
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 V1_SIGNATURE, V2_SIGNATURE = b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_BYTES = 107
@@ -31,7 +27,7 @@ TCP_PROTOCOLS: dict[int, tuple[Family, int]] = {0x11: (4, 4), 0x21: (6, 16)}
 """(family, address size) for TCP over IPv4 and IPv6. Other protocols, such as unix sockets, give no client address."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ProxyHeader:
     """A parsed header: its ``length`` in bytes, and the client's (family, address, port) if it has one."""
 

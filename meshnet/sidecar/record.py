@@ -6,19 +6,16 @@ import json
 import os
 import select
 import time
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
-from meshnet.model.value import value
-
-if TYPE_CHECKING:
-    from meshnet.sidecar.connections import Connection
-    from meshnet.sidecar.ledger import Direction
+from meshnet.sidecar.connections import Connection
+from meshnet.sidecar.ledger import Direction
 
 STDERR_FD = 2
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ConnectionRecord:
     """One entry in the connection log.
 

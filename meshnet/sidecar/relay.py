@@ -11,17 +11,12 @@ import contextlib
 import os
 import select
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar import tcp
-from meshnet.sidecar.connections import reset_on_close
+from meshnet.sidecar.connections import Connection, reset_on_close
 from meshnet.sidecar.record import error_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.sidecar.connections import Connection
 
 CHUNK_BYTES = 256 * 1024
 """Size of one read. The next read waits until the other socket has accepted all of it."""

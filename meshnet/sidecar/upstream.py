@@ -6,17 +6,15 @@ import errno
 import os
 import socket
 import sys
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
-from meshnet.model.value import replace, value
+from meshnet.model.value import replace
 from meshnet.sidecar import tcp
 from meshnet.sidecar.config import Settings
+from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.ledger import Direction, Ledger
 from meshnet.sidecar.listener import set_transparent
 from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
-
-if TYPE_CHECKING:
-    from meshnet.sidecar.connections import Connection
 
 IP_BIND_ADDRESS_NO_PORT = 24
 """From linux/in.h, valid for IPv6 too. Defers choosing a port until connect, when only the 4-tuple must be unique."""
@@ -31,7 +29,7 @@ INBOUND_BUFFER_BYTES = 256 * 1024
 tcp_rmem maximum (32 MiB on some systems), which is wasted on a connection inside the pod."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class UpstreamParams:
     """The parameters of one upstream connection.
 

@@ -6,28 +6,21 @@ entry) to the packet, and returns a verdict, or None to continue with the next r
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
+from typing import Any, TypeGuard
 
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import BUILT_IN_CHAINS
+from meshnet.model.hooks import BUILT_IN_CHAINS, BaseChain, Stage
+from meshnet.rules import ruleset
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.match import DROPPED, RETURNED, UNDECIDED
-from meshnet.simulate.world import UNSURE, compile_matches
+from meshnet.rules.match import DROPPED, RETURNED, UNDECIDED, Match, PacketTest
+from meshnet.rules.packet import Packet
+from meshnet.rules.ruleset import Rule, RuleSet, Table
+from meshnet.simulate.world import UNSURE, SimulatedKernel, compile_matches
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from typing import Any, TypeGuard
-
-    from meshnet.model.hooks import BaseChain, Stage
-    from meshnet.rules import ruleset
-    from meshnet.rules.match import Match, PacketTest
-    from meshnet.rules.packet import Packet
-    from meshnet.rules.ruleset import Rule, RuleSet, Table
-    from meshnet.simulate.world import SimulatedKernel
-
-    RuleAction = Callable[[Packet, Any], str | None]
+RuleAction = Callable[[Packet, Any], str | None]
 
 MIN_RULES_TO_INDEX = 16
 """Chain length at which a lookup by destination becomes faster than testing every rule."""

@@ -12,35 +12,25 @@ A sample is a dict from field name to value. The two rule sets are called the le
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import count
+from typing import Any
 
-from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
-from meshnet.model.flow import Flow
-from meshnet.model.host import Address, Link, Route
+from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address, parse_cidr
+from meshnet.model.flow import Direction, Flow
+from meshnet.model.host import Address, Link, NetworkConfig, Route
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.connmark import RestoreMark
 from meshnet.rules.fields import MaskedValues
 from meshnet.rules.packet import ACK, ICMP, PROTOCOLS_WITH_PORTS, SYN, TCP, UDP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
-from meshnet.rules.trace import Hop
+from meshnet.rules.trace import Hop, Trace
 from meshnet.simulate import space
 from meshnet.simulate.merge import merge_similar_rules
-from meshnet.simulate.region import FIRST_PACKET_STATE, ConntrackState, RegionTracker
+from meshnet.simulate.region import FIRST_PACKET_STATE, ConntrackState, Region, RegionTracker
 from meshnet.simulate.space import Dimension, MatchedValues
-from meshnet.simulate.walk import Pod
+from meshnet.simulate.walk import PacketResult, Pod
 from meshnet.simulate.watched import WatchedPod
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Direction
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.trace import Trace
-    from meshnet.simulate.region import Region
-    from meshnet.simulate.walk import PacketResult
 
 LEFT, RIGHT = 0, 1
 REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}

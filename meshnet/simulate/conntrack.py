@@ -19,11 +19,9 @@ from meshnet.rules.packet import (
     TCP,
     UNTRACKED,
     Connection,
+    FiveTuple,
+    Packet,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.rules.packet import FiveTuple, Packet
 
 DEFAULT_ZONES = (0, 0)
 ICMP_REQUEST_TYPES = {ICMP[4]: (8, 13, 15, 17), ICMP[6]: (128, 139)}

@@ -7,19 +7,13 @@ raising ConversationEnded when the destination is reached, a packet is lost or a
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import ConversationEnded
-from meshnet.rules.conversation import ConversationTrace, Step
-from meshnet.rules.packet import ACK, SYN, Packet, Sock
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Flow
-    from meshnet.rules.conversation import SidecarBehaviour
-    from meshnet.rules.packet import FiveTuple
-    from meshnet.rules.trace import Trace
-    from meshnet.simulate.walk import PacketResult, Pod
+from meshnet.model.flow import Flow
+from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour, Step
+from meshnet.rules.packet import ACK, SYN, FiveTuple, Packet, Sock
+from meshnet.rules.trace import Trace
+from meshnet.simulate.walk import PacketResult, Pod
 
 FIRST_SOURCE_PORT = 50000
 """First source port for the sidecar's connections. The sidecar uses ephemeral ports, never the client's port."""

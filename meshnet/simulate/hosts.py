@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
-from meshnet.model.host import Address
+from meshnet.model.host import Address, NetworkConfig
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address as AddressMatch
 from meshnet.rules.extensions.ipset import InSet
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.match import Match
-    from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.match import Match
+from meshnet.rules.ruleset import RuleSet
 
 MAX_EXTRA_ADDRESSES = 16
 """Limit on added addresses. The rest of a long CIDR list is assumed to behave like its first entries."""

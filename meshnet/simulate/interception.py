@@ -7,15 +7,13 @@ assumes a result for a rule that it can't evaluate.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+from meshnet.model.flow import Direction
 from meshnet.model.value import replace
 from meshnet.rules.packet import TCP
 from meshnet.simulate.compare import Exploration, Side, egress_interfaces
 from meshnet.simulate.walk import PacketResult
-
-if TYPE_CHECKING:
-    from meshnet.model.flow import Direction
 
 MAIN_RULE_PRIORITY = 32766
 

@@ -6,18 +6,15 @@ that each exclude one CIDR become one rule with a thousand CIDRs, which takes on
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.reject import Reject
 from meshnet.rules.extensions.verdicts import Accept, Drop, Return
+from meshnet.rules.match import Match
 from meshnet.rules.ruleset import Rule, RuleSet
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.rules.match import Match
 
 MIN_RUN_LENGTH = 3
 """Shorter runs are not worth merging."""

@@ -6,15 +6,10 @@ the connection is then rewritten to match it.
 
 from __future__ import annotations
 
-from meshnet.rules.packet import NEW, RELATED
-from meshnet.simulate.routing import LINK_LOCAL6, is_loopback
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.rules.extensions.nat import Translate
-    from meshnet.rules.packet import Connection, FiveTuple, Packet
-    from meshnet.simulate.conntrack import Connections
-    from meshnet.simulate.routing import Routing
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.packet import NEW, RELATED, Connection, FiveTuple, Packet
+from meshnet.simulate.conntrack import Connections
+from meshnet.simulate.routing import LINK_LOCAL6, Routing, is_loopback
 
 SNAT_HOOKS = frozenset(("INPUT", "POSTROUTING"))
 LOCALHOST = {4: 0x7F000001, 6: 1}

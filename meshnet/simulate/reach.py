@@ -9,31 +9,27 @@ disabled rule that it matched is a blocker. It is looked up in the packet's hops
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from meshnet.model.value import replace, value
+from meshnet.model.flow import Direction
+from meshnet.model.host import NetworkConfig
+from meshnet.model.value import replace
 from meshnet.rules.extensions.log import PassiveTarget
 from meshnet.rules.extensions.tcp_flags import TcpFlags
 from meshnet.rules.extensions.unknown import UnknownTarget
 from meshnet.rules.extensions.verdicts import Jump, Return
+from meshnet.rules.match import Target
 from meshnet.rules.packet import ACK, SYN
-from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.ruleset import Chain, Rule, RuleSet
 from meshnet.simulate.compare import Exploration, Side, egress_interfaces
 from meshnet.simulate.hosts import permissive_network
 from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
 from meshnet.simulate.region import ConntrackState
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.model.flow import Direction
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.match import Target
-    from meshnet.rules.ruleset import Chain, Rule
-
-    Hops = list[tuple[str, str, str, int, Rule | None, str, int]]
-    """A packet's path. Each hop is (hook, table, chain, rule number, rule, verdict, mark)."""
+Hops = list[tuple[str, str, str, int, Rule | None, str, int]]
+"""A packet's path. Each hop is (hook, table, chain, rule number, rule, verdict, mark)."""
 
 MIN_MERGED_RUN = 24
 """Runs of at least this many rules that differ only in a CIDR or port are simulated as a single rule."""
@@ -51,7 +47,7 @@ class RulePosition(NamedTuple):
         return self.table, self.chain
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class UnreachableRule:
     """A rule that never matches a packet.
 

@@ -9,18 +9,13 @@ Each packet field has a list of possible values (a Dimension). A region stores a
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from meshnet.rules.packet import ESTABLISHED, INVALID, NEW, RELATED, UNTRACKED
+from meshnet.simulate.space import Dimension
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    from meshnet.simulate.space import Dimension
-
-    Region = dict[str, int]
+Region = dict[str, int]
 
 
 class ConntrackState(NamedTuple):

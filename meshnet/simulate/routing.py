@@ -6,16 +6,11 @@ and route.c (martians, which are packets with impossible addresses).
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, enclosing_cidr
-from meshnet.model.host import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, RoutingRule
+from collections.abc import Iterator
+
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr
+from meshnet.model.host import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, Address, Link, NetworkConfig, RoutingRule
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import Address, Link, NetworkConfig
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24

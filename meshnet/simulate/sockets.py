@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
+from meshnet.model.cidr import Family
+from meshnet.model.host import NetworkConfig
 from meshnet.rules.packet import PROTOCOL_NUMBERS, TCP, Sock
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import NetworkConfig
 
 UNKNOWN_PROCESS = ""
 """The name of a socket whose process is unknown."""

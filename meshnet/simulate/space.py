@@ -9,27 +9,19 @@ A Dimension lists the representatives of one field. A set of classes is stored a
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family
+from meshnet.model.host import NetworkConfig
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.ranges import merge_ranges
+from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.rules.fields import InterfaceNames, MaskedValues, RangeSet
-from meshnet.rules.packet import ICMP
+from meshnet.rules.fields import Field, InterfaceNames, MaskedValues, RangeSet, Values
+from meshnet.rules.match import PacketTest
+from meshnet.rules.packet import ICMP, Packet, Sock
 from meshnet.rules.parsing import MAX_OWNER_ID
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import NetworkConfig
-    from meshnet.model.ranges import Ranges
-    from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import PacketTest
-    from meshnet.rules.packet import Packet, Sock
-    from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.ruleset import RuleSet
 
 NO_SOCKET, PLAIN_SOCKET, TRANSPARENT_SOCKET = 0, 1, 2
 

@@ -11,27 +11,22 @@ The steps follow the kernel's order exactly (ip_input.c, ip_output.c, route.c, n
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
+from meshnet.model.flow import Disposition, Flow
+from meshnet.model.hooks import Stage
+from meshnet.model.host import NetworkConfig
 from meshnet.rules.match import ACCEPTED, DROPPED, REJECTED
 from meshnet.rules.packet import ACK, ICMP, NEW, PROTOCOL_NUMBERS, SYN, TCP, Packet, Sock
-from meshnet.rules.trace import Hop, ProxyPorts, Trace
+from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.trace import End, Hop, ProxyPorts, Trace
 from meshnet.simulate import nat
 from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
-from meshnet.simulate.routing import Routing
+from meshnet.simulate.routing import RouteResult, Routing
 from meshnet.simulate.sockets import Sockets
 from meshnet.simulate.world import SimulatedKernel
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.flow import Disposition, Flow
-    from meshnet.model.hooks import Stage
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.trace import End
-    from meshnet.simulate.routing import RouteResult
 
 BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
 

@@ -7,31 +7,24 @@ sample's value. The packets that are split off get their own sample later.
 
 from __future__ import annotations
 
-from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Sock
-from meshnet.simulate.region import FIRST_PACKET_STATE, is_new
-from meshnet.simulate.routing import Routing, allows_zero_source
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from meshnet.model.cidr import Family
+from meshnet.model.host import NetworkConfig
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.fields import Field, Values
+from meshnet.rules.match import PacketTest
+from meshnet.rules.packet import ICMP, PROTOCOLS_WITH_PORTS, TCP, Packet, Sock
+from meshnet.rules.ruleset import RuleSet
+from meshnet.simulate.chains import CompiledRules
+from meshnet.simulate.conntrack import Connections
+from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker, is_new
+from meshnet.simulate.routing import RouteResult, Routing, allows_zero_source
 from meshnet.simulate.sockets import UNKNOWN_PROCESS, Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, field_name_for_match
-from meshnet.simulate.walk import Pod
+from meshnet.simulate.walk import PacketResult, Pod
 from meshnet.simulate.world import SimulatedKernel, conntrack_state
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.extensions.nat import Translate
-    from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import PacketTest
-    from meshnet.rules.packet import Packet
-    from meshnet.rules.ruleset import RuleSet
-    from meshnet.simulate.chains import CompiledRules
-    from meshnet.simulate.conntrack import Connections
-    from meshnet.simulate.region import RegionTracker
-    from meshnet.simulate.routing import RouteResult
-    from meshnet.simulate.walk import PacketResult
 
 
 class WatchedRouting(Routing):

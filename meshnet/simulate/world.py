@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
+from typing import Any
 
-from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED
-from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP
+from meshnet.model.cidr import Family
+from meshnet.model.host import NetworkConfig
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.fields import Field, Values
+from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest
+from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP, Packet, Sock
 from meshnet.simulate import nat
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Any
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import NetworkConfig
-    from meshnet.rules.extensions.nat import Translate
-    from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Match, PacketTest
-    from meshnet.rules.packet import Packet, Sock
-    from meshnet.simulate.conntrack import Connections
-    from meshnet.simulate.routing import Routing
-    from meshnet.simulate.sockets import Sockets
+from meshnet.simulate.conntrack import Connections
+from meshnet.simulate.routing import Routing
+from meshnet.simulate.sockets import Sockets
 
 
 class Unsure:

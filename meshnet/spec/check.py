@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import LOOPBACK
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import LOOPBACK, Cidr
 from meshnet.model.marks import FULL_MASK
+from meshnet.model.ports import PortRange
+from meshnet.model.spec import Spec
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from meshnet.model.cidr import Cidr
-    from meshnet.model.ports import PortRange
-    from meshnet.model.spec import Spec
     from meshnet.spec.fields import Section
 
 SHORT_LIST_LENGTH = 32

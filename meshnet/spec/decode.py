@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
-from meshnet.model.spec import Source
+from meshnet.model.spec import Source, Spec
 from meshnet.model.value import replace
-from meshnet.spec.fields import FIELDS, HEADER, SPEC, ScalarList, Section, SectionList, SingleValue
-from meshnet.spec.nodes import ListNode, Mapping, Scalar, describe_node, printable
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.dump import format_section
+from meshnet.spec.fields import FIELDS, HEADER, SPEC, Field, ScalarList, ScalarType, Section, SectionList, SingleValue
+from meshnet.spec.nearest import closest_match
+from meshnet.spec.nodes import ListNode, Mapping, Node, Scalar, describe_node, printable
 from meshnet.spec.problem import ROOT_PATH, Problem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    from meshnet.model.spec import Spec
-    from meshnet.spec.fields import Field, ScalarType
-    from meshnet.spec.nodes import Node
 
 MAX_KEYS = 100
 """Limit on the keys in one mapping. No section has over 20 fields, and an alias can repeat a mapping many times."""
@@ -37,8 +34,6 @@ class Decoder:
 
     def decode_spec(self, root: Mapping) -> Spec:
         """Decode and validate a spec. The result is only valid if ``problems`` is empty afterwards."""
-        from meshnet.spec.check import find_conflicts
-
         self.key_lines[ROOT_PATH] = root.line
         entries = self._nodes_by_key(root, ROOT_PATH, valid_keys=[*HEADER, *(field.key for field in FIELDS)])
         for key, expected in HEADER.items():
@@ -254,8 +249,6 @@ class Decoder:
 
 def _format_example(shape: SectionList) -> str:
     """Return a sample list entry as inline YAML, for use in a hint."""
-    from meshnet.spec.dump import format_section
-
     return format_section(shape.entry_section, shape.example, shape.required_keys)
 
 
@@ -266,8 +259,6 @@ def _paths_overlap(path: str, other: str) -> bool:
 
 def _unknown_key_hint(key: Scalar, valid_keys: list[str]) -> str:
     """Return a hint for an unknown key: a similar key, the same key in another section, or the valid keys."""
-    from meshnet.spec.nearest import closest_match
-
     if key.text == "<<":
         return "YAML merge keys are not supported, so write out the keys"
     suggestion = closest_match(key.text, valid_keys)

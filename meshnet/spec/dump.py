@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from meshnet.model.cidr import Cidr
 from meshnet.model.ports import PortRange
-from meshnet.model.spec import IdRange
-from meshnet.spec.fields import FAMILY, HEADER, MARK, SPEC, ScalarList, Section, SectionList
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.spec import Spec
-    from meshnet.spec.fields import Field, ScalarType
+from meshnet.model.spec import IdRange, Spec
+from meshnet.spec.fields import FAMILY, HEADER, MARK, SPEC, Field, ScalarList, ScalarType, Section, SectionList
 
 MAX_LINE_LENGTH = 100
 """Lists that would exceed this line length are written with one item per line."""

@@ -5,6 +5,9 @@ Defaults come from the classes in ``model/spec``, where each attribute is the fi
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import MAX_RESOLVERS
 from meshnet.model.ports import parse_port, parse_port_range
@@ -25,11 +28,6 @@ from meshnet.model.spec import (
 )
 from meshnet.model.value import value
 from meshnet.spec import scalars
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
 
 API_VERSION, KIND = "meshnet/v1", "Interception"
 

@@ -7,10 +7,9 @@ doubles the start-up time. The C module ``_json`` has the same scanner and encod
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
+import json
+from collections.abc import Callable
+from typing import Any
 
 WHITESPACE = " \t\r\n"
 """Whitespace as defined in RFC 8259, section 2."""
@@ -62,8 +61,6 @@ def _make_scanner() -> Callable[[str, int], tuple[Any, int]]:
     try:
         import _json
     except ImportError:
-        import json
-
         decoder: Any = json.JSONDecoder(parse_constant=_ScannerSettings.parse_constant)
         return decoder.scan_once  # type: ignore[no-any-return]
     make_scanner: Any = _json.make_scanner
@@ -75,8 +72,6 @@ def _make_encoder() -> Callable[[Any, int], tuple[str, ...]]:
     try:
         import _json
     except ImportError:
-        import json
-
         return lambda data, _: (json.dumps(data),)
     make_encoder: Any = _json.make_encoder
     return make_encoder(  # type: ignore[no-any-return]
@@ -94,8 +89,6 @@ def _make_encoder() -> Callable[[Any, int], tuple[str, ...]]:
 
 def _describe_syntax_error(text: str) -> str:
     """Parse invalid JSON again with the ``json`` package to get its error message."""
-    import json
-
     try:
         json.loads(text)
     except RecursionError:

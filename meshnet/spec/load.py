@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from meshnet.model.errors import SpecError
+from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.spec.decode import Decoder
+from meshnet.spec.dump import to_document
+from meshnet.spec.fields import HEADER, Section
 from meshnet.spec.nodes import NO_LINE, Mapping, Scalar, describe_node, to_node
 from meshnet.spec.problem import to_spec_error
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.model.spec import Spec
-    from meshnet.spec.fields import Section
 
 
 def load_data(data: object, name: str) -> Spec:
@@ -21,8 +19,6 @@ def load_data(data: object, name: str) -> Spec:
 
     Raises SpecError listing every problem. Each message starts with ``name``, as in ``NAME.inbound.port``.
     """
-    from meshnet.spec.fields import HEADER
-
     try:
         tree = to_node(data)
     except RecursionError:
@@ -41,8 +37,6 @@ def load_data(data: object, name: str) -> Spec:
 
 def validate(spec: Spec) -> Spec:
     """Return a spec that was built in Python as it would be read from a file. Raises SpecError if it is invalid."""
-    from meshnet.spec.dump import to_document
-
     try:
         document = to_document(spec)
     except (TypeError, AttributeError) as error:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
+from collections.abc import Iterable
 
 MAX_COMPARED_LENGTH = 64
 """Longer input is truncated, because comparison takes quadratic time. No valid name is longer."""

@@ -6,14 +6,12 @@ into false before they could be validated.
 
 from __future__ import annotations
 
+from typing import Union
+
 from meshnet.model.text import printable as printable  # re-exported for the dialect parsers
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Union
-
-    Node = Union["Scalar", "ListNode", "Mapping"]  # noqa: UP007  (forward references)
+Node = Union["Scalar", "ListNode", "Mapping"]
 
 NULL_SPELLINGS = ("", "~", "null", "Null", "NULL")
 NO_LINE = 0

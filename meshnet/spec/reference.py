@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 from meshnet.model.spec import Spec
 from meshnet.spec.dump import to_yaml
 from meshnet.spec.schema import schema
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 INTRODUCTION = """\
 # The spec

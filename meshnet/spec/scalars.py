@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Literal
+
 from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, Cidr, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import parse_decimal
 from meshnet.model.spec import MAX_ID, NODE, IdRange
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Literal
+from meshnet.spec.nearest import closest_match
 
 KERNEL_TABLES = {253: "default", 254: "main", 255: "local"}
 MAX_ROUTE_TABLE = 0xFFFFFFFF
@@ -94,8 +93,6 @@ def choice(*choices: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if text in choices:
             return text
-        from meshnet.spec.nearest import closest_match
-
         suggestion = closest_match(text, choices)
         if not suggestion and text.lower() in ("false", "no") and "off" in choices:
             suggestion = '"off" in quotes'  # YAML 1.1 tools rewrite an unquoted off as false

@@ -6,6 +6,8 @@ valid spec passes the schema, but passing the schema does not guarantee that a s
 
 from __future__ import annotations
 
+from typing import Any
+
 from meshnet.model.spec import MAX_ID, Spec
 from meshnet.spec.dump import dump_section, to_document
 from meshnet.spec.fields import (
@@ -13,17 +15,12 @@ from meshnet.spec.fields import (
     FIELDS,
     HEADER,
     HEADER_DESCRIPTIONS,
+    Field,
     ScalarList,
     Section,
     SectionList,
     SingleValue,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.spec.fields import Field
 
 DRAFT = "https://json-schema.org/draft/2020-12/schema"
 OCTET = "(0|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])"

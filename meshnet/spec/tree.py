@@ -6,20 +6,17 @@ recursion. It also lets meshnet detect tags, anchors and extra documents.
 
 from __future__ import annotations
 
-from meshnet.spec.nodes import ListNode, Mapping, Scalar, printable
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from meshnet.model.errors import SpecError
+from meshnet.spec.nodes import ListNode, Mapping, Node, Scalar, printable
 from meshnet.spec.problem import ROOT_PATH, Problem, to_spec_error
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Any
-
     import yaml
 
-    from meshnet.model.errors import SpecError
-    from meshnet.spec.nodes import Node
-
-    ErrorFactory = Callable[[int, str, str], SpecError]
+ErrorFactory = Callable[[int, str, str], SpecError]
 
 MAX_DEPTH = 16
 """A spec is at most six levels deep. This limit stops deeply nested input before it slows down the parser."""

@@ -13,9 +13,9 @@ from typing import NoReturn
 from meshnet.kernel import netns
 from meshnet.kernel.process import userns
 from meshnet.kernel.process.run import find_program, install_hint, start_fork
-from meshnet.lab.scenario import APPLICATION_UID
 from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE, PermissionMissing, ToolError
 from meshnet.model.names import SIDECAR_ID
+from meshnet.testbed.topology import APPLICATION_UID
 
 CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
 SOCKET_CAPABILITIES = ("CAP_NET_RAW", "CAP_NET_BIND_SERVICE")

@@ -9,14 +9,10 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from pathlib import Path
 
-from meshnet.model.value import value
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from meshnet.kernel.netns import Namespace
+from meshnet.kernel.netns import Namespace
 
 ETH_P_ALL = 0x0003
 SO_RCVBUFFORCE, SO_TIMESTAMPNS = 33, 35
@@ -32,7 +28,7 @@ PCAP_NANOSECONDS, LINKTYPE_ETHERNET = 0xA1B23C4D, 1
 """The magic number of classic pcap with nanosecond timestamps, and the link type. lo also has Ethernet headers."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Frame:
     """One captured Ethernet frame."""
 

@@ -8,15 +8,12 @@ from __future__ import annotations
 import os
 import ssl
 from functools import cache
+from typing import Any
 
 from meshnet.kernel import libc
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import ToolError
 from meshnet.testbed.installed import openssl_binary
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 TLS_CONTEXT_TYPE = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext"
 KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "/dev/stdout")

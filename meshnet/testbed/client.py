@@ -14,18 +14,13 @@ import select
 import socket
 import struct
 import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from http.client import HTTPException, HTTPResponse
-from ssl import SSLError
+from ssl import SSLContext, SSLError
 
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from ssl import SSLContext
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family
 
 TIMEOUT_SECONDS = 4.0
 """How long to wait for a reply. This is well above the sidecar's connect timeout of one second."""
@@ -39,7 +34,7 @@ RECORD_HEADER_BYTES = 12
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Endpoints:
     """A connection's source (namespace, user, port) and destination (host, port).
 

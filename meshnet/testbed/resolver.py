@@ -1,7 +1,7 @@
 """A DNS server that identifies itself in every reply, so that a client can tell which server it reached.
 
-Run as ``python -m meshnet.testbed.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``. It serves UDP
-and TCP, and prints ``ready`` once it is listening.
+Run as ``python -m meshnet.testbed.resolver '{"name": "resolver", "port": 53, "hosts": ["203.0.113.53"]}'``.
+It serves UDP and TCP, and prints ``ready`` once it is listening.
 """
 
 from __future__ import annotations

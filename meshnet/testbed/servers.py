@@ -12,34 +12,29 @@ import json
 import os
 import socket
 import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
+from typing import Literal
 
 import meshnet
 from meshnet.kernel import netns
 from meshnet.kernel.process.container_files import read_file
 from meshnet.kernel.process.mounts import SHARED_MEMORY
 from meshnet.kernel.process.run import find_program
+from meshnet.model.cidr import Family
 from meshnet.model.errors import MissingToolError, ToolError
-from meshnet.model.value import value
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.envoy import EnvoyOptions, build_bootstrap
 from meshnet.sidecar.privilege import CAP_NET_ADMIN, CAP_NET_BIND_SERVICE
 from meshnet.testbed.access import can_switch_users
 from meshnet.testbed.certificate import require_mutual_tls
 from meshnet.testbed.installed import envoy_binary, nginx_binary
-from meshnet.testbed.process import Child, start, start_sidecar, stderr_excerpt
+from meshnet.testbed.process import Child, Enterable, start, start_sidecar, stderr_excerpt
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.testbed.process import Enterable
-
-    ProxyKind = Literal["envoy", "embedded"]
-    TrustedHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
+ProxyKind = Literal["envoy", "embedded"]
+TrustedHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
 ADMIN_SOCKET = f"{SHARED_MEMORY}/admin.sock"
 ANY_HOST: Mapping[Family, str] = {4: "*", 6: "::"}
@@ -53,7 +48,7 @@ LISTEN = "0A"
 _envoy_sequence = itertools.count()
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Counts:
     """A sidecar's connection counters.
 

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Literal
 
 from meshnet.kernel import links, netns
+from meshnet.kernel.netns import Namespace
 from meshnet.kernel.process.run import run
+from meshnet.model.cidr import Family
 from meshnet.model.errors import InvalidValue, ToolError
-from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+APPLICATION_UID = 1000
 
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
 
 Shape = Literal["veth", "node"]
 FAMILIES: tuple[Family, ...] = (4, 6)
@@ -65,7 +64,7 @@ HOSTS_BY_SHAPE: dict[Shape, tuple[str, ...]] = {
 }
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Layout:
     """The namespaces and interfaces that a scenario needs.
 

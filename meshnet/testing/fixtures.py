@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from meshnet.kernel import links, netns
+from meshnet.kernel.netns import Namespace
+from meshnet.lab.scenario import LabBackend
+from meshnet.testbed.servers import Sidecar
 from meshnet.testing.pod import Pod
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.lab.scenario import LabBackend
-    from meshnet.testbed.servers import Sidecar
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

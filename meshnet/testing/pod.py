@@ -7,21 +7,26 @@ so nothing is left behind even if a test crashes.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from meshnet.compiler.pipeline import compile_spec
+from meshnet.kernel.netns import Namespace
 from meshnet.lab import predict
-from meshnet.lab.arrows import SidecarTraits, build_arrows
-from meshnet.lab.scenario import APPLICATION_UID, Application, Run, Scenario, Sidecar, Step, Variant
+from meshnet.lab.arrows import Arrow, SidecarTraits, build_arrows
+from meshnet.lab.scenario import APPLICATION_UID, Application, LabBackend, Run, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed import MAX_CONNECTIONS, SEGMENT_SIZES, SIDECAR_OVERRIDES
-from meshnet.model.cidr import format_address
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import MeshnetError, ToolError, UsageError
-from meshnet.model.value import replace, value
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
 from meshnet.reconciler.counters import sum_by_rule_id
 from meshnet.reconciler.session import Session
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.trace import Trace
 from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.spec.fields import HEADER
@@ -31,18 +36,8 @@ from meshnet.testbed.capture import Capture
 from meshnet.testbed.client import Endpoints, HttpConnection
 from meshnet.testbed.installed import has_envoy
 from meshnet.testbed.process import start_application, stderr_excerpt
+from meshnet.testbed.servers import Counts, ProxyKind
 from meshnet.testbed.topology import ADDRESSES, Layout, Topology
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.lab.arrows import Arrow
-    from meshnet.lab.scenario import LabBackend
-    from meshnet.model.cidr import Family
-    from meshnet.model.spec import Spec
-    from meshnet.rules.trace import Trace
-    from meshnet.testbed.servers import Counts, ProxyKind
 
 Responder = Literal["inbound-proxy", "outbound-proxy", "direct", "loop", "failed"]
 PROXY_RESPONDERS: tuple[Responder, ...] = ("inbound-proxy", "outbound-proxy")
@@ -56,7 +51,7 @@ OUTCOMES: dict[Responder, str] = {
 }
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CallResult:
     """The result of one test request.
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.value import value
 from meshnet.wire.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH, normalise_host_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 A, PTR, AAAA, OPT = 1, 12, 28, 41
 UNSUPPORTED_TYPE = 0
@@ -45,7 +42,7 @@ OPT_RECORD_PREFIX = struct.pack("!BH", 0, OPT)
 """Every EDNS record starts with an empty name and the type OPT."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Query:
     """A parsed query. ``error_rcode`` is set if it is malformed or unsupported. ``name`` is None if the name is
     invalid.

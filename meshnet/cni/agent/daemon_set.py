@@ -8,14 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 
+from meshnet.cni.kubernetes import Api
 from meshnet.model.errors import ApiError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.cni.kubernetes import Api
 
 WATCH_SECONDS = 600
 """Duration of one watch request. A deletion between two requests is missed: by then the token is no longer valid."""

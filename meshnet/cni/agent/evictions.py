@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterable
+from typing import Any
 
-from meshnet.cni.kubernetes import MIRROR_ANNOTATION
+from meshnet.cni.kubernetes import MIRROR_ANNOTATION, Api
 from meshnet.cni.plugin.limits import Deadline
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any
-
-    from meshnet.cni.kubernetes import Api
 
 API_TIMEOUT_SECONDS = 15.0
 

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
+from meshnet.cni.agent.repair import PodReport
 from meshnet.compat import POD_STATES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.cni.agent.repair import PodReport
 
 
 def write_atomically(path: str, text: str) -> None:

@@ -5,16 +5,11 @@ from __future__ import annotations
 import os
 import tempfile
 import time
+from collections.abc import Callable
 
-from meshnet.cni.kubernetes import SERVICE_ACCOUNT_DIR
+from meshnet.cni.kubernetes import SERVICE_ACCOUNT_DIR, Api
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.model.errors import CniError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.cni.kubernetes import Api
 
 TOKEN_LIFETIME_SECONDS = 24 * 3600
 """The token is not bound to a pod, so it stays valid while the node has no agent."""

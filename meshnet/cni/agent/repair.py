@@ -5,34 +5,30 @@ A pod that started while the plugin was not installed runs normally, but its tra
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
+from typing import Any, Literal
 
 from meshnet.cni.agent.evictions import Evictor
 from meshnet.cni.install.node import credentials_path, installed_config
+from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.kubernetes import Api
 from meshnet.cni.plugin import traffic
 from meshnet.cni.plugin.child import run_in_child
+from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.pod_netns import run_in_netns
 from meshnet.cni.plugin.protocol import BAD_NAMESPACE
 from meshnet.cni.plugin.selection import decide_from_manifest
-from meshnet.cni.sandboxes import SandboxIndex
+from meshnet.cni.sandboxes import Sandbox, SandboxIndex
 from meshnet.model.errors import CniError, MeshnetError
-from meshnet.model.value import replace, value
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
+from meshnet.reconciler.session import BackendOption, Session
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, Literal
-
-    from meshnet.cni.install.paths import NodePaths
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.sandboxes import Sandbox
-    from meshnet.model.spec import Spec
-    from meshnet.reconciler.session import BackendOption, Session
-
-    Policy = Literal["report", "apply", "label", "delete"]
-    State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
+Policy = Literal["report", "apply", "label", "delete"]
+State = Literal["captured", "drifted", "repaired", "labelled", "deleted", "unknown"]
 
 API_TIMEOUT_SECONDS = 15.0
 CHILD_MEMORY_BYTES = 128 * 1024 * 1024
@@ -49,7 +45,7 @@ UNCAPTURED_LABEL = "cni.meshnet/uncaptured"
 STATES_WITH_CORRECT_RULES = ("captured", "repaired")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class PodReport:
     """The result of checking one pod that should be intercepted.
 

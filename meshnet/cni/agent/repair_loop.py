@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from meshnet.cni.agent.repair import PodReport
 from meshnet.model.errors import MeshnetError
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.cni.agent.repair import PodReport
 
 MIN_RETRY_SECONDS = 1.0
 """Delay after the first failure. It doubles with each further failure, up to the normal interval."""

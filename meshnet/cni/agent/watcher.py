@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from threading import Event
 
 from meshnet.cni.agent.daemon_set import DaemonSetWatch
 from meshnet.cni.agent.plugin_account import PluginAccount
 from meshnet.cni.install.agents import Agent
-from meshnet.cni.install.installer import Installer
+from meshnet.cni.install.installer import DesiredState, Installer
 from meshnet.cni.install.node import credentials_path, installed_config, why_not_ready
+from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.install.trial import BrokenPluginError
 from meshnet.cni.kubernetes import Api, in_cluster_account_dir
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.model.errors import MeshnetError, UsageError
-from meshnet.model.value import replace, value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from threading import Event
-
-    from meshnet.cni.install.installer import DesiredState
-    from meshnet.cni.install.paths import NodePaths
+from meshnet.model.value import replace
 
 POLL_SECONDS = 1.0
 """Polling is cheap: it takes a few stat calls."""
@@ -33,7 +29,7 @@ DELETION_WAIT_SECONDS = 2.0
 """How long a stopping agent waits for its DaemonSet's deletion event, which has usually arrived already."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class AgentOptions:
     """Options for the agent's tasks besides installing.
 

@@ -7,14 +7,11 @@ raise NotReady if the text is not a usable configuration.
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
+from typing import Any
 
 from meshnet.cni.plugin.protocol import SUPPORTED_VERSIONS, is_valid_name
 from meshnet.model.errors import NotReady
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 PLUGIN_TYPE = "meshnet-cni"
 CONFLICTING_PLUGINS = ("istio-cni", "linkerd-cni", "kuma-cni")
@@ -23,7 +20,7 @@ CONFLICTING_PLUGINS = ("istio-cni", "linkerd-cni", "kuma-cni")
 WHITESPACE = " \t\r\n"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Span:
     """A decoded JSON value (``data``) with its start and end offsets in the source text."""
 

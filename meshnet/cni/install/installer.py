@@ -10,6 +10,10 @@ from __future__ import annotations
 import json
 import os
 import time
+from base64 import b64encode
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
 
 from meshnet.cni.install.agents import LEADER_FILE, is_agent_running
 from meshnet.cni.install.conflist import (
@@ -46,20 +50,12 @@ from meshnet.cni.install.node_files import (
     read_text,
     version_in_use,
 )
-from meshnet.cni.install.paths import containerd_bin_dirs
+from meshnet.cni.install.paths import NodePaths, containerd_bin_dirs
 from meshnet.cni.install.trial import require_working_plugin
 from meshnet.cni.kubernetes import in_cluster_server
 from meshnet.cni.plugin.config import ANNOTATIONS_CAPABILITY
-from meshnet.model.errors import InvalidValue, NotReady, PermissionMissing, ToolError
-from meshnet.model.value import replace, value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    from meshnet.cni.install.paths import NodePaths
-    from meshnet.model.errors import MeshnetError
+from meshnet.model.errors import InvalidValue, MeshnetError, NotReady, PermissionMissing, ToolError
+from meshnet.model.value import replace
 
 BACKUP_SUFFIX = ".before-meshnet"
 """Appended to a single-plugin configuration file when a list replaces it. Runtimes ignore files with this suffix."""
@@ -70,7 +66,7 @@ RUNTIME_RELOAD_SECONDS = 5.0
 KUBECONFIG = "meshnet-cni.kubeconfig"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class DesiredState:
     """Desired state of the plugin on a node.
 
@@ -92,7 +88,7 @@ class DesiredState:
             )
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class StepPreview:
     """A step as displayed to the user. ``diff`` is its unified diff, if any."""
 
@@ -104,7 +100,7 @@ class StepPreview:
         return f"would {self.description}\n{self.diff}".rstrip("\n")
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Plan:
     """The steps that install or uninstall the plugin.
 
@@ -423,8 +419,6 @@ def build_kubeconfig(service_account_dir: str) -> str:
         raise NotReady(
             "cannot find the API server: KUBERNETES_SERVICE_HOST isn't set", "run this command in a Kubernetes pod"
         )
-    from base64 import b64encode
-
     try:
         token = read_text(f"{service_account_dir}/token").strip()
         ca_certificate = read_text(f"{service_account_dir}/ca.crt")

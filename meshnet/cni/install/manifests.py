@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.plugin.config import STATE_DIR
@@ -14,12 +17,6 @@ from meshnet.cni.sandboxes import RESULT_CACHE_DIR
 from meshnet.kernel.netns import NETNS_DIRECTORIES
 from meshnet.kernel.process.locks import LOCK_DIRECTORIES
 from meshnet.model.facts import NODE_VARIABLE
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from typing import Any
 
 NAME = "meshnet-cni"
 AGENT_ACCOUNT = f"{NAME}-agent"
@@ -43,7 +40,7 @@ HIGHEST_PRIORITY = 1_000_000_000
 """The maximum for a user-defined PriorityClass. Nothing is intercepted on a node until its agent has run."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ClusterOptions:
     """The cluster-specific options for the manifests.
 

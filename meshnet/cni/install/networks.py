@@ -5,20 +5,14 @@ from __future__ import annotations
 import base64
 import json
 import os
+from dataclasses import dataclass
+from typing import Any
 
 from meshnet.cni.config_file import read_config_file
 from meshnet.cni.install.conflist import PLUGIN_TYPE
-from meshnet.cni.install.paths import PROFILES
-from meshnet.cni.sandboxes import read_cached_results
+from meshnet.cni.install.paths import PROFILES, NodePaths
+from meshnet.cni.sandboxes import CachedResult, read_cached_results
 from meshnet.model.errors import NotReady
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.cni.install.paths import NodePaths
-    from meshnet.cni.sandboxes import CachedResult
 
 CONFIG_EXTENSIONS = (".conf", ".conflist", ".json")
 """File extensions that libcni reads. containerd and CRI-O attach pods to the network whose file name sorts first."""
@@ -27,7 +21,7 @@ SETUP_HINT = "on a Kubernetes node, set up the cluster network first, or use --n
 DOCKER_HINT = "Docker doesn't use CNI: to intercept a Docker container, use meshnet apply --pid"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Network:
     """A CNI network configuration file. ``name`` and ``plugins`` are empty if it cannot be parsed.
 

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from meshnet.cni.install.conflist import find_entry, parse_members
 from meshnet.cni.install.networks import find_network
 from meshnet.cni.install.node_files import BINARY_NAME, read_text
+from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.kubernetes import in_cluster_account_dir
-from meshnet.cni.plugin.config import decode_config, parse_config
+from meshnet.cni.plugin.config import Config, decode_config, parse_config
 from meshnet.cni.plugin.protocol import LATEST_VERSION
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
 from meshnet.spec.dialects.load import parse_yaml
 from meshnet.spec.jsontext import encode
 from meshnet.spec.load import load_data
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.cni.install.paths import NodePaths
-    from meshnet.cni.plugin.config import Config
 
 STATUS_VERSION = "1.1.0"
 """The CNI version that introduced STATUS."""

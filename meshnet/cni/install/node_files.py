@@ -13,15 +13,12 @@ import hashlib
 import os
 import shutil
 import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 from meshnet.cni.config_file import read_config_file
 from meshnet.kernel.process.locks import acquire_lock
 from meshnet.model.errors import BusyError, NotReady
-from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 BINARY_NAME = "meshnet-cni"
 VERSION_DIR_PREFIX = ".meshnet-cni-"
@@ -37,7 +34,7 @@ MAX_PLUGIN_RUN_SECONDS = 20.0
 """Upper bound on how long one plugin process runs."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Write:
     """A step that changes a file's text from ``before`` to ``after``.
 
@@ -53,14 +50,14 @@ class Write:
     secret: bool = False
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Rename:
     path: str
     target: str
     description: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Remove:
     """A step that removes a file, a symlink or a directory tree."""
 
@@ -68,7 +65,7 @@ class Remove:
     description: str
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class CopyPlugin:
     """A step that copies the plugin from ``build_dir`` into the CNI binary directory ``path`` and activates it."""
 

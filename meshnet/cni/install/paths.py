@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import tomllib
+from dataclasses import dataclass
+
 from meshnet.model.errors import UsageError
-from meshnet.model.value import value
 
 NETWORK_NAME_HINT = "\nto select a network by name, use --network NAME"
 CONTAINERD_CONFIG = "/etc/containerd/config.toml"
@@ -11,7 +13,7 @@ CRI_SECTIONS = ("io.containerd.cri.v1.runtime", "io.containerd.grpc.v1.cri", "cr
 """The name of containerd's CRI section in versions 3, 2 and 1 of its configuration format."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class NodePaths:
     """Where to install the plugin on a node.
 
@@ -71,8 +73,6 @@ def resolve_paths(
 
 def containerd_bin_dirs(root: str) -> tuple[str, ...]:
     """Return the CNI binary directories set in containerd's configuration, or () if it is unreadable or sets none."""
-    import tomllib
-
     try:
         with open(root + CONTAINERD_CONFIG, "rb") as file:
             plugins = tomllib.load(file)["plugins"]

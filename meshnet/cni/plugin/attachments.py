@@ -8,16 +8,13 @@ annotations can change later.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from typing import Any
 
 from meshnet.cni.plugin.protocol import IO_FAILURE
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
 
 FORMAT_VERSION = 1
 """Records in any other format were written by an older or newer plugin and are ignored."""

@@ -7,6 +7,8 @@ so that a pod with a huge rule set can only crash the child.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import MAX_MEMORY_BYTES, Deadline, extend_deadline, limit_memory
@@ -14,11 +16,6 @@ from meshnet.cni.plugin.protocol import TRY_LATER
 from meshnet.kernel.process.run import start_fork
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode, encode
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, NoReturn
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 """The child's time limit if the parent has no deadline."""

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.cni.plugin.attachments import AttachmentStore
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.config import Config
+from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_NAMESPACE, OPERATION_FAILED, UNKNOWN_CONTAINER
 from meshnet.model.errors import CniError, HostNamespaceError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.cni.plugin.attachments import Attachment
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.plugin.log import Logger
-    from meshnet.reconciler.session import Session
+from meshnet.reconciler.session import Session
 
 ATTACHMENT_LIST_KEYS = ("cni.dev/valid-attachments", "cni.dev/attachments")
 """Keys under which the runtime lists live attachments. libcni also writes the second, from an earlier CNI draft."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from meshnet.cni.plugin.protocol import (
     BAD_CONFIG,
     INCOMPATIBLE,
@@ -12,14 +15,9 @@ from meshnet.cni.plugin.protocol import (
 )
 from meshnet.model.errors import CniError
 from meshnet.model.value import replace, value
+from meshnet.reconciler.session import BackendOption
 from meshnet.spec.jsontext import decode
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from meshnet.reconciler.session import BackendOption
+from meshnet.spec.nearest import closest_match
 
 ANNOTATIONS_CAPABILITY = "io.kubernetes.cri.pod-annotations"
 """The CNI capability that makes containerd and CRI-O pass a pod's annotations to the plugin."""
@@ -213,8 +211,6 @@ def _reject_misspelled_keys(raw: Mapping[str, Any]) -> None:
     unknown_keys = [key for key in raw if key not in PLUGIN_KEYS and key not in STANDARD_KEYS]
     if not unknown_keys:
         return
-    from meshnet.spec.nearest import closest_match
-
     for key in unknown_keys[:MAX_TYPO_CHECKS]:
         if suggestion := closest_match(key, PLUGIN_KEYS):
             setting = str(raw[key])

@@ -7,20 +7,16 @@ rules normally disappear with the namespace, so DEL removes them only if ``remov
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 
 from meshnet.cni.plugin.attachments import AttachmentStore
-from meshnet.cni.plugin.config import decode_config, parse_config
+from meshnet.cni.plugin.cleanup import remove_rules
+from meshnet.cni.plugin.config import Config, decode_config, parse_config
+from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.protocol import parse_request
+from meshnet.cni.plugin.protocol import Request, parse_request
 from meshnet.model.errors import CniError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.plugin.protocol import Request
 
 TIMEOUT_SECONDS, GRACE_SECONDS = 3.0, 0.9
 """DEL is interrupted after the timeout. The process exits at most two grace periods later."""
@@ -46,8 +42,6 @@ def _delete_and_log(environment: Mapping[str, str], read_stdin: Callable[[], byt
             logger.warn(f"{request.container}: incomplete configuration: {config.error.message}")
         _delete_attachment(request, config, logger)
     except BaseException as error:
-        from meshnet.cni.plugin.errors import to_cni_error
-
         logger.cni_error(environment.get("CNI_CONTAINERID", ""), to_cni_error(error))
 
 
@@ -67,8 +61,6 @@ def _delete_attachment(request: Request, config: Config, logger: Logger) -> None
     key = (config.network, request.container, request.interface)
     try:
         if config.remove_rules and request.netns:
-            from meshnet.cni.plugin.cleanup import remove_rules
-
             remove_rules(request.netns, key, attachments, logger)
     finally:
         attachments.delete(*key)

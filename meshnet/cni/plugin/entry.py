@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn
 
+from meshnet import __version__
+from meshnet.cni.plugin.config import decode_config, get_cni_version, parse_config
+from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline, limit_memory
+from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.protocol import (
     IO_FAILURE,
     LATEST_VERSION,
     SUPPORTED_VERSIONS,
     TRY_LATER,
     UNDECODABLE,
+    Request,
     parse_request,
 )
+from meshnet.cni.plugin.verbs import HANDLERS
 from meshnet.model.errors import CniError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any, NoReturn
-
-    from meshnet.cni.plugin.protocol import Request
+from meshnet.spec.jsontext import decode, encode
 
 STDIN_FD, STDOUT_FD, STDERR_FD = 0, 1, 2
 READ_CHUNK_BYTES = 64 * 1024
@@ -63,8 +65,6 @@ def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], byte
         if request.verb == "VERSION":
             return 0, _version_reply(read_stdin)
         with Deadline(request.verb, TIMEOUT_SECONDS, give_up=lambda: _reply_and_exit(1, _timeout_reply(request.verb))):
-            from meshnet.cni.plugin.config import decode_config, get_cni_version
-
             raw_config = decode_config(read_stdin())
             requested_version = get_cni_version(raw_config)
             version = requested_version if requested_version in SUPPORTED_VERSIONS else LATEST_VERSION
@@ -90,17 +90,11 @@ def read_input() -> bytes:
 
 def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
     """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
-    from meshnet.cni.plugin.config import parse_config
-    from meshnet.cni.plugin.log import Logger
-    from meshnet.cni.plugin.verbs import HANDLERS
-
     config = parse_config(request.verb, raw_config)
     logger = Logger(f"{request.verb} {config.network}", config.log_level, config.log_file)
     try:
         return HANDLERS[request.verb](request, config, logger)
     except BaseException as error:
-        from meshnet.cni.plugin.errors import to_cni_error
-
         cni_error = to_cni_error(error)
         logger.cni_error(request.container, cni_error)
         raise cni_error from None
@@ -108,8 +102,6 @@ def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
 
 def _version_reply(read_stdin: Callable[[], bytes]) -> str:
     """Return the JSON reply to VERSION. It echoes the request's ``cniVersion`` if that is supported (CNI section 5)."""
-    from meshnet.spec.jsontext import decode, encode
-
     version: object = None
     try:
         with Deadline("VERSION", VERSION_TIMEOUT_SECONDS):
@@ -127,9 +119,6 @@ def _version_reply(read_stdin: Callable[[], bytes]) -> str:
 
 def _error_reply(error: BaseException, version: str) -> str:
     """Format an exception as a CNI error object in JSON."""
-    from meshnet.cni.plugin.errors import to_cni_error
-    from meshnet.spec.jsontext import encode
-
     cni_error = to_cni_error(error)
     details = {"details": cni_error.detail} if cni_error.detail else {}
     return encode({"cniVersion": version, "code": cni_error.code, "msg": cni_error.message, **details})
@@ -156,8 +145,6 @@ def _reply_and_exit(code: int, reply: str) -> NoReturn:
 def _print_version_or_usage(arguments: list[str]) -> int:
     """Print the version or the usage text, and return the exit code."""
     if arguments in (["--version"], ["-V"]):
-        from meshnet import __version__
-
         os.write(STDOUT_FD, f"meshnet-cni, version {__version__}\n".encode())
         return 0
     is_help = arguments in (["--help"], ["-h"])

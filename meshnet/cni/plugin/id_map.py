@@ -5,13 +5,10 @@ The kernel reports only EINVAL for a rule that uses an unmapped id. Checking fir
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.model.errors import UnsupportedError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.model.spec import Spec
+from meshnet.model.spec import Spec
 
 
 def require_mapped_uids_and_gids(spec: Spec) -> None:

@@ -5,15 +5,13 @@ They are needed because a pod can fill its namespace with any number of rules, a
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # ``signal`` itself imports ``enum``
+import resource
+import signal
 import time
+from collections.abc import Callable
 
 from meshnet.cni.plugin.protocol import TRY_LATER
 from meshnet.model.errors import CniError, DeadlineExceeded
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MAX_MEMORY_BYTES = 256 * 1024 * 1024
 """Applies separately to the plugin process and to each tool that it starts."""
@@ -47,18 +45,18 @@ class Deadline:
         self._alarm_count = 0
 
     def __enter__(self) -> None:
-        self._previous_handler = _signal.signal(_signal.SIGALRM, self._on_alarm)
-        self._outer_timer = _signal.setitimer(_signal.ITIMER_REAL, self._seconds, self._grace_seconds)
+        self._previous_handler = signal.signal(signal.SIGALRM, self._on_alarm)
+        self._outer_timer = signal.setitimer(signal.ITIMER_REAL, self._seconds, self._grace_seconds)
         self._start = time.monotonic()
 
     def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
-        _signal.setitimer(_signal.ITIMER_REAL, 0)
-        _signal.signal(_signal.SIGALRM, self._previous_handler)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, self._previous_handler)
         outer_seconds, outer_grace_seconds = self._outer_timer
         if outer_seconds:
             elapsed = time.monotonic() - self._start
             seconds_left = max(0.001, outer_seconds - elapsed)  # 0 would cancel the timer
-            _signal.setitimer(_signal.ITIMER_REAL, seconds_left, outer_grace_seconds)
+            signal.setitimer(signal.ITIMER_REAL, seconds_left, outer_grace_seconds)
         if isinstance(error, DeadlineExceeded):
             raise timeout_error(error) from None
 
@@ -74,10 +72,10 @@ def extend_deadline() -> float:
 
     Returns the seconds that were left before the extension, or 0 if there is no deadline.
     """
-    seconds, grace_seconds = _signal.getitimer(_signal.ITIMER_REAL)
+    seconds, grace_seconds = signal.getitimer(signal.ITIMER_REAL)
     if seconds:
         # Allow the child grace_seconds to roll back, and the same time again to exit.
-        _signal.setitimer(_signal.ITIMER_REAL, seconds + 2 * grace_seconds, grace_seconds)
+        signal.setitimer(signal.ITIMER_REAL, seconds + 2 * grace_seconds, grace_seconds)
     return float(seconds)
 
 
@@ -86,8 +84,6 @@ def limit_memory(memory_bytes: int = MAX_MEMORY_BYTES) -> None:
 
     A tool that exceeds the memory limit fails, and Python raises MemoryError.
     """
-    import resource
-
     # RLIMIT_DATA is used because RLIMIT_AS would also count mapped libraries and locales. Core dumps are disabled
     # because a pod's rules can crash a tool, and the dumps would fill the disk.
     for kind, limit in (

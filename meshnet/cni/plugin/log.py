@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
 
 from meshnet.cni.plugin.config import LOG_LEVELS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.errors import CniError
+from meshnet.model.errors import CniError
 
 MAX_FILE_BYTES = 2 * 1024 * 1024
 """The file is rotated at this size, roughly 10,000 pods. One old file is kept."""
@@ -83,8 +81,6 @@ class Logger:
 
     def _rotate(self, fd: int) -> None:
         """Rename the full log file to ``FILE.1``, unless a concurrent plugin process already has."""
-        import fcntl  # rarely needed, so not imported at start-up
-
         fcntl.flock(fd, fcntl.LOCK_EX)
         if os.path.samestat(os.stat(self._file, follow_symlinks=False), os.fstat(fd)):
             os.replace(self._file, f"{self._file}.1")

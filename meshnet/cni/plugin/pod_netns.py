@@ -7,6 +7,7 @@ opened once and then used only through its file descriptor. Its inode is checked
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
@@ -15,15 +16,9 @@ from meshnet.kernel.netns import CURRENT_NAMESPACE, Namespace, NamespaceRef, ope
 from meshnet.kernel.process import userns
 from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model.errors import CniError, HostNamespaceError, MeshnetError, NamespaceError
-from meshnet.reconciler.session import LOCK_TIMEOUT_SECONDS, Session
+from meshnet.reconciler.session import LOCK_TIMEOUT_SECONDS, BackendOption, Session
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.reconciler.session import BackendOption
-
-    Action = Callable[[Session], list[str]]
+Action = Callable[[Session], list[str]]
 
 NODE_NETNS_PATH = "/proc/1/ns/net"
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from meshnet.kernel.netfilter import detect, ipsets, nft, nft_table
 from meshnet.kernel.netlink.rtnetlink import RoutingState
+from meshnet.model.cidr import Family
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.host import LOCAL_TABLE, NetworkConfig, Route, RoutingRule, to_simulated_ipset
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES
@@ -25,9 +25,6 @@ from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.nftables.nft_ruleset import to_rule_sets
 from meshnet.rules.ruleset import Rule, RuleSet, Table, merge_by_family
 from meshnet.simulate.chains import validate_rules
-
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 LABEL = "the pod's rules"
 INTERCEPTING_STATEMENT = re.compile(r"\b(redirect|tproxy|dnat)\b", re.IGNORECASE)

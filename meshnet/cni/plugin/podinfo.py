@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.cni.plugin.protocol import BAD_ENVIRONMENT
+from collections.abc import Mapping
+from typing import Any
+
+from meshnet.cni.plugin.protocol import BAD_ENVIRONMENT, Request
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from meshnet.cni.plugin.protocol import Request
-
+from meshnet.spec.jsontext import decode
 
 TEMPLATES_ANNOTATION = "inject.istio.io/templates"
 """Lists the Istio injection templates of a pod. ``gateway`` runs the proxy as a router, which is not intercepted."""
@@ -77,8 +73,6 @@ def manifest_from_annotations(annotations: Mapping[str, Any], identity: PodIdent
 
 def _parse_injection_status(status: str) -> dict[str, Any]:
     """Parse the injector's status annotation. Return {} if it is invalid or has no container lists."""
-    from meshnet.spec.jsontext import decode
-
     try:
         decoded = decode(status)
     except ValueError:

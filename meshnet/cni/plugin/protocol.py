@@ -6,12 +6,10 @@ result or error to stdout. Every request loads this module, so keep its imports 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SUPPORTED_VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
 LATEST_VERSION = SUPPORTED_VERSIONS[-1]

@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import os
 
+from meshnet.cni.kubernetes import read_kubeconfig
+from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.errors import to_cni_error
+from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.pod_netns import run_in_netns
 from meshnet.cni.plugin.selection import load_configured_spec
 from meshnet.kernel import netns
 from meshnet.kernel.netlink.routes import enable_loopback
+from meshnet.model.cidr import Family
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.spec import Dns, Inbound, Spec
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.plugin.log import Logger
-    from meshnet.model.cidr import Family
-    from meshnet.reconciler.session import Session
+from meshnet.reconciler.session import Session
 
 IPV6_SYSCTL_DIR = "/proc/sys/net/ipv6"
 
@@ -31,8 +29,6 @@ def find_readiness_problems(config: Config, logger: Logger) -> list[str]:
     problems = []
     # If the runtime doesn't pass pod annotations, ADD needs the kubeconfig to fetch them from the Kubernetes API.
     if config.kubeconfig and config.annotations is None:
-        from meshnet.cni.kubernetes import read_kubeconfig
-
         try:
             read_kubeconfig(config.kubeconfig)
         except CniError as error:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from meshnet.cni.plugin.protocol import BAD_CONFIG, SUPPORTED_VERSIONS, require_version
 from meshnet.model.errors import CniError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
 
 
 def require_prev_result(raw_config: Mapping[str, Any]) -> dict[str, Any]:

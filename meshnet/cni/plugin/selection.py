@@ -6,21 +6,18 @@ only when necessary, so that pods outside the mesh start without delay.
 
 from __future__ import annotations
 
+from typing import Any
+
+from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
-from meshnet.cni.plugin.podinfo import manifest_from_annotations, parse_pod_identity
-from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_POD_SETTINGS
+from meshnet.cni.plugin.podinfo import PodIdentity, manifest_from_annotations, parse_pod_identity
+from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
 from meshnet.model.errors import CniError, SpecError
+from meshnet.model.spec import Spec
 from meshnet.model.value import replace, value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.plugin.podinfo import PodIdentity
-    from meshnet.cni.plugin.protocol import Request
-    from meshnet.model.spec import Spec
-
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.fields import FIELDS, Section
+from meshnet.spec.load import load_data
 
 API_TIMEOUT_SECONDS = 3.0
 """How long to wait for the API before falling back to the annotations from the runtime."""
@@ -122,8 +119,6 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
 
 def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
     """Return the spec in the ``interception`` setting, and its explicitly set fields, such as "inbound.port"."""
-    from meshnet.spec.load import load_data
-
     try:
         spec = load_data(config.interception or {}, "interception")
     except SpecError as error:
@@ -136,9 +131,6 @@ def _with_defaults(spec: Spec, defaults: Spec, field_paths: frozenset[str], pod:
 
     Raises CniError if the result has conflicting settings.
     """
-    from meshnet.spec.check import find_conflicts
-    from meshnet.spec.fields import FIELDS, Section
-
     for field in FIELDS:
         pod_value = getattr(spec, field.attribute)
         default_value = getattr(defaults, field.attribute)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from meshnet.cni.plugin.pod_rules import read_rules, require_no_other_interception, with_pod_routing
 from meshnet.diagnosis.packet import Packet
@@ -11,6 +10,7 @@ from meshnet.diagnosis.pod import PodSettings, simulated_network
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.kernel import localnet
 from meshnet.kernel.netlink.rtnetlink import RoutingState, read_routing
+from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.marks import FULL_MASK
@@ -25,9 +25,6 @@ from meshnet.simulate.compare import Side
 from meshnet.simulate.interception import Verdict, compare_interception
 from meshnet.spec.check import find_conflicts
 from meshnet.spec.dialects.istio import drop_ineffective_cidrs
-
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 
 def treats_traffic_differently(session: Session, spec: Spec) -> bool:

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from meshnet.cni.plugin import result
 from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
+from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE
+from meshnet.cni.plugin.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE, Request
+from meshnet.cni.plugin.selection import decide
+from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import CniError
+from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+from meshnet.reconciler.session import Session
+from meshnet.spec.dump import to_document
 from meshnet.spec.jsontext import encode
+from meshnet.spec.load import load_data
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.cni.plugin.config import Config
-    from meshnet.cni.plugin.log import Logger
-    from meshnet.cni.plugin.protocol import Request
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.spec import Spec
-    from meshnet.reconciler.session import Session
-
-    Handler = Callable[[Request, Config, Logger], str]
+Handler = Callable[[Request, Config, Logger], str]
 
 MAX_DIFFERENCES = 50
 """Limits the output of CHECK. A hostile pod can create any number of differences."""
@@ -33,9 +32,6 @@ def add(request: Request, config: Config, logger: Logger) -> str:
 
     Raises CniError if the rules cannot be applied, so that the pod does not start with its traffic bypassing the proxy.
     """
-    from meshnet.cni.plugin.selection import decide
-    from meshnet.spec.dump import to_document
-
     previous_result = result.require_prev_result(config.raw)
     reply = encode(result.convert_result(previous_result, config.version))
     decision = decide(config, request)
@@ -137,11 +133,7 @@ def _expected_spec(request: Request, config: Config, record: Attachment | None) 
     ADD would choose now.
     """
     if record is not None and record.spec is not None:
-        from meshnet.spec.load import load_data
-
         return load_data(record.spec, "recorded spec"), ""
-    from meshnet.cni.plugin.selection import decide
-
     decision = decide(config, request)
     return decision.spec, decision.reason
 

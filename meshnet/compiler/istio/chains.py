@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import LOOPBACK
+from meshnet.model.cidr import LOOPBACK, Family
+from meshnet.model.hooks import TableName
 from meshnet.model.ports import PortRange
-from meshnet.rules.extensions.addresses import destination
+from meshnet.model.spec import Spec
+from meshnet.rules.extensions.addresses import Address, destination
 from meshnet.rules.extensions.owner import Owner, group, user
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import TableName
-    from meshnet.model.spec import Spec
-    from meshnet.rules.extensions.addresses import Address
 
 INBOUND_CHAIN, OUTPUT_CHAIN, OUTPUT_DNS_CHAIN = "ISTIO_INBOUND", "ISTIO_OUTPUT", "ISTIO_OUTPUT_DNS"
 REDIRECT_CHAIN, IN_REDIRECT_CHAIN = "ISTIO_REDIRECT", "ISTIO_IN_REDIRECT"

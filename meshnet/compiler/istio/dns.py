@@ -6,9 +6,13 @@ the sidecar and the resolvers.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from meshnet.compiler.common import TO_DNS_PORT
-from meshnet.compiler.draft import MATCH_ALL
+from meshnet.compiler.draft import MATCH_ALL, Draft
 from meshnet.compiler.istio.chains import INBOUND_CHAIN, OUTPUT_CHAIN, OUTPUT_DNS_CHAIN, sidecar_owners, single_port
+from meshnet.model.cidr import Cidr, Family
+from meshnet.model.hooks import TableName
 from meshnet.model.names import ISTIO_ZONE_SIDECAR, ZONE_CAPTURED
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.nat import redirect_to
@@ -16,15 +20,7 @@ from meshnet.rules.extensions.ports import source_ports
 from meshnet.rules.extensions.protocol import TRANSPORTS, UDP
 from meshnet.rules.extensions.track import zone
 from meshnet.rules.extensions.verdicts import Jump
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.cidr import Cidr, Family
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def capture(draft: Draft) -> None:

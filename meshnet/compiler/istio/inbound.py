@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import MATCH_ALL
+from meshnet.compiler.draft import MATCH_ALL, Draft
+from meshnet.compiler.istio import tproxy
 from meshnet.compiler.istio.chains import (
     DROP_CHAIN,
     IN_REDIRECT_CHAIN,
@@ -11,22 +12,17 @@ from meshnet.compiler.istio.chains import (
     inbound_table,
     single_port,
 )
+from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Drop, Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def drop_invalid(draft: Draft) -> None:
     """Drop packets with the conntrack state INVALID, if ``dropInvalid`` is set."""
     if draft.spec.drop_invalid:
-        from meshnet.rules.extensions.conntrack import in_state
-
         matches: list[Match] = [in_state("INVALID")]
         draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP_CHAIN), "dropInvalid")
         draft.add(("mangle", DROP_CHAIN), "in.invalid.drop", MATCH_ALL, Drop(), "dropInvalid")
@@ -66,6 +62,4 @@ def _send_to_listener(draft: Draft, matches: list[Match], spec_field: str) -> No
     if inbound_table(draft.spec) == "nat":
         draft.add(("nat", INBOUND_CHAIN), "in.capture", matches, Jump(IN_REDIRECT_CHAIN), spec_field)
         return
-    from meshnet.compiler.istio import tproxy
-
     tproxy.intercept(draft, matches, spec_field)

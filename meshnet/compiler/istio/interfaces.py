@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from meshnet.compiler.common import interface_rule_labels
+from meshnet.compiler.draft import Draft
 from meshnet.compiler.istio.chains import REDIRECT_CHAIN
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import TableName
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def exclude(draft: Draft) -> None:

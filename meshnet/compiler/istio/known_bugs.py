@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.spec import Spec
+from meshnet.model.spec import Spec
 
 
 def known_bug_warnings(spec: Spec) -> tuple[str, ...]:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.istio import inbound, outbound
+from collections.abc import Callable, Iterator
+
+from meshnet.compiler.draft import Draft
+from meshnet.compiler.istio import inbound, outbound, tproxy
 from meshnet.compiler.istio.chains import redirects_dns
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.spec import Spec
+from meshnet.model.spec import Spec
 
 
 def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
@@ -23,8 +20,6 @@ def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
         yield from (interfaces.intercept_guests, interfaces.exclude)
     yield from (inbound.drop_invalid, inbound.add_redirect_chains)
     if uses_tproxy:
-        from meshnet.compiler.istio import tproxy
-
         yield from (tproxy.exclude_local_traffic, tproxy.add_chains)
     yield from (
         inbound.intercept,

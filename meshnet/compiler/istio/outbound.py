@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import MATCH_ALL
+from meshnet.compiler.draft import MATCH_ALL, Draft
 from meshnet.compiler.istio.chains import (
     IN_REDIRECT_CHAIN,
     OUTPUT_CHAIN,
@@ -13,20 +13,16 @@ from meshnet.compiler.istio.chains import (
     single_port,
     to_loopback,
 )
+from meshnet.model.hooks import TableName
+from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS
 from meshnet.rules.extensions.verdicts import Jump, Return
+from meshnet.rules.match import Match
 from meshnet.rules.program import LoopbackAddress
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.hooks import TableName
-    from meshnet.model.ports import PortRange
-    from meshnet.rules.match import Match
 
 CHAIN: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
 

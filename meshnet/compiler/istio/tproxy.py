@@ -6,7 +6,7 @@ connects to its own pod.
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import MATCH_ALL
+from meshnet.compiler.draft import MATCH_ALL, Draft
 from meshnet.compiler.istio.chains import DIVERT, INBOUND_CHAIN, TPROXY, sidecar_owners, to_loopback
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
@@ -18,11 +18,7 @@ from meshnet.rules.extensions.mark import has_mark, set_mark
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def exclude_local_traffic(draft: Draft) -> None:

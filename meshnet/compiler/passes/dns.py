@@ -14,26 +14,19 @@ from meshnet.compiler.common import (
     excludes_all_processes,
     sidecar_identities,
 )
-from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
-from meshnet.model.cidr import LOOPBACK
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, Draft
+from meshnet.model.cidr import LOOPBACK, Family
+from meshnet.model.hooks import TableName
 from meshnet.model.names import ZONE_CAPTURED
-from meshnet.model.ports import PortRange
-from meshnet.rules.extensions.addresses import destination
+from meshnet.model.ports import PortRange, Transport
+from meshnet.rules.extensions.addresses import Address, destination
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports, source_ports
 from meshnet.rules.extensions.protocol import TRANSPORTS
 from meshnet.rules.extensions.track import zone
 from meshnet.rules.extensions.verdicts import Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import TableName
-    from meshnet.model.ports import Transport
-    from meshnet.rules.extensions.addresses import Address
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def assign_reply_zone(draft: Draft) -> None:

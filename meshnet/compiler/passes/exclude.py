@@ -10,23 +10,19 @@ They are repeated in every chain that handles outbound traffic:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from meshnet.compiler.common import captures_dns
-from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, OWN_POD_CHAIN, Draft
+from meshnet.model.hooks import TableName
+from meshnet.model.ports import Transport
+from meshnet.model.spec import UserExclusion
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.owner import Owner, group
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.rules.extensions.verdicts import Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.hooks import TableName
-    from meshnet.model.ports import Transport
-    from meshnet.model.spec import UserExclusion
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def add_outbound_exclusions(draft: Draft) -> None:

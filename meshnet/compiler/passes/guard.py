@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meshnet.compiler.common import interface_rule_labels, needs_localnet
-from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
-from meshnet.model.cidr import LOOPBACK
+from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
+from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.hooks import PREROUTING_TABLES
 from meshnet.model.routing import Route
 from meshnet.rules.extensions.addresses import destination, source
@@ -13,12 +13,7 @@ from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.verdicts import Drop, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def enable_localnet_safely(draft: Draft) -> None:

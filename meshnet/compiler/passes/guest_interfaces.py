@@ -7,20 +7,15 @@ guests' CIDRs, and only traffic to addresses outside those CIDRs is outbound.
 from __future__ import annotations
 
 from meshnet.compiler.common import TO_DNS_PORT, captures_dns, interface_rule_labels
-from meshnet.compiler.draft import GUEST_CHAIN, PREROUTING_CHAIN
+from meshnet.compiler.draft import GUEST_CHAIN, PREROUTING_CHAIN, Draft
 from meshnet.compiler.passes.dns import resolver_matches
-from meshnet.model.hooks import PREROUTING_TABLES
+from meshnet.model.cidr import Family
+from meshnet.model.hooks import PREROUTING_TABLES, TableName
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import UDP
 from meshnet.rules.extensions.verdicts import Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 GUEST_CHAIN_TABLES: tuple[TableName, ...] = ("raw", "nat")
 

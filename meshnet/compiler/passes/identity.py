@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from meshnet.compiler.common import captures_dns, sidecar_identities
-from meshnet.compiler.draft import OUTPUT_CHAIN, REJECT_CHAIN
+from meshnet.compiler.draft import OUTPUT_CHAIN, REJECT_CHAIN, Draft
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.owner import group, not_owned_by
 from meshnet.rules.extensions.verdicts import Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def exclude_sidecar(draft: Draft) -> None:

@@ -7,7 +7,16 @@ which the sidecar opens to the address of its own pod.
 from __future__ import annotations
 
 from meshnet.compiler.common import not_to_loopback, sidecar_identities
-from meshnet.compiler.draft import DIVERT_CHAIN, INBOUND_CHAIN, MATCH_ALL, OUTPUT_CHAIN, OWN_POD_CHAIN, PREROUTING_CHAIN
+from meshnet.compiler.draft import (
+    DIVERT_CHAIN,
+    INBOUND_CHAIN,
+    MATCH_ALL,
+    OUTPUT_CHAIN,
+    OWN_POD_CHAIN,
+    PREROUTING_CHAIN,
+    Draft,
+)
+from meshnet.model.hooks import TableName
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.conntrack import in_direction, in_state
@@ -20,12 +29,7 @@ from meshnet.rules.extensions.sockets import HasSocket
 from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import tproxy_to
 from meshnet.rules.extensions.verdicts import Accept, Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def intercept_with_redirect(draft: Draft) -> None:

@@ -5,6 +5,9 @@ Exclusions come before interception and DNS capture. See docs/reference/traffic.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from meshnet.compiler.draft import Draft
 from meshnet.compiler.passes import (
     dns,
     exclude,
@@ -17,12 +20,6 @@ from meshnet.compiler.passes import (
     passthrough,
     routes,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.compiler.draft import Draft
 
 PASSES: tuple[Callable[[Draft], None], ...] = (
     guard.enable_localnet_safely,

@@ -8,17 +8,13 @@ of sending them to the real client.
 from __future__ import annotations
 
 from meshnet.compiler.common import preserves_source
-from meshnet.compiler.draft import OUTPUT_CHAIN
+from meshnet.compiler.draft import OUTPUT_CHAIN, Draft
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark, has_connection_mark
 from meshnet.rules.extensions.conntrack import in_direction
 from meshnet.rules.extensions.mark import has_mark
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.verdicts import Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def add_mark_rules(draft: Draft) -> None:

@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.compiler.common import excludes_all_processes, intercepted_loopback_cidrs, sidecar_identities
-from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN
+from meshnet.compiler.draft import GUEST_CHAIN, OUTPUT_CHAIN, Draft
 from meshnet.model.cidr import LOCALHOST
+from meshnet.model.hooks import TableName
 from meshnet.model.names import ZONE_SIDECAR
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
-from meshnet.rules.extensions.nat import redirect_to
+from meshnet.rules.extensions.nat import Translate, redirect_to
 from meshnet.rules.extensions.ports import destination_ports, source_ports
-from meshnet.rules.extensions.protocol import TRANSPORTS, UDP
+from meshnet.rules.extensions.protocol import TRANSPORTS, UDP, Protocol
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.verdicts import Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.extensions.nat import Translate
-    from meshnet.rules.extensions.protocol import Protocol
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 
 def assign_sidecar_zone(draft: Draft) -> None:

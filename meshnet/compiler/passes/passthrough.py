@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import OUTPUT_CHAIN
+from meshnet.compiler.draft import OUTPUT_CHAIN, Draft
+from meshnet.model.hooks import TableName
 from meshnet.rules.extensions.addresses import source
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.rules.extensions.verdicts import Return
+from meshnet.rules.match import Match
 from meshnet.rules.program import LoopbackAddress
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.model.hooks import TableName
-    from meshnet.rules.match import Match
 
 
 def bypass(draft: Draft) -> None:

@@ -8,17 +8,13 @@ A packet mark would be unreliable, because processes can set packet marks themse
 from __future__ import annotations
 
 from meshnet.compiler.common import excludes_all_processes
-from meshnet.compiler.draft import MATCH_ALL, OUTPUT_CHAIN, REJECT_CHAIN
+from meshnet.compiler.draft import MATCH_ALL, OUTPUT_CHAIN, REJECT_CHAIN, Draft
 from meshnet.rules.extensions.connmark import SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.reject import PROHIBITED, RESET, Reject
 from meshnet.rules.extensions.verdicts import Jump
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
-    from meshnet.rules.match import Match
+from meshnet.rules.match import Match
 
 SPEC_FIELD = "outbound.otherwise"
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from meshnet.compiler.common import preserves_source
+from meshnet.compiler.draft import Draft
 from meshnet.model.cidr import Cidr
 from meshnet.model.routing import PolicyRule, Route
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.compiler.draft import Draft
 
 
 def add_policy_routing(draft: Draft) -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.diagnosis.finding import Finding
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.observed import ObservedPod
 
 NEARLY_FULL_RATIO = 0.9
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.observed import is_intercepted
+from meshnet.diagnosis.observed import ObservedPod, is_intercepted
+from meshnet.model.cidr import Family
+from meshnet.model.sockets import Process
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.verdicts import Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.model.cidr import Family
-    from meshnet.model.sockets import Process
 
 
 def check_identities(pod: ObservedPod) -> Iterator[Finding]:

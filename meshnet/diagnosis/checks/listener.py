@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from shlex import quote
 
-from meshnet.diagnosis.finding import Finding
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.finding import RuleLocation
-    from meshnet.diagnosis.observed import Interception, ObservedPod
-    from meshnet.model.cidr import Family
-    from meshnet.model.sockets import ListeningSocket
+from meshnet.diagnosis.finding import Finding, RuleLocation
+from meshnet.diagnosis.observed import Interception, ObservedPod
+from meshnet.model.cidr import Family
+from meshnet.model.sockets import ListeningSocket
 
 
 def check_listeners(pod: ObservedPod) -> Iterator[Finding]:

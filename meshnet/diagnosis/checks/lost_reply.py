@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from meshnet.diagnosis.checks.redirect_loop import (
     find_redirecting_rule,
     last_intercepted_sidecar_packet,
     suggest_exemption,
 )
+from meshnet.diagnosis.context import CheckContext
 from meshnet.diagnosis.finding import Finding
 from meshnet.diagnosis.grouped import FailureGroup, group_failures
+from meshnet.diagnosis.samples import SimulatedConnection
+from meshnet.rules.conversation import ConversationTrace
 from meshnet.rules.extensions.connmark import restores_mark, saves_mark
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.diagnosis.context import CheckContext
-    from meshnet.diagnosis.samples import SimulatedConnection
-    from meshnet.rules.conversation import ConversationTrace
 
 
 def check_lost_replies(context: CheckContext, connections: Iterable[SimulatedConnection]) -> Iterator[Finding]:

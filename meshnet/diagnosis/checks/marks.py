@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.diagnosis.finding import Finding
 from meshnet.diagnosis.mesh import detect_mesh
+from meshnet.diagnosis.observed import ObservedPod
+from meshnet.model.cidr import Family
 from meshnet.model.value import replace
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark
 from meshnet.rules.extensions.mark import HasMark, SetMark
 from meshnet.rules.extensions.tproxy import Tproxy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.model.cidr import Family
 
 FOREIGN_MARKS = {
     "ts-": ("Tailscale", 0xFF0000),

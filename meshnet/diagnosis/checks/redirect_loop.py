@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.finding import Finding
+from collections.abc import Iterable, Iterator
+
+from meshnet.diagnosis.context import CheckContext
+from meshnet.diagnosis.finding import Finding, RuleLocation
 from meshnet.diagnosis.grouped import FailureGroup, group_failures
-from meshnet.rules.conversation import Step
+from meshnet.diagnosis.samples import SidecarPacket, SimulatedConnection
+from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour, Step
 from meshnet.rules.extensions.protocol import Protocol
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.diagnosis.context import CheckContext
-    from meshnet.diagnosis.finding import RuleLocation
-    from meshnet.diagnosis.samples import SidecarPacket, SimulatedConnection
-    from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
-    from meshnet.rules.ruleset import RuleSet
-    from meshnet.rules.trace import Hop, Trace
+from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.trace import Hop, Trace
 
 REDIRECT_TARGETS = ("REDIRECT", "TPROXY", "DNAT")
 PROXY_DISPOSITIONS = ("inbound-proxy", "outbound-proxy", "dns-proxy")

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from shlex import quote
 
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.mesh import detect_mesh
-from meshnet.diagnosis.observed import is_intercepted
+from meshnet.diagnosis.mesh import Mesh, detect_mesh
+from meshnet.diagnosis.observed import ObservedPod, is_intercepted
+from meshnet.model.cidr import Family
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.diagnosis.mesh import Mesh
-    from meshnet.diagnosis.observed import ObservedPod
-    from meshnet.model.cidr import Family
 
 IPTABLES_COMMAND = {4: "iptables", 6: "ip6tables"}
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+
 from meshnet.diagnosis.finding import Finding
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from meshnet.model.cidr import Family
+from meshnet.model.cidr import Family
 
 
 def check_backends(rule_counts: Mapping[Family, Mapping[str, int | None]]) -> Iterator[Finding]:

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.finding import Finding
+from meshnet.diagnosis.context import CheckContext
+from meshnet.diagnosis.finding import Finding, RuleLocation
 from meshnet.simulate.hosts import with_matching_addresses
-from meshnet.simulate.reach import find_unreachable_rules
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.diagnosis.context import CheckContext
-    from meshnet.diagnosis.finding import RuleLocation
-    from meshnet.simulate.reach import UnreachableRule
+from meshnet.simulate.reach import UnreachableRule, find_unreachable_rules
 
 
 def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[str]]:

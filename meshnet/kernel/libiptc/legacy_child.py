@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Iterator
+from typing import Any
 
 from meshnet.kernel.libiptc import legacy_entry
 from meshnet.kernel.libiptc.legacy_entry import RuleHeader
 from meshnet.kernel.libiptc.legacy_options import option_entries, patch_option_lookup
+from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
 from meshnet.model.text import split_tokens
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
-    from meshnet.model.cidr import Family
 
 MAX_CHAIN_NAME_BYTES = 28
 STANDARD_TARGETS = ("ACCEPT", "DROP", "QUEUE", "RETURN")

@@ -10,13 +10,9 @@ from __future__ import annotations
 import socket
 import struct
 
-from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
 from meshnet.model.errors import InvalidValue, ToolError
 from meshnet.model.ports import parse_decimal
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 IP_FIELDS = {4: struct.Struct("=4s4s4s4s16s16s16s16sHBB"), 6: struct.Struct("=16s16s16s16s16s16s16s16sHBBB3x")}
 OFFSETS_AND_COUNTERS = {4: struct.Struct("=IHHIQQ"), 6: struct.Struct("=IHHI4xQQ")}

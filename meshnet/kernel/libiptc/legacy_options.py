@@ -7,11 +7,8 @@ python-iptables 1.2.0 assumes the old size, so it only finds the first option of
 from __future__ import annotations
 
 import ctypes
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
+from collections.abc import Iterator
+from typing import Any
 
 MAX_RADIX = 36
 """The ``base`` field is the radix for parsing numbers: 0 to auto-detect, or at most 36."""

@@ -7,22 +7,16 @@ REDIRECT for both IPv4 and IPv6. libxtables may also call ``exit`` on errors.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from typing import NoReturn
 
 from meshnet.kernel import libc, netns
 from meshnet.kernel.netfilter.xtables import LOCK_TIMEOUT_SECONDS, Xtables
 from meshnet.kernel.process.locks import acquire_lock
-from meshnet.kernel.process.run import DEFAULT_TIMEOUT, pip_install_hint, start_fork
-from meshnet.kernel.process.tasks import deferred_task, process_task
+from meshnet.kernel.process.run import DEFAULT_TIMEOUT, CommandResult, pip_install_hint, start_fork
+from meshnet.kernel.process.tasks import Task, deferred_task, process_task
+from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import NoReturn
-
-    from meshnet.kernel.process.run import CommandResult
-    from meshnet.kernel.process.tasks import Task
-    from meshnet.model.cidr import Family
 
 LOCK_PATH = "/run/xtables.lock"
 """The lock file that the iptables tools use unless XTABLES_LOCKFILE is set."""

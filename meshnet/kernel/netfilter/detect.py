@@ -8,27 +8,21 @@ variant that is already in use. "Managed" rules were created by meshnet, and all
 
 from __future__ import annotations
 
-import posix
+import os
+from collections.abc import Callable, Sequence
+from typing import Literal
 
 from meshnet.kernel.netfilter import nft_table
-from meshnet.kernel.netfilter.xtables import Xtables, legacy_module_problem, nft_module_problem, tool_name
+from meshnet.kernel.netfilter.xtables import Variant, Xtables, legacy_module_problem, nft_module_problem, tool_name
 from meshnet.kernel.process.run import find_program, install_hint, run
-from meshnet.kernel.process.tasks import try_all
+from meshnet.kernel.process.tasks import Task, try_all
 from meshnet.model import names
+from meshnet.model.cidr import Family
 from meshnet.model.errors import MeshnetError, ToolError, UnsupportedError
 from meshnet.model.text import printable, split_tokens
 from meshnet.model.value import replace, value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from typing import Literal
-
-    from meshnet.kernel.netfilter.xtables import Variant
-    from meshnet.kernel.process.tasks import Task
-    from meshnet.model.cidr import Family
-
-    Backend = Literal["iptables-nft", "iptables-legacy", "libiptc", "nftables"]
+Backend = Literal["iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
 COUNTERS_RULE_SEPARATOR = "] -A "
@@ -359,7 +353,7 @@ def _default_variant(families: Sequence[Family]) -> tuple[Variant | Literal[""],
 def _resolve_symlinks(path: str) -> str:
     for _ in range(MAX_SYMLINKS):
         try:
-            target = posix.readlink(path)
+            target = os.readlink(path)
         except OSError:  # not a symlink
             break
         path = target if target.startswith("/") else f"{path.rpartition('/')[0]}/{target}"

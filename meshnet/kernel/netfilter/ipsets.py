@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import _struct as struct
 import errno
-import posix
+import os
+import struct
 import time
 
 from meshnet.kernel.netlink.client import (
@@ -23,15 +23,11 @@ from meshnet.kernel.netlink.client import (
     parse_attributes,
     text_attribute,
 )
-from meshnet.kernel.process.run import find_program, start
-from meshnet.kernel.process.tasks import process_task
+from meshnet.kernel.process.run import CommandResult, find_program, start
+from meshnet.kernel.process.tasks import Task, process_task
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import SetText
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.process.run import CommandResult
-    from meshnet.kernel.process.tasks import Task
+from meshnet.model.ranges import merge_ranges
 
 MODULE_PATH = "/sys/module/ip_set"
 """Exists if ip_set is built in or loaded."""
@@ -63,7 +59,7 @@ def read_sets(prefix: str) -> tuple[SetText, ...]:
     ``ipset restore``.
     """
     # A netlink request would load ip_set. If sysfs shows that it is not loaded, there are no sets anyway.
-    if posix.access("/sys/module", posix.F_OK) and not posix.access(MODULE_PATH, posix.F_OK):
+    if os.access("/sys/module", os.F_OK) and not os.access(MODULE_PATH, os.F_OK):
         return ()
     try:
         with Netlink(NETFILTER, "ipsets") as netlink:
@@ -122,8 +118,6 @@ def _read_set(netlink: Netlink, name: str) -> SetText:
             family = {INET: 4, INET6: 6}.get(attrs[FAMILY][0], 0)
         members += [_parse_member(member) for member in parse_attribute_list(attrs.get(MEMBERS, b""))]
     if set_type == "bitmap:port":
-        from meshnet.model.ranges import merge_ranges
-
         return SetText(name, set_type, family=0, members=merge_ranges(members))
     return SetText(name, set_type, family, tuple(sorted(members)))
 

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.process.run import start
-from meshnet.kernel.process.tasks import deferred_task, process_task
+from meshnet.kernel.process.run import CommandResult, start
+from meshnet.kernel.process.tasks import Task, deferred_task, process_task
 from meshnet.model.errors import MissingToolError, ToolError, UnsupportedError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.process.run import CommandResult
-    from meshnet.kernel.process.tasks import Task
 
 REQUIRED_FEATURES: dict[tuple[int, int, int], str] = {
     (0, 9, 1): "tproxy",

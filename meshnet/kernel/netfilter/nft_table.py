@@ -7,6 +7,7 @@ Netlink has the NLM_F_NONREC flag, which makes the deletion fail unless the tabl
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 
 from meshnet.kernel.netlink.client import (
     ACK,
@@ -24,14 +25,9 @@ from meshnet.kernel.netlink.client import (
     parse_attributes,
     text_attribute,
 )
+from meshnet.model.cidr import Family
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.text import printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.model.cidr import Family
 
 BATCH_BEGIN, BATCH_END = 0x10, 0x11
 SUBSYSTEM = 10

@@ -4,7 +4,6 @@ import errno
 import math
 import socket
 import struct
-from _socket import socket as Socket  # noqa: N812 (a class with a lower-case name)
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -39,7 +38,7 @@ class TracedPacket:
 class PacketStream:
     """The packets on one of a Tracer's sockets. ``has_backlog`` is true if ``read`` left events in the socket."""
 
-    def __init__(self, sock: Socket, parse: Callable[[int, bytes], Event | None]) -> None:
+    def __init__(self, sock: socket.socket, parse: Callable[[int, bytes], Event | None]) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, tracing.SO_RCVBUFFORCE, BUFFER_BYTES)
         self.has_backlog = False

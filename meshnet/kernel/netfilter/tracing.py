@@ -11,8 +11,9 @@ import errno
 import os
 import struct
 import time
-from _socket import AF_NETLINK, SOCK_CLOEXEC, SOCK_RAW, SOL_SOCKET
-from _socket import socket as Socket  # noqa: N812 (a class with a lower-case name)
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from socket import AF_NETLINK, SOCK_CLOEXEC, SOCK_RAW, SOL_SOCKET, socket
 
 from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.kernel.netlink.client import (
@@ -31,18 +32,11 @@ from meshnet.kernel.netlink.client import (
     parse_messages,
 )
 from meshnet.kernel.process.run import find_program, run
-from meshnet.model.cidr import format_address
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import ToolError
-from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from meshnet.model.cidr import Family
-
-    RuleNumbers = dict[tuple[str, str, int], int]
-    """Maps (table, chain, rule handle) to the rule's position in its chain. An inet table is written "inet NAME"."""
+RuleNumbers = dict[tuple[str, str, int], int]
+"""Maps (table, chain, rule handle) to the rule's position in its chain. An inet table is written "inet NAME"."""
 
 TABLE_NAME = "meshnet_trace"
 NETLINK_LOGGER = "nfnetlink_log"
@@ -101,7 +95,7 @@ COPY_BYTES = 64
 """How much of each packet the log copies: enough for the addresses and ports."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Event:
     """A rule or chain policy that a traced packet matched.
 
@@ -139,8 +133,8 @@ class Tracer:
         self._original_nf_logger = ""
         self._rule_numbers: RuleNumbers = {}  # covers all tables, not only inet; filled in by __enter__
         self._legacy_rule_counts: dict[tuple[str, str], int] = {}
-        self._trace_socket: Socket | None = None
-        self._log_socket: Socket | None = None
+        self._trace_socket: socket | None = None
+        self._log_socket: socket | None = None
 
     def __enter__(self) -> Tracer:
         try:
@@ -158,7 +152,7 @@ class Tracer:
     def __exit__(self, *_: object) -> None:
         self._clean_up()
 
-    def sources(self) -> list[tuple[Socket, Callable[[int, bytes], Event | None]]]:
+    def sources(self) -> list[tuple[socket, Callable[[int, bytes], Event | None]]]:
         """Return the nftables socket and the iptables-legacy socket, each with the parser for its messages."""
         assert self._trace_socket is not None and self._log_socket is not None
         return [(self._trace_socket, self._parse_trace_event), (self._log_socket, self._parse_log_event)]
@@ -185,9 +179,9 @@ class Tracer:
                     if event is not None:
                         yield event
 
-    def _open_trace_socket(self) -> Socket:
+    def _open_trace_socket(self) -> socket:
         """Open a socket that is subscribed to nftables trace events."""
-        sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
+        sock = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
         sock.bind((0, 0))
         sock.setsockopt(SOL_NETLINK, ADD_MEMBERSHIP, TRACE_GROUP)
         sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)  # a full buffer would drop events
@@ -245,9 +239,9 @@ class Tracer:
                 return saved
         return current
 
-    def _open_log_socket(self) -> Socket:
+    def _open_log_socket(self) -> socket:
         """Bind a socket to nfnetlink_log group 0, and direct the legacy tables' trace output to it."""
-        sock = Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
+        sock = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETFILTER)
         sock.settimeout(2.0)
         sock.setsockopt(SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
         header = nfgenmsg(family=0, resource=0)  # the resource is the log group

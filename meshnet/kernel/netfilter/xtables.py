@@ -5,27 +5,21 @@ The nft and legacy variants print the same text for the same rules, apart from t
 
 from __future__ import annotations
 
-import _struct as struct
-import posix
+import os
+import struct
+from collections.abc import Mapping
+from typing import Literal
 
 from meshnet.kernel import libc, netns
 from meshnet.kernel.netfilter import nft_table
 from meshnet.kernel.netlink.client import NETFILTER, PROTOCOL_FAMILY, Netlink, attribute, nfgenmsg, text_attribute
-from meshnet.kernel.process.run import run, start
-from meshnet.kernel.process.tasks import deferred_task, process_task, run_task
+from meshnet.kernel.process.run import ChildProcess, CommandResult, run, start
+from meshnet.kernel.process.tasks import Task, deferred_task, process_task, run_task
+from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, ToolError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Literal
-
-    from meshnet.kernel.process.run import ChildProcess, CommandResult
-    from meshnet.kernel.process.tasks import Task
-    from meshnet.model.cidr import Family
-
-    Variant = Literal["nft", "legacy"]
+Variant = Literal["nft", "legacy"]
 
 LOCK_TIMEOUT_SECONDS = 5
 """How long to wait for the xtables lock. By default the legacy tools wait forever, until the kubelet kills meshnet."""
@@ -84,7 +78,7 @@ def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -
 
 def legacy_module_problem() -> str:
     """Try to load the ip_tables module for iptables-legacy. Return an error message, or "" on success."""
-    if posix.access(f"/proc/thread-self/net/{TABLE_LIST_FILES[4]}", posix.F_OK):
+    if os.access(f"/proc/thread-self/net/{TABLE_LIST_FILES[4]}", os.F_OK):
         return ""
     try:
         loaded = run(["modprobe", "-q", "ip_tables"], timeout=10.0).ok
@@ -155,7 +149,7 @@ class Xtables:
             env = {"XTABLES_LOCKFILE": f"/proc/self/fd/{lock}"}
             return start(argv, text=text, timeout=timeout, env=env, keep_fds=(lock,))
         finally:
-            posix.close(lock)
+            os.close(lock)
 
     def delete_empty_table(self, family: Family, table: str) -> bool:
         """Delete a table that has only empty built-in chains with policy ACCEPT, and return whether it was deleted.

@@ -6,17 +6,13 @@ It uses the C modules ``_socket`` and ``_struct`` directly. Importing ``socket``
 
 from __future__ import annotations
 
-import _struct as struct
 import errno
-import posix
-from _socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW
-from _socket import socket as Socket  # noqa: N812 (a class with a lower-case name)
+import os
+import struct
+from collections.abc import Container
+from socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket
 
 from meshnet.model.errors import MeshnetError, PermissionMissing, ToolError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container
 
 ROUTE, NETFILTER = 0, 12
 """NETLINK_ROUTE and NETLINK_NETFILTER from linux/netlink.h."""
@@ -65,10 +61,10 @@ class Netlink:
 
     __slots__ = ("_sequence", "_socket", "_subject")
 
-    def __init__(self, protocol: int, subject: str, sock: Socket | None = None) -> None:
+    def __init__(self, protocol: int, subject: str, sock: socket | None = None) -> None:
         self._subject = subject
         self._sequence = 0
-        self._socket = sock or Socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, protocol)
+        self._socket = sock or socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, protocol)
         self._socket.settimeout(TIMEOUT_SECONDS)
         if protocol == ROUTE:
             # Strict checking (Linux 4.20+) makes the kernel filter dumps by the protocol or interface in the request.
@@ -135,7 +131,7 @@ class Netlink:
                     consistent = False
                 if message_type in (DONE, ERROR):
                     if code := parse_errno(body):
-                        raise OSError(code, posix.strerror(code))
+                        raise OSError(code, os.strerror(code))
                     return payloads, datagram_count, consistent
                 if not has_data:
                     has_data = True
@@ -186,7 +182,7 @@ def kernel_error(code: int, action: str) -> MeshnetError:
     """Convert an errno to a meshnet error. ``action`` describes what failed, such as "listing ipsets"."""
     if code == errno.EPERM:
         return PermissionMissing(f"{action} needs CAP_NET_ADMIN", hint="run meshnet as root")
-    return ToolError(f"{action} failed: {posix.strerror(code)}")
+    return ToolError(f"{action} failed: {os.strerror(code)}")
 
 
 def attribute(attribute_type: int, body: bytes) -> bytes:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import errno
-import posix
+import os
 import struct
+from collections.abc import Iterable
 
 from meshnet.kernel.netlink.client import (
     ACK,
@@ -21,14 +22,8 @@ from meshnet.kernel.netlink.client import (
     nfgenmsg,
     parse_attributes,
 )
-from meshnet.model.cidr import ADDRESS_BITS
+from meshnet.model.cidr import ADDRESS_BITS, Family
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
 
 SUBSYSTEM = 1
 GET, DELETE = SUBSYSTEM << 8 | 1, SUBSYSTEM << 8 | 2
@@ -135,7 +130,7 @@ def original_destination(
     if code == errno.ENOENT:
         return None
     if code:
-        raise OSError(code, posix.strerror(code))
+        raise OSError(code, os.strerror(code))
     original_tuple = _parse_nested(parse_attributes(body, NFGENMSG_SIZE), TUPLE_ORIG)
     address = _parse_nested(original_tuple, TUPLE_IP).get(IP_DESTINATION[family])
     port = _parse_nested(original_tuple, TUPLE_PROTO).get(PROTO_DESTINATION)

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import socket
 import struct
-from typing import TYPE_CHECKING
 
 from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, kernel_error
 from meshnet.kernel.netlink.routes import CREATE, NEW_ROUTE, NEW_RULE, apply_changes
-from meshnet.model.cidr import ADDRESS_BITS
+from meshnet.model.cidr import ADDRESS_BITS, Family
 from meshnet.model.names import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshnet.model.routing import PolicyRule, Route, RoutingChange
-
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 PROTOCOL = ROUTE_PROTOCOL + 1  # with the spec's own number, diff and cni repair would report these entries as drift
 PRIORITY = RULE_PRIORITY + 1  # marked packets must still take the spec's route

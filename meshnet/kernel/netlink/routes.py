@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import _struct as struct
 import errno
-import posix
+import os
+import struct
+from collections.abc import Iterable
 
 from meshnet.kernel.netlink.client import ECHO, PROTOCOL_FAMILY, ROUTE, Netlink, attribute
 from meshnet.kernel.netlink.rtnetlink import (
@@ -25,18 +26,11 @@ from meshnet.kernel.netlink.rtnetlink import (
     parse_route,
     parse_rule,
 )
-from meshnet.model.cidr import ADDRESS_BITS
+from meshnet.model.cidr import ADDRESS_BITS, Family
 from meshnet.model.errors import ToolError
-from meshnet.model.routing import PolicyRule, Route, RoutingChange
+from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.routing import LocalAddress
-
-    Entry = PolicyRule | Route | LocalAddress
+Entry = PolicyRule | Route | LocalAddress
 
 REPLACE, EXCLUSIVE, CREATE, APPEND = 0x100, 0x200, 0x400, 0x800
 """NLM_F_* flags from linux/netlink.h."""
@@ -88,7 +82,7 @@ def enable_loopback() -> None:
         ifinfomsg = struct.pack("=4xiII", LOOPBACK_INDEX, IFF_UP, IFF_UP)  # index, flags, mask of flags to change
         code, _ = netlink.request(SET_LINK, flags=0, body=ifinfomsg)
     if code:
-        raise ToolError("cannot bring up the loopback interface", hint=HINTS.get(code, ""), detail=posix.strerror(code))
+        raise ToolError("cannot bring up the loopback interface", hint=HINTS.get(code, ""), detail=os.strerror(code))
 
 
 def _create_flags(change: RoutingChange) -> int:
@@ -138,7 +132,7 @@ def _delete(netlink: Netlink, deletions: list[RoutingChange]) -> None:
 
 
 def _change_error(change: RoutingChange, code: int) -> ToolError:
-    return ToolError(f"routing change failed: {change}", hint=HINTS.get(code, ""), detail=posix.strerror(code))
+    return ToolError(f"routing change failed: {change}", hint=HINTS.get(code, ""), detail=os.strerror(code))
 
 
 def _parse_deleted(family: Family, entry_type: int, body: bytes) -> PolicyRule | Route | None:

@@ -5,10 +5,10 @@ This is much faster than running ``ip -json`` and parsing its output.
 
 from __future__ import annotations
 
-import _struct as struct
 import errno
+import struct
 import sys
-from _socket import if_indextoname
+from socket import if_indextoname
 
 from meshnet.kernel.netlink.client import (
     PROTOCOL_FAMILY,
@@ -19,15 +19,11 @@ from meshnet.kernel.netlink.client import (
     parse_attributes,
     strip_attributes,
 )
-from meshnet.model.cidr import ADDRESS_BITS, Cidr, enclosing_cidr, format_address
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, enclosing_cidr, format_address
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.routing import LOCAL, PolicyRule, Route
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
 
 GET_ADDRESS, GET_ROUTE, GET_RULE = 22, 26, 34
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH = 1, 4, 5, 6, 7, 9

@@ -9,19 +9,15 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Iterable, Iterator
 
 from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attributes
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import Family
+from meshnet.model.ports import Transport
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.text import printable
 from meshnet.model.value import replace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import Transport
 
 SOCK_DIAG, BY_FAMILY = 4, 20
 """NETLINK_SOCK_DIAG and SOCK_DIAG_BY_FAMILY (linux/sock_diag.h)."""

@@ -8,7 +8,7 @@ regular files.
 from __future__ import annotations
 
 import errno
-import posix
+import os
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_PATH_COMPONENTS = 256
@@ -26,18 +26,18 @@ def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     """
     fd = _resolve_in_root(root, path)
     try:
-        status = posix.fstat(fd)
+        status = os.fstat(fd)
         if status.st_mode & FILE_TYPE_MASK != REGULAR:
             raise OSError(errno.EINVAL, "not a regular file", path)
         if not status.st_size:  # it may be a /proc file: those report size 0, and reading them can block
             return b""
-        reader = posix.open(f"/proc/self/fd/{fd}", posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC)
+        reader = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     finally:
-        posix.close(fd)
+        os.close(fd)
     try:
         return _read_up_to(reader, max_bytes)
     finally:
-        posix.close(reader)
+        os.close(reader)
 
 
 def _resolve_in_root(root: str, path: str) -> int:
@@ -46,8 +46,8 @@ def _resolve_in_root(root: str, path: str) -> int:
     Opened directories are kept on a stack, and ``..`` pops the stack. The path therefore cannot escape the root, even
     if the container moves directories meanwhile.
     """
-    flags = posix.O_PATH | posix.O_CLOEXEC
-    fd_stack = [posix.open(root, flags | posix.O_DIRECTORY)]
+    flags = os.O_PATH | os.O_CLOEXEC
+    fd_stack = [os.open(root, flags | os.O_DIRECTORY)]
     components = _reversed_components(path)
     try:
         for _ in range(MAX_PATH_COMPONENTS):
@@ -56,24 +56,24 @@ def _resolve_in_root(root: str, path: str) -> int:
             name = components.pop()
             if name == "..":
                 if len(fd_stack) > 1:
-                    posix.close(fd_stack.pop())
+                    os.close(fd_stack.pop())
                 continue
-            fd = posix.open(name, flags | posix.O_NOFOLLOW, dir_fd=fd_stack[-1])
-            if posix.fstat(fd).st_mode & FILE_TYPE_MASK != SYMLINK:
+            fd = os.open(name, flags | os.O_NOFOLLOW, dir_fd=fd_stack[-1])
+            if os.fstat(fd).st_mode & FILE_TYPE_MASK != SYMLINK:
                 fd_stack.append(fd)
                 continue
             try:
-                target = posix.readlink("", dir_fd=fd)
+                target = os.readlink("", dir_fd=fd)
             finally:
-                posix.close(fd)
+                os.close(fd)
             if target.startswith("/"):
                 while len(fd_stack) > 1:
-                    posix.close(fd_stack.pop())
+                    os.close(fd_stack.pop())
             components += _reversed_components(target)
         raise OSError(errno.ELOOP, "too many levels of directories or symbolic links", path)
     finally:
         for fd in fd_stack:
-            posix.close(fd)
+            os.close(fd)
 
 
 def _reversed_components(path: str) -> list[str]:
@@ -83,7 +83,7 @@ def _reversed_components(path: str) -> list[str]:
 
 def _read_up_to(fd: int, max_bytes: int) -> bytes:
     chunks: list[bytes] = []
-    while max_bytes > 0 and (chunk := posix.read(fd, max_bytes)):
+    while max_bytes > 0 and (chunk := os.read(fd, max_bytes)):
         chunks.append(chunk)
         max_bytes -= len(chunk)
     return b"".join(chunks)

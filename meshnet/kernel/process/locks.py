@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import posix
+import os
 import time
 
+from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import BusyError, ToolError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netns import Namespace
 
 LOCK_DIRECTORIES = ("/run/meshnet", "/run/meshnet/locks")
 """Writable only by root. Locking the namespace file itself would let any process in the pod block meshnet."""
@@ -65,9 +62,9 @@ class NamespaceLock:
         """Create and lock the lock file, and return its descriptor."""
         deadline = time.monotonic() + self._timeout
         while True:
-            fd = posix.open(
+            fd = os.open(
                 self._name,
-                posix.O_RDWR | posix.O_CREAT | posix.O_NOFOLLOW | posix.O_CLOEXEC,
+                os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC,
                 0o600,
                 dir_fd=self._dir_fd,
             )
@@ -75,17 +72,17 @@ class NamespaceLock:
                 remaining = max(0.0, deadline - time.monotonic())
                 acquire_lock(fd, remaining, f"another meshnet process holds the lock on {self._ref}")
                 if _is_same_file(fd, self._dir_fd, self._name):
-                    posix.set_inheritable(fd, True)
+                    os.set_inheritable(fd, True)
                     return fd
             except BaseException:
-                posix.close(fd)
+                os.close(fd)
                 raise
-            posix.close(fd)  # the previous holder deleted the file, so retry with a new one
+            os.close(fd)  # the previous holder deleted the file, so retry with a new one
 
     def _close(self) -> None:
         for fd in (self._fd, self._dir_fd):
             if fd >= 0:
-                posix.close(fd)
+                os.close(fd)
         self._fd = self._dir_fd = -1
 
 
@@ -111,28 +108,28 @@ def acquire_lock(fd: int, timeout: float, busy_message: str) -> None:
 def _open_lock_directory() -> int:
     """Open the lock directory, creating it if needed. Raises PermissionError if other users can write to it."""
     for directory in LOCK_DIRECTORIES:  # the parent first, then the lock directory itself
-        if not posix.access(directory, posix.F_OK):
+        if not os.access(directory, os.F_OK):
             _ensure_directory(directory)
-        fd = posix.open(directory, posix.O_RDONLY | posix.O_DIRECTORY | posix.O_NOFOLLOW | posix.O_CLOEXEC)
-        status = posix.fstat(fd)
-        if status.st_uid != posix.geteuid() or status.st_mode & 0o022:
-            posix.close(fd)
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        status = os.fstat(fd)
+        if status.st_uid != os.geteuid() or status.st_mode & 0o022:
+            os.close(fd)
             raise PermissionError(errno.EPERM, f"{directory} is writable by other users")
         if directory != LOCK_DIRECTORIES[-1]:
-            posix.close(fd)
+            os.close(fd)
     return fd
 
 
 def _ensure_directory(directory: str) -> None:
     try:
-        posix.mkdir(directory, 0o700)
+        os.mkdir(directory, 0o700)
     except FileExistsError:
         return  # another process has just created it
 
 
 def _unlink_if_exists(dir_fd: int, name: str) -> None:
     try:
-        posix.unlink(name, dir_fd=dir_fd)
+        os.unlink(name, dir_fd=dir_fd)
     except FileNotFoundError:
         return  # /run was cleaned up in the meantime
 
@@ -140,26 +137,26 @@ def _unlink_if_exists(dir_fd: int, name: str) -> None:
 def _is_same_file(fd: int, dir_fd: int, name: str) -> bool:
     """Return whether ``name`` still refers to the open file ``fd``, rather than having been deleted or replaced."""
     try:
-        status = posix.stat(name, dir_fd=dir_fd, follow_symlinks=False)
+        status = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
     except FileNotFoundError:
         return False
-    return (status.st_dev, status.st_ino) == (posix.fstat(fd).st_dev, posix.fstat(fd).st_ino)
+    return (status.st_dev, status.st_ino) == (os.fstat(fd).st_dev, os.fstat(fd).st_ino)
 
 
 def _remove_stale_locks(dir_fd: int, keep_name: str) -> None:
     """Delete lock files that no process holds. Killed processes leave such files behind."""
-    for name in posix.listdir(dir_fd):
+    for name in os.listdir(dir_fd):
         if name == keep_name:
             continue
         try:
-            fd = posix.open(name, posix.O_RDONLY | posix.O_NOFOLLOW | posix.O_CLOEXEC, dir_fd=dir_fd)
+            fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd)
         except OSError:
             continue  # already deleted
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if _is_same_file(fd, dir_fd, name):
-                posix.unlink(name, dir_fd=dir_fd)
+                os.unlink(name, dir_fd=dir_fd)
         except BlockingIOError:
             pass  # in use
         finally:
-            posix.close(fd)
+            os.close(fd)

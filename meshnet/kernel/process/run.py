@@ -1,26 +1,23 @@
 """Run child processes with a timeout, without a shell or threads.
 
-This uses ``posix.posix_spawn`` directly, because importing ``subprocess`` or ``os`` would slow down start-up. A child's
+This uses ``os.posix_spawn`` directly, because importing ``subprocess`` or ``os`` would slow down start-up. A child's
 standard streams are memfds rather than pipes, so large output cannot cause a deadlock. A child runs in the network
 namespace of the thread that started it.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # ``signal`` would import ``enum``
-import posix
+import os
 import select
+import signal
 import sys
 import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import NoReturn
 
 from meshnet.kernel import libc
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from typing import NoReturn
 
 DEFAULT_TIMEOUT = 30.0
 """In seconds. Restoring 20,000 rules takes under a second, so a tool that takes this long is stuck."""
@@ -28,7 +25,7 @@ DEFAULT_TIMEOUT = 30.0
 SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Searched after PATH. The tools are installed here, but minimal containers and cron leave sbin out of PATH."""
 
-DEFAULT_SIGNALS = (_signal.SIGPIPE, _signal.SIGTERM, _signal.SIGXFSZ)
+DEFAULT_SIGNALS = (signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
 """Signals reset to their default action in the child. Python itself ignores SIGPIPE and SIGXFSZ.
 
 SIGINT and SIGHUP are deliberately inherited. Background jobs ignore SIGINT and nohup ignores SIGHUP, and resetting
@@ -65,7 +62,7 @@ def environment() -> Mapping[str, str]:
         return sys.modules["os"].environ  # type: ignore[no-any-return]
     if not _INITIAL_ENVIRONMENT:
         encoding = sys.getfilesystemencoding()
-        for name, text in posix.environ.items():
+        for name, text in os.environb.items():
             _INITIAL_ENVIRONMENT[name.decode(encoding, "surrogateescape")] = text.decode(encoding, "surrogateescape")
     return _INITIAL_ENVIRONMENT
 
@@ -90,15 +87,15 @@ class SignalsBlocked:
     __slots__ = ("_previous_mask",)
 
     def __enter__(self) -> None:
-        self._previous_mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())  # only reads the mask
+        self._previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())  # only reads the mask
         try:
-            _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         except BaseException:  # raised by the handler of a signal that was already pending
-            _signal.pthread_sigmask(_signal.SIG_SETMASK, self._previous_mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
             raise
 
     def __exit__(self, *_: object) -> None:
-        _signal.pthread_sigmask(_signal.SIG_SETMASK, self._previous_mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
 
 
 def run(
@@ -141,14 +138,14 @@ def start_fork(name: str, child_main: Callable[[int, int], NoReturn], *, timeout
     """Fork and call ``child_main(stdout_fd, stderr_fd)`` in the child. ``name`` is used in error messages."""
 
     def spawn(streams: Sequence[int]) -> int:
-        pid = posix.fork()
+        pid = os.fork()
         if pid == 0:
             try:
-                _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
+                signal.pthread_sigmask(signal.SIG_SETMASK, ())
                 _, stdout_fd, stderr_fd = streams
                 child_main(stdout_fd, stderr_fd)
             finally:
-                posix._exit(1)  # never let an exception unwind into the parent's code
+                os._exit(1)  # never let an exception unwind into the parent's code
         return pid
 
     return ChildProcess((name,), timeout).launch(spawn)
@@ -219,7 +216,7 @@ class ChildProcess:
         with SignalsBlocked():
             try:
                 if self._pid:
-                    posix.kill(self._pid, _signal.SIGKILL)
+                    os.kill(self._pid, signal.SIGKILL)
                     # Wait with a timeout if possible, because a child in uninterruptible sleep may never exit.
                     if self._pidfd < 0 or self._wait_for_exit(seconds=5.0):
                         self._reap()
@@ -248,8 +245,8 @@ class ChildProcess:
             pid = self._pid
             self._pid = 0  # forget the pid, since it can be reused once reaped
             try:
-                _, wait_status = posix.waitpid(pid, 0)
-                return posix.waitstatus_to_exitcode(wait_status)
+                _, wait_status = os.waitpid(pid, 0)
+                return os.waitstatus_to_exitcode(wait_status)
             except ChildProcessError as error:
                 raise _lost_status_error(self.argv[0]) from error
 
@@ -284,12 +281,12 @@ def _make_spawner(
         raise MissingToolError(f"{argv[0]} is not installed", hint=install_hint(argv[0]))
 
     def spawn(streams: Sequence[int]) -> int:
-        actions = [(posix.POSIX_SPAWN_DUP2, stream, child_fd) for child_fd, stream in enumerate(streams)]
+        actions = [(os.POSIX_SPAWN_DUP2, stream, child_fd) for child_fd, stream in enumerate(streams)]
         # Duplicating a descriptor onto itself clears close-on-exec in the child (posix_spawn_file_actions_adddup2(3)).
-        actions += [(posix.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
+        actions += [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
         variables = {**environment(), "LC_ALL": "C", **(env or {})}
         try:
-            return posix.posix_spawn(
+            return os.posix_spawn(
                 path, list(argv), variables, file_actions=actions, setsigmask=(), setsigdef=DEFAULT_SIGNALS
             )
         except OSError as error:
@@ -300,7 +297,7 @@ def _make_spawner(
 
 def _is_executable_file(path: str) -> bool:
     # The second check excludes directories: "path/" only exists if the path is a directory.
-    return posix.access(path, posix.X_OK) and not posix.access(f"{path}/", posix.F_OK)
+    return os.access(path, os.X_OK) and not os.access(f"{path}/", os.F_OK)
 
 
 def _create_memfd(name: str) -> int:
@@ -313,7 +310,7 @@ def _create_memfd(name: str) -> int:
     copies = [fd]
     try:
         while copies[-1] <= 2:
-            copies.append(posix.dup(copies[-1]))
+            copies.append(os.dup(copies[-1]))
     finally:
         _close_all([fd for fd in copies if fd <= 2])
     return copies[-1]
@@ -323,14 +320,14 @@ def _write_text(fd: int, text: str) -> None:
     body = memoryview(text.encode("utf-8", "surrogateescape"))
     written = 0
     while written < len(body):
-        written += posix.pwrite(fd, body[written:], written)  # pwrite leaves the file offset at 0 for the child
+        written += os.pwrite(fd, body[written:], written)  # pwrite leaves the file offset at 0 for the child
 
 
 def _read_text(fd: int) -> str:
-    size = posix.fstat(fd).st_size
+    size = os.fstat(fd).st_size
     data = bytearray()
     while len(data) < size:
-        chunk = posix.pread(fd, size - len(data), len(data))
+        chunk = os.pread(fd, size - len(data), len(data))
         if not chunk:
             break
         data += chunk
@@ -347,4 +344,4 @@ def _lost_status_error(program: str) -> ToolError:
 
 def _close_all(fds: Sequence[int]) -> None:
     for fd in fds:
-        posix.close(fd)
+        os.close(fd)

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.process.run import SignalsBlocked
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol, TypeVar
+
+from meshnet.kernel.process.run import ChildProcess, CommandResult, SignalsBlocked
 from meshnet.model.errors import MeshnetError
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any, Protocol, TypeVar
+A = TypeVar("A")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
-    from meshnet.kernel.process.run import ChildProcess, CommandResult
 
-    A = TypeVar("A")
-    T = TypeVar("T")
-    T_co = TypeVar("T_co", covariant=True)
+class Task(Protocol[T_co]):
+    """An operation in progress. ``finish`` waits for it and returns its result or raises. ``stop`` cancels it."""
 
-    class Task(Protocol[T_co]):
-        """An operation in progress. ``finish`` waits for it and returns its result or raises. ``stop`` cancels it."""
+    def finish(self) -> T_co: ...
 
-        def finish(self) -> T_co: ...
-
-        def stop(self) -> None: ...
+    def stop(self) -> None: ...
 
 
 def deferred_task(finish: Callable[[], T]) -> Task[T]:

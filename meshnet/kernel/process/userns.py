@@ -10,12 +10,8 @@ import errno
 import fcntl
 import os
 
-from meshnet.kernel.netns import CLONE_NEWNET, missing_capabilities, setns, unshare
+from meshnet.kernel.netns import CLONE_NEWNET, Namespace, missing_capabilities, setns, unshare
 from meshnet.model.errors import NamespaceError, PermissionMissing
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netns import Namespace
 
 CLONE_NEWUSER = 0x10000000
 NS_GET_USERNS = 0xB701

@@ -6,17 +6,14 @@ A scenario runs once per variant, backend and address family. A *record* is a di
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 from meshnet.compat import with_old_keys
 from meshnet.lab.arrows import STEP
+from meshnet.lab.runner import ScenarioResult
 from meshnet.model.layout import table
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from meshnet.lab.runner import ScenarioResult
 
 NO_PREDICTION = "-"
 MAX_LOG_LINES = 20

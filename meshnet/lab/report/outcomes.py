@@ -5,22 +5,19 @@ A rating is independent of what the scenario expected: a bug that was reproduced
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import dataclass
+from typing import Any, Literal
 
-from meshnet.lab.scenario import LOOP
-from meshnet.model.value import value
+from meshnet.lab.runner import ScenarioResult
+from meshnet.lab.scenario import LOOP, Run, Step, Variant
 from meshnet.testbed.topology import ADDRESSES, address_name
-
-if TYPE_CHECKING:
-    from meshnet.lab.runner import ScenarioResult
-    from meshnet.lab.scenario import Run, Step, Variant
 
 Rating = Literal["good", "bad", "neutral"]
 NOT_MEASURED = "not measured"
 FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class VariantResult:
     """The measurements of one variant. ``runs`` has a (Run, result record) pair per backend and address family."""
 

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshnet.lab.arrows import APPLICATION, STEP
 from meshnet.lab.report.files import NO_PREDICTION, format_evidence
-from meshnet.lab.report.outcomes import NOT_MEASURED, find_problem_and_fix, group_by_variant, rate, split_outcome
+from meshnet.lab.report.outcomes import (
+    NOT_MEASURED,
+    VariantResult,
+    find_problem_and_fix,
+    group_by_variant,
+    rate,
+    split_outcome,
+)
 from meshnet.lab.report.picture import draw_sequence
+from meshnet.lab.runner import ScenarioResult
+from meshnet.lab.scenario import Step
 from meshnet.testbed.topology import ADDRESSES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from meshnet.lab.report.outcomes import VariantResult
-    from meshnet.lab.runner import ScenarioResult
-    from meshnet.lab.scenario import Step
 
 SYMBOLS = {"good": "✓\N{NO-BREAK SPACE}", "bad": "✗\N{NO-BREAK SPACE}", "neutral": ""}
 UNEXPECTED = ' <span class="bad">✗ not as expected</span>'

@@ -6,14 +6,12 @@ problem is red. It is also dashed and marked with a cross, for readers who can't
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshnet.lab.arrows import APPLICATION, ARROWS_BEFORE_GAP, CLIENT, SIDECAR, STEP
 from meshnet.model.layout import wrap
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # Sizes in pixels.
 MARGIN, LANE_GAP, HEADER_HEIGHT, LINE_HEIGHT, ROW_GAP = 6, 190, 24, 13, 10

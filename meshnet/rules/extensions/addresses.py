@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, format_address
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, SortOrder, iptables_negation
-from meshnet.rules.parsing import UnknownSyntax, parse_ip, parse_network, parses_iptables_match, parses_nft_match
+from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, SortOrder, iptables_negation
+from meshnet.rules.parsing import (
+    Option,
+    UnknownSyntax,
+    parse_ip,
+    parse_network,
+    parses_iptables_match,
+    parses_nft_match,
+)
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Cidr, Family
     from meshnet.model.nft import SetType
     from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
-    Side = Literal["source", "destination"]
+Side = Literal["source", "destination"]
 
 SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Literal
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.match import Match, iptables_negation, nft_negation
-from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.packet import Packet
-    from meshnet.rules.parsing import Option
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    iptables_negation,
+    nft_negation,
+)
+from meshnet.rules.nftables.nft_tokens import NftTokens
+from meshnet.rules.packet import Packet
+from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
 TYPES = frozenset(
     (

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.marks import FULL_MASK
+from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import (
     HasMark,
@@ -16,8 +20,19 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_update,
 )
 from meshnet.rules.fields import MaskedValues
-from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation
+from meshnet.rules.match import (
+    NO_VERDICT,
+    Action,
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    Target,
+    iptables_negation,
+)
 from meshnet.rules.parsing import (
+    Option,
     UnknownSyntax,
     check_options,
     parse_masked,
@@ -28,17 +43,10 @@ from meshnet.rules.parsing import (
     parses_nft_statement,
 )
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
-    from meshnet.rules.parsing import Option
     from meshnet.rules.ruleset import Rule
 
 

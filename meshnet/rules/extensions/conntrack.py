@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.match import Match, iptables_negation
-from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
+from meshnet.rules.extensions.protocol import Protocol
+from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, iptables_negation
+from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
-    Direction = Literal["", "ORIGINAL", "REPLY"]
+Direction = Literal["", "ORIGINAL", "REPLY"]
 
 STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 """In the order in which iptables-save prints them."""
@@ -176,8 +173,6 @@ def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
             if not has_operator and "|" in tokens.items[start : tokens.position]:
                 raise UnknownSyntax  # ambiguous: "a | b" can mean either state, or both at once
     if requires_all_states and bits.bit_count() > 1:
-        from meshnet.rules.extensions.protocol import Protocol
-
         # "== new,related" requires both states at once, which no packet has.
         never_matches = Protocol(numbers=())
         return [] if negated else [never_matches]

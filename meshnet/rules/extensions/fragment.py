@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.match import Match, SortOrder, iptables_negation
-from meshnet.rules.parsing import parses_iptables_match
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
-    from meshnet.rules.parsing import Option
+from meshnet.rules.match import IptablesContext, Match, PacketTest, Simulator, SortOrder, iptables_negation
+from meshnet.rules.parsing import Option, parses_iptables_match
 
 
 @value

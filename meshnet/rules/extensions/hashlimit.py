@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.match import Match, check_safe_name
-from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
-    from meshnet.rules.parsing import Option
+from meshnet.rules.match import IptablesContext, Match, PacketTest, Simulator, check_safe_name
+from meshnet.rules.parsing import Option, UnknownSyntax, parse_number, parses_iptables_match
 
 UNITS = {"second": "sec", "minute": "min", "hour": "hour", "day": "day"}
 """Maps each unit to the form that iptables-save prints. iptables accepts any prefix of a unit."""

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import PROTOCOLS, Protocol
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, iptables_negation, nft_negation
-from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
-    from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    iptables_negation,
+    nft_negation,
+)
+from meshnet.rules.nftables.nft_tokens import NftTokens
+from meshnet.rules.parsing import Option, UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
 TYPES_BY_NAME: dict[Family, dict[str, int]] = {
     4: {

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
+from meshnet.model.ranges import ifname_to_int, int_to_ifname
 from meshnet.model.value import value
 from meshnet.rules.fields import InterfaceNames
-from meshnet.rules.match import Match, SortOrder, check_safe_name, iptables_negation, nft_negation
-from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match, parses_nft_match
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    SortOrder,
+    check_safe_name,
+    iptables_negation,
+    nft_negation,
+)
+from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
-    InterfaceDirection = Literal["in", "out"]
+InterfaceDirection = Literal["in", "out"]
 
 
 @value
@@ -48,8 +55,6 @@ class Interface(Match):
         nft combines the comparisons with AND, which is correct for a negated match. A positive match needs OR, so the
         caller must first move each wildcard to a separate rule.
         """
-        from meshnet.model.ranges import ifname_to_int
-
         field = "iifname" if self.direction == "in" else "oifname"
         exact_names, wildcards = self.split_wildcards()
         encoded_names = [ifname_to_int(check_safe_name(name)) for name in exact_names]
@@ -88,8 +93,6 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 @parses_nft_match("iifname", "oifname", "iif", "oif")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
-    from meshnet.model.ranges import int_to_ifname
-
     (field,) = tokens.keywords
     negated = tokens.parse_negation()
     if tokens.peek().startswith("@"):  # a named set, whose interface names are stored as integers

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
+from meshnet.model.host import IpSet
 from meshnet.model.value import value
-from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, check_safe_name, iptables_negation
-from meshnet.rules.parsing import UnknownSyntax, parses_iptables_match
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.host import IpSet
-    from meshnet.rules.fields import Field
-    from meshnet.rules.match import IptablesContext, PacketTest, Simulator
-    from meshnet.rules.packet import Packet
-    from meshnet.rules.parsing import Option
+from meshnet.rules.fields import Field, RangeSet
+from meshnet.rules.match import IptablesContext, Match, PacketTest, Simulator, check_safe_name, iptables_negation
+from meshnet.rules.packet import Packet
+from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match
 
 
 @value

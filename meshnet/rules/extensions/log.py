@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.match import NO_VERDICT, Target, check_safe_name
+from meshnet.rules.match import NO_VERDICT, Action, NftContext, Simulator, Target, check_safe_name
+from meshnet.rules.nftables.nft_tokens import NftTokens
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_target, parses_nft_statement
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Action, NftContext, Simulator
-    from meshnet.rules.nftables.nft_tokens import NftTokens
 
 PASSIVE_TARGETS = (
     "AUDIT", "CHECKSUM", "CLASSIFY", "CONNSECMARK", "DSCP", "ECN", "IDLETIMER", "LED", "LOG", "RATEEST", "SECMARK",

@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
-from meshnet.model.marks import FULL_MASK
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
+from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.value import value
 from meshnet.rules.fields import MaskedValues
-from meshnet.rules.match import NO_VERDICT, Match, Target, iptables_negation, nft_negation
+from meshnet.rules.match import (
+    NO_VERDICT,
+    Action,
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    Target,
+    iptables_negation,
+    nft_negation,
+)
 from meshnet.rules.parsing import (
+    Option,
     UnknownSyntax,
     parse_masked,
     parse_number,
@@ -16,17 +32,10 @@ from meshnet.rules.parsing import (
     parses_nft_statement,
 )
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Action, IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-    from meshnet.rules.parsing import Option
 
 
 @value

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family, format_address
+from meshnet.model.ports import PortRange
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Target, format_number_range
+from meshnet.rules.match import Action, NftContext, Simulator, Target, format_number_range
 from meshnet.rules.parsing import (
     UnknownSyntax,
     check_options,
@@ -16,18 +20,11 @@ from meshnet.rules.parsing import (
     parses_nft_statement,
 )
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import PortRange
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Action, NftContext, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
 
-    Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
+Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
 
 FLAGS = ("--random", "--random-fully", "--persistent")
 NFT_FLAGS = {"random": "--random", "fully-random": "--random-fully", "persistent": "--persistent"}

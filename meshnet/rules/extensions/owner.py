@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, format_number_range, iptables_negation
-from meshnet.rules.parsing import MAX_OWNER_ID, UnknownSyntax, parse_range, parses_iptables_match, parses_nft_match
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    format_number_range,
+    iptables_negation,
+)
+from meshnet.rules.parsing import (
+    MAX_OWNER_ID,
+    Option,
+    UnknownSyntax,
+    parse_range,
+    parses_iptables_match,
+    parses_nft_match,
+)
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
     from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
 
 ANY_ID = RangeSet(((0, MAX_OWNER_ID),))
 

@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal
+
+from meshnet.model.cidr import Family
+from meshnet.model.ports import PortRange
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, SortOrder, format_number_range, iptables_negation
-from meshnet.rules.parsing import UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    SortOrder,
+    format_number_range,
+    iptables_negation,
+)
+from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import PortRange
     from meshnet.model.ranges import Ranges
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
-    Side = Literal["source", "destination", "either"]
+Side = Literal["source", "destination", "either"]
 
 MULTIPORT_SLOTS = 15
 """The number of ports that fit in one ``-m multiport``. A range counts as two (libxt_multiport)."""

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import Match, SortOrder, iptables_negation, nft_negation
-from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
+from meshnet.rules.match import (
+    IptablesContext,
+    Match,
+    NftContext,
+    PacketTest,
+    Simulator,
+    SortOrder,
+    iptables_negation,
+    nft_negation,
+)
+from meshnet.rules.parsing import Option, UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
 PROTOCOLS = {
     "all": 0,
     "icmp": 1,

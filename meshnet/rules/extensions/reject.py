@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.match import REJECTED, Target
+from meshnet.rules.match import REJECTED, Action, NftContext, Simulator, Target
 from meshnet.rules.parsing import UnknownSyntax, check_options, parses_iptables_target, parses_nft_statement
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Action, NftContext, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
 
 RESET, PORT_UNREACHABLE, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.fields import MaskedValues
-from meshnet.rules.match import Match, iptables_negation
-from meshnet.rules.parsing import UnknownSyntax, parses_nft_match
+from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, iptables_negation
+from meshnet.rules.parsing import Option, UnknownSyntax, parses_nft_match
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.rules.match import IptablesContext, NftContext, PacketTest, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
-    from meshnet.rules.parsing import Option
-
 TCP_FLAGS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32}
 """The flag bits from linux/tcp.h."""
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import format_address
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family, format_address
+from meshnet.model.marks import Mark
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import format_nft_mark_update
+from meshnet.rules.extensions.nat import parse_nft_endpoint
 from meshnet.rules.fields import MaskedValues, RangeSet
-from meshnet.rules.match import ACCEPTED, DROPPED, Target
+from meshnet.rules.match import ACCEPTED, DROPPED, Action, NftContext, Simulator, Target
 from meshnet.rules.parsing import (
     UnknownSyntax,
     check_options,
@@ -17,14 +22,8 @@ from meshnet.rules.parsing import (
     parses_nft_statement,
 )
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.marks import Mark
     from meshnet.rules.fields import Field, Values
-    from meshnet.rules.match import Action, NftContext, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
@@ -102,8 +101,6 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
 @parses_nft_statement("tproxy")
 def from_nft(tokens: NftTokens) -> Target:
     """Parse ``tproxy to``, which needs an address, a single port or both."""
-    from meshnet.rules.extensions.nat import parse_nft_endpoint
-
     address, ports = parse_nft_endpoint(tokens)
     if address is None and ports is None:
         raise UnknownSyntax

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.value import value
-from meshnet.rules.match import NO_VERDICT, Target
+from meshnet.rules.match import NO_VERDICT, Action, NftContext, Simulator, Target
 from meshnet.rules.parsing import check_options, parse_number, parses_iptables_target, parses_nft_statement
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Action, NftContext, Simulator
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import UNDECIDED, Match, Target
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.rules.match import Action, PacketTest, Simulator
+from meshnet.rules.match import UNDECIDED, Action, Match, PacketTest, Simulator, Target
 
 
 @value

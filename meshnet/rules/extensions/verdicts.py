@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.match import ACCEPTED, DROPPED, NO_VERDICT, RETURNED, Target, check_safe_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Action, NftContext, Simulator
+from meshnet.rules.match import (
+    ACCEPTED,
+    DROPPED,
+    NO_VERDICT,
+    RETURNED,
+    Action,
+    NftContext,
+    Simulator,
+    Target,
+    check_safe_name,
+)
 
 
 @value

@@ -6,21 +6,18 @@ A clause is one ``-m NAME`` or ``-j NAME`` together with its long options.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
+from meshnet.model.cidr import Family
 from meshnet.model.text import split_tokens
 from meshnet.model.value import value
 from meshnet.rules import registry as registry  # importing it registers the extension parsers
 from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
+from meshnet.rules.match import Match, Target
 from meshnet.rules.parsing import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
 from meshnet.rules.ruleset import Rule
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from meshnet.model.cidr import Family
-    from meshnet.rules.match import Match, Target
 
 SHORT_OPTIONS = {
     "--protocol": "-p", "--proto": "-p", "--source": "-s", "--src": "-s", "--destination": "-d", "--dst": "-d",

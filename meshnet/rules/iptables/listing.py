@@ -7,18 +7,15 @@ targets in prose, which is translated back to options. Unrecognised text becomes
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.tcp_flags import TCP_FLAGS
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    Conversion = tuple[str, Callable[[re.Match[str]], str]]  # regex, function that returns the iptables options
-    Line = tuple[int, str]  # line number in the input, text
-    Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
+Conversion = tuple[str, Callable[[re.Match[str]], str]]  # regex, function that returns the iptables options
+Line = tuple[int, str]  # line number in the input, text
+Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
 
 CHAIN_HEADER = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
 OPT_COLUMN_OPTIONS = {"--": "", "-f": "-f", "!f": "! -f"}

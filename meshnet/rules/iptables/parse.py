@@ -7,18 +7,15 @@ option. Undeclared built-in chains get the ACCEPT policy, as in a new table.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.iptables.iptables_rule import parse_rules
 from meshnet.rules.iptables.listing import is_listing, to_save_format
 from meshnet.rules.parsing import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from meshnet.model.cidr import Family
 
 UNKNOWN_LINE_MESSAGE = "expected a table (*nat), a chain (:NAME POLICY), a rule (-A CHAIN …) or COMMIT"
 SHORT_COMMANDS = {"--append": "-A", "--insert": "-I", "--new-chain": "-N", "--policy": "-P", "--flush": "-F"}

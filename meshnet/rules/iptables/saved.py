@@ -9,12 +9,10 @@ Any other line inside a table is a stray line, and is appended to the previous r
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from meshnet.model.text import split_tokens
 from meshnet.model.value import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_QUOTED_LENGTH = 600
 """An upper bound: a comment has at most 255 bytes, and each is printed as one or two characters."""

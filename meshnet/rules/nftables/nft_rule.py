@@ -7,6 +7,11 @@ or target, and the matches before it still apply.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+from meshnet.model.cidr import Family
+from meshnet.model.nft import NftSet
 from meshnet.model.value import replace
 from meshnet.rules import registry as registry  # importing it registers the extension parsers
 from meshnet.rules.extensions.log import Log, PassiveTarget
@@ -14,20 +19,12 @@ from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
+from meshnet.rules.match import Match, Target
 from meshnet.rules.nftables.nft_tokens import NftTokens
 from meshnet.rules.parsing import NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from typing import TypeVar
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.nft import NftSet
-    from meshnet.rules.match import Match, Target
-
-    R = TypeVar("R")
+R = TypeVar("R")
 
 VERDICTS: dict[str, Target] = {"accept": Accept(), "drop": Drop(), "return": Return(), "continue": Continue()}
 JUMPS = ("jump", "goto")

@@ -7,21 +7,16 @@ family, as they are with iptables.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator
 
+from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import BaseChain
+from meshnet.model.hooks import BaseChain, Kind
+from meshnet.model.nft import NftChain, NftTable
 from meshnet.rules.nftables.nft_rule import parse_rule
 from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_tables
 from meshnet.rules.parsing import UnknownSyntax, parse_number
 from meshnet.rules.ruleset import Chain, RuleSet, Table
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.hooks import Kind
-    from meshnet.model.nft import NftChain, NftTable
 
 FAMILIES: dict[str, tuple[Family, ...]] = {"inet": (4, 6), "ip": (4,), "ip6": (6,), "arp": ()}
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS
-from meshnet.model.nft import is_quotable
-from meshnet.model.ranges import NAME_BYTES, ifname_to_int, merge_ranges
+from collections.abc import Mapping
+
+from meshnet.model.cidr import ADDRESS_BITS, Family
+from meshnet.model.nft import NftSet, SetType, is_quotable
+from meshnet.model.ranges import NAME_BYTES, Ranges, ifname_to_int, merge_ranges
 from meshnet.rules.parsing import MAX_OWNER_ID, SERVICES, UnknownSyntax, parse_ip, parse_number
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.nft import NftSet, SetType
-    from meshnet.model.ranges import Ranges
 
 ADDRESS_FAMILIES: dict[str, Family] = {"ipv4_addr": 4, "ipv6_addr": 6}
 OPERATOR_TOKENS = frozenset(("map", "vmap", *".:,(){}&|^<>", "<<", ">>", "<=", ">="))

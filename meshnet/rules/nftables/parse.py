@@ -7,19 +7,14 @@ unsupported types are skipped, so rules that use them are treated as unknown.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 from meshnet.model.errors import InvalidValue, RulesError
-from meshnet.model.nft import NftChain, NftSet, NftTable
+from meshnet.model.nft import NftChain, NftSet, NftTable, SetType
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
 from meshnet.rules.nftables.nft_tokens import parse_element
 from meshnet.rules.parsing import RuleSyntaxError, UnknownSyntax
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from meshnet.model.nft import SetType
 
 FAMILIES = ("inet", "ip", "ip6", "arp", "bridge", "netdev")
 SET_TYPES: dict[str, SetType] = {

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 import weakref
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from meshnet.sidecar import tcp
 from meshnet.sidecar.connections import reset_on_close
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from typing import Any
-
-    Copier = Callable[[socket.socket], Coroutine[Any, Any, None]]
+Copier = Callable[[socket.socket], Coroutine[Any, Any, None]]
 
 CHUNK_BYTES = 65536
 

@@ -10,23 +10,19 @@ import asyncio
 import contextlib
 import socket
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection
 
+from meshnet.kernel.netlink.sockets import ClientProcesses
 from meshnet.model.cidr import LOOPBACK, parse_address
 from meshnet.sandbox.gateway.hello_filter import HelloFilter
 from meshnet.sandbox.gateway.lookup import look_up
 from meshnet.sandbox.gateway.names import UNASSIGNED_ADDRESS, NameTable, is_synthetic
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sandbox.gateway.upstream import connect
+from meshnet.sandbox.policy.access import AccessRules
+from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.relay import close_with_reset
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from meshnet.kernel.netlink.sockets import ClientProcesses
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
-    from meshnet.sandbox.policy.access import AccessRules
-    from meshnet.sidecar.connections import Connection
 
 LOOPBACK_NAME, LOOPBACK_ADDRESSES = "localhost", ("127.0.0.1", "::1")
 CONNECT_TIMEOUT_SECONDS = 30.0

@@ -7,22 +7,18 @@ import select
 import socket
 import time
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Any
 
 from meshnet.kernel.netlink.client import NETFILTER, Netlink
 from meshnet.kernel.netlink.conntrack import original_destination
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import MeshnetError
+from meshnet.sandbox.gateway.connect import Gateway
 from meshnet.sandbox.gateway.names import UNASSIGNED_ADDRESS, is_synthetic
 from meshnet.sidecar.connector import NotAllowed
 from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 from meshnet.sidecar.record import ConnectionRecord, error_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
-    from meshnet.sandbox.gateway.connect import Gateway
 
 MAX_FLOWS = 4096
 MAX_PENDING_DATAGRAMS = 32

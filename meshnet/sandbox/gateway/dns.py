@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
 
 from meshnet.model.errors import MeshnetError
 from meshnet.sandbox.gateway.receive import receive_exactly
@@ -17,6 +19,7 @@ from meshnet.wire.dns_message import (
     PTR,
     SERVER_FAILURE,
     A,
+    Query,
     address_records,
     build_reply,
     parse_query,
@@ -24,14 +27,7 @@ from meshnet.wire.dns_message import (
     ptr_record,
 )
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-    from typing import Any
-
-    from meshnet.wire.dns_message import Query
-
-    Resolve = Callable[[str], Awaitable[tuple[str, ...] | None]]
+Resolve = Callable[[str], Awaitable[tuple[str, ...] | None]]
 
 MAX_QUERIES, MAX_CONNECTIONS = 256, 64
 """Concurrency limits. Further queries and connections wait in the kernel's buffers."""

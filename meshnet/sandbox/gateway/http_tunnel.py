@@ -8,12 +8,8 @@ import socket
 
 from meshnet.model.errors import TunnelForbidden
 from meshnet.model.text import printable
-from meshnet.sandbox.gateway.proxy_address import join_host_port
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress, join_host_port
 from meshnet.sandbox.gateway.receive import wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 
 MAX_HEAD_BYTES = 1 << 14
 END_OF_HEADERS = b"\r\n\r\n"

@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 
 from meshnet.sandbox.gateway.receive import wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
-
-    from meshnet.sidecar.connections import Connection
-    from meshnet.sidecar.connector import Connector
+from meshnet.sidecar.connections import Connection
+from meshnet.sidecar.connector import Connector
 
 MAX_DELAY_SECONDS = 10.0
 """After this long the connection is refused anyway, because some clients wait for the server to send first."""

@@ -6,16 +6,13 @@ import asyncio
 import socket
 import threading
 from concurrent.futures import Future
+from typing import Any
 
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.sidecar.origin import endpoint_from_sockaddr
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    AddrInfoList = list[tuple[Any, Any, Any, str, Any]]
+AddrInfoList = list[tuple[Any, Any, Any, str, Any]]
 
 MAX_THREADS = 64
 MAX_ADDRESSES = 16

@@ -10,13 +10,9 @@ import socket
 
 from meshnet.sandbox.gateway.bridge import CHUNK_BYTES, open_bridge
 from meshnet.sandbox.gateway.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
-from meshnet.sandbox.gateway.proxy_address import join_host_port
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress, join_host_port
 from meshnet.sidecar import tcp
 from meshnet.wire.http import RequestBody
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 
 TOKEN_CHARS = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
 PATH_CHARS = frozenset(range(0x21, 0x7F))

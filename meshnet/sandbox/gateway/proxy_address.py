@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import Literal
+
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import MAX_PORT, parse_decimal
-from meshnet.model.value import value
 from meshnet.wire.hostname import normalise_host_name
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    Scheme = Literal["http", "https", "socks5"]
+Scheme = Literal["http", "https", "socks5"]
 
 SCHEMES: dict[str, Scheme] = {"http": "http", "https": "https", "socks5": "socks5", "socks5h": "socks5"}
 """Unlike in curl, socks5 and socks5h are equivalent: with both, the proxy resolves host names."""
@@ -26,7 +24,7 @@ MAX_CREDENTIAL_BYTES = 255
 EXAMPLES = "such as http://proxy.example:3128 or socks5://user:password@127.0.0.1:1080"
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class ProxyAddress:
     """A proxy's address and credentials. ``str`` and ``repr`` omit the credentials."""
 

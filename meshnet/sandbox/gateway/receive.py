@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
+import socket
 
 
 async def receive_exactly(source: socket.socket, size: int) -> bytes:

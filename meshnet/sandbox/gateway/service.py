@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from meshnet.kernel.netlink.sockets import ClientProcesses
 from meshnet.sandbox.gateway.connect import Gateway
@@ -11,18 +11,14 @@ from meshnet.sandbox.gateway.datagrams import DatagramForwarder
 from meshnet.sandbox.gateway.dns import DnsServer
 from meshnet.sandbox.gateway.drain import Drain
 from meshnet.sandbox.gateway.late_refusal import LateRefusalConnector
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sandbox.launch.rules import TCP_PORT
+from meshnet.sandbox.launch.supervisor import Sockets
+from meshnet.sandbox.policy.access import AccessRules
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener
 from meshnet.sidecar.proxy import Proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
-    from meshnet.sandbox.launch.supervisor import Sockets
-    from meshnet.sandbox.policy.access import AccessRules
-    from meshnet.sidecar.record import ConnectionRecord
+from meshnet.sidecar.record import ConnectionRecord
 
 SETTINGS = Settings(
     inbound_mode="none", outbound_port=TCP_PORT, max_connections=16384, max_per_client=16384, connect_seconds=86400

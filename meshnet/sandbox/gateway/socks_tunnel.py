@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 from meshnet.model.cidr import ADDRESS_BITS, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.sandbox.gateway.proxy_address import join_host_port
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress, join_host_port
 from meshnet.sandbox.gateway.receive import receive_exactly
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
-
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 
 VERSION, CONNECT, RESERVED, SUCCESS = 5, 1, 0, 0
 PASSWORD_AUTH_VERSION = b"\1"

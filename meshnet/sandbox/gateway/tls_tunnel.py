@@ -7,16 +7,13 @@ import contextlib
 import functools
 import socket
 import ssl
+from collections.abc import Callable
+from typing import TypeVar
 
 from meshnet.sandbox.gateway.bridge import CHUNK_BYTES, open_bridge
 from meshnet.sidecar import tcp
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 QUIET_SECONDS = 1.0
 """Many servers treat a TLS half-close as a full close and drop any unsent data. The client's EOF is therefore forwarded

@@ -5,21 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from collections.abc import Sequence
 from itertools import chain, zip_longest
 
 from meshnet.model.errors import TunnelForbidden
 from meshnet.sandbox.gateway.http_tunnel import open_http_tunnel
 from meshnet.sandbox.gateway.lookup import look_up
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sandbox.gateway.socks_tunnel import open_socks_tunnel
 from meshnet.sandbox.gateway.tls_tunnel import open_tls_tunnel
 from meshnet.sidecar import tcp
 from meshnet.sidecar.connections import reset_on_close
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 
 ATTEMPT_DELAY_SECONDS = 0.25
 """The Happy Eyeballs connection attempt delay (RFC 8305 section 5)."""

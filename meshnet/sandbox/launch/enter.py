@@ -5,23 +5,20 @@ from __future__ import annotations
 import json
 import os
 import socket
+from dataclasses import dataclass
 
 from meshnet.kernel import netns
 from meshnet.kernel.netlink.client import NETFILTER
 from meshnet.kernel.netlink.sockets import SOCK_DIAG
+from meshnet.model.cidr import Family
 from meshnet.model.errors import MeshnetError, PermissionMissing
-from meshnet.model.value import value
+from meshnet.model.spec import Spec
 from meshnet.sandbox.launch import isolation, java_store, transparent, trust
 from meshnet.sandbox.launch.interface import create_interface_to_proxy, create_isolated_interface
 from meshnet.sandbox.launch.rules import DNS_PORT, TCP_PORT, UDP_PORT, apply_rules, choose_backend, sandbox_spec
 from meshnet.sandbox.launch.seccomp import restrict_system_calls
 from meshnet.sidecar.listener import LOOPBACK, create_listener
 from meshnet.sidecar.privilege import CAP_NET_ADMIN, limit_capabilities, set_ambient_capabilities
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.model.cidr import Family
-    from meshnet.model.spec import Spec
 
 MSG_MAP_IDS, MSG_READY, MSG_CONTINUE = b"m", b"r", b"g"
 """Message types on the channel between the child and the parent."""
@@ -35,7 +32,7 @@ ALL_CAPABILITIES = range(32)
 """Capabilities 0 to 31. ``sidecar.privilege`` always drops the higher ones."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Sandbox:
     """The settings for creating a sandbox.
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-import posix
+import os
 import struct
-from _socket import if_nametoindex
+from socket import if_nametoindex
 
 from meshnet.kernel.netlink.client import NESTED, PROTOCOL_FAMILY, ROUTE, Netlink, attribute, text_attribute
 from meshnet.kernel.netlink.routes import (
@@ -18,13 +18,9 @@ from meshnet.kernel.netlink.routes import (
     enable_loopback,
 )
 from meshnet.kernel.netlink.rtnetlink import IFA_ADDRESS, IFA_LOCAL, RTA_GATEWAY, RTA_OIF
-from meshnet.model.cidr import ADDRESS_BITS, parse_address
+from meshnet.kernel.netns import Namespace
+from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
 from meshnet.model.errors import ToolError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.cidr import Family
 
 INTERFACE_NAME, UNUSED_PEER_NAME = "eth0", "unused"
 
@@ -132,4 +128,4 @@ def _request(netlink: Netlink, message_type: int, body: bytes, action: str, flag
     """Send a netlink request. Raises ToolError with the message "cannot <action>" if the request fails."""
     error_number, _ = netlink.request(message_type, flags, body)
     if error_number:
-        raise ToolError(f"sandbox interface {INTERFACE_NAME}: cannot {action}: {posix.strerror(error_number)}")
+        raise ToolError(f"sandbox interface {INTERFACE_NAME}: cannot {action}: {os.strerror(error_number)}")

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from meshnet.compiler.pipeline import compile_spec
+from meshnet.kernel.netfilter import nft
 from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.kernel.process.run import find_program, install_hint
 from meshnet.kernel.process.tasks import run_task
-from meshnet.model.cidr import parse_cidr
+from meshnet.model.cidr import Family, parse_cidr
 from meshnet.model.errors import MissingToolError, ToolError
 from meshnet.model.facts import Facts
 from meshnet.model.spec import Dns, Inbound, Outbound, Sidecar, Spec
+from meshnet.reconciler.host import KernelAccess
+from meshnet.reconciler.reconcile import reconcile
+from meshnet.render.plan import render
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
     from meshnet.kernel.netfilter.detect import Backend
-    from meshnet.model.cidr import Family
-
 TCP_PORT, UDP_PORT, DNS_PORT = 15001, 15002, 15053
 RESERVED_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
 
@@ -54,11 +58,6 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
 
     Changes are not rolled back on failure, because the sandbox's namespace is then discarded.
     """
-    from meshnet.compiler.pipeline import compile_spec
-    from meshnet.reconciler.host import KernelAccess
-    from meshnet.reconciler.reconcile import reconcile
-    from meshnet.render.plan import render
-
     assert spec.families != "auto"
     plan = render(compile_spec(spec, Facts()), backend)
     iptables_families = () if backend == "nftables" else spec.families
@@ -67,7 +66,5 @@ def apply_rules(spec: Spec, backend: Backend) -> None:
         host.run_steps(reconcile(plan, host.observe(plan)).steps)
     except ToolError:
         if backend == "nftables":
-            from meshnet.kernel.netfilter import nft
-
             run_task(nft.begin_version_check)  # raises a clearer error if nft is too old
         raise

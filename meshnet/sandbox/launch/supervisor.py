@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import json
@@ -9,7 +10,9 @@ import os
 import signal
 import socket
 import sys
+from collections.abc import Callable, Coroutine, Sequence
 from importlib import import_module
+from typing import NoReturn
 
 from meshnet.kernel import libc
 from meshnet.kernel.netlink.sockets import processes_in, socket_namespace
@@ -30,15 +33,10 @@ from meshnet.sandbox.launch.enter import (
 from meshnet.sandbox.launch.error_json import error_from_json, error_to_json
 from meshnet.sidecar.privilege import CAP_KILL, CAP_NET_ADMIN, CAP_SYS_PTRACE, drop_privileges, set_subreaper
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from typing import NoReturn
+Sockets = dict[str, list[socket.socket]]
+"""The sandbox's sockets, keyed by label: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""
 
-    Sockets = dict[str, list[socket.socket]]
-    """The sandbox's sockets, keyed by label: "tcp", "udp", "dns", "sock_diag" or "conntrack"."""
-
-    Serve = Callable[[Sockets], Coroutine[None, None, None]]
+Serve = Callable[[Sockets], Coroutine[None, None, None]]
 
 MSG_FAILED = b"e"
 MAX_MESSAGE_BYTES = 1 << 16
@@ -223,7 +221,6 @@ def _forward_signals(pid: int) -> None:
 
 def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
     """Run the proxy until process ``pid`` exits. Return its exit code, or -N if signal N killed it."""
-    import asyncio
 
     async def serve_and_wait() -> None:
         loop = asyncio.get_running_loop()

@@ -11,23 +11,18 @@ import os
 import select
 import signal
 import time
+from collections.abc import Callable
+from typing import NoReturn
 
 from meshnet.kernel import libc
 from meshnet.kernel.netlink.sockets import listening_sockets
+from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.ports import PortRange
-from meshnet.model.spec import Inbound, port
+from meshnet.model.spec import Inbound, Spec, port
 from meshnet.model.value import replace
 from meshnet.sandbox.journal import print_notice
 from meshnet.sidecar.privilege import die_with_parent
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import NoReturn
-
-    from meshnet.kernel.netns import Namespace
-    from meshnet.model.spec import Spec
 
 START_TIMEOUT_SECONDS = 60.0
 CA_TIMEOUT_SECONDS = 10.0

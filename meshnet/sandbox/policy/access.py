@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, parse_address, parse_cidr
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
-from meshnet.model.ports import parse_port_range
+from meshnet.model.ports import PortRange, parse_port_range
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.text import printable
-from meshnet.model.value import value
 from meshnet.wire.hostname import normalise_host_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from typing import Literal
-
-    from meshnet.model.cidr import Family
-    from meshnet.model.ports import PortRange
 
 MAX_RULES = 10_000
 
@@ -29,7 +24,7 @@ IPV4_MAPPED = Cidr(6, 0xFFFF << 32, 96)
 """IPv4-mapped IPv6 addresses, such as ``::ffff:10.0.0.1``. The kernel connects to them over IPv4."""
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Rule:
     """An allow or deny rule. ``host`` is a name, ``*.domain``, ``*`` or a CIDR. Messages show the rule as ``label``."""
 
@@ -42,7 +37,7 @@ class Rule:
         return self.ports is None or (port is not None and self.ports.covers(port))
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Decision:
     """The result of an access check.
 
@@ -57,7 +52,7 @@ class Decision:
     addresses: tuple[str, ...] = ()
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class AccessRules:
     """Allow and deny rules. Deny takes precedence. With ``default_deny``, hosts that match no rule are refused."""
 

@@ -5,16 +5,11 @@ from __future__ import annotations
 import os
 import stat
 import time
+from collections.abc import Callable, Sequence
 
 from meshnet.model.errors import MeshnetError, UsageError
 from meshnet.model.text import printable
-from meshnet.sandbox.policy.access import MAX_RULES, build_access_rules, parse_rules
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from meshnet.sandbox.policy.access import AccessRules, Rule
+from meshnet.sandbox.policy.access import MAX_RULES, AccessRules, Rule, build_access_rules, parse_rules
 
 MAX_FILE_BYTES = 4 << 20
 

@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol, TypeVar
+
 from meshnet.model.text import printable
+from meshnet.spec.nearest import closest_match
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Protocol, TypeVar
 
-    class Flag(Protocol):
-        """A flag definition. ``value_type`` is "bool" for a switch, and ``label`` is the name used in messages."""
+class Flag(Protocol):
+    """A flag definition. ``value_type`` is "bool" for a switch, and ``label`` is the name used in messages."""
 
-        @property
-        def name(self) -> str: ...
-        @property
-        def short(self) -> str: ...
-        @property
-        def value_type(self) -> str: ...
-        @property
-        def label(self) -> str: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def short(self) -> str: ...
+    @property
+    def value_type(self) -> str: ...
+    @property
+    def label(self) -> str: ...
 
-    F = TypeVar("F", bound=Flag)
+
+F = TypeVar("F", bound=Flag)
 
 HELP_HINT = "see --help for the supported flags"
 
@@ -54,8 +55,6 @@ def parse_flags(
             if flag is not None:
                 add_flag(flag, text if equals else None)
                 continue
-            from meshnet.spec.nearest import closest_match
-
             suggestion = closest_match(name, (flag.name for flag in flags))
             report(f"--{printable(name)}", "unknown flag", f"did you mean --{suggestion}?" if suggestion else HELP_HINT)
             if not equals and remaining and not remaining[0].startswith("-"):

@@ -6,28 +6,34 @@ such as 80:90, and CIDRs with host bits set, such as 127.0.0.1/8.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
+
 from meshnet.model import names
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, enclosing_cidr, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, enclosing_cidr, parse_address
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.ports import parse_decimal, parse_port, parse_port_range
-from meshnet.model.spec import NODE, Dns, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec
+from meshnet.model.ports import PortRange, parse_decimal, parse_port, parse_port_range
+from meshnet.model.spec import (
+    NODE,
+    Dns,
+    Families,
+    Inbound,
+    InboundMode,
+    Interfaces,
+    Marks,
+    Outbound,
+    Profile,
+    Routing,
+    Sidecar,
+    Spec,
+)
 from meshnet.model.value import replace, value
 from meshnet.spec import scalars
 from meshnet.spec.check import command_line_hint, find_conflicts
-from meshnet.spec.dialects.istio_options import RULE_OPTIONS, parse_go_bool
+from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue, parse_go_bool
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any, Literal
-
-    from meshnet.model.cidr import Cidr
-    from meshnet.model.ports import PortRange
-    from meshnet.model.spec import Families, InboundMode, Profile
-    from meshnet.spec.dialects.istio_options import OptionValue
-
-    Lookup = Callable[[str], int | None]
+Lookup = Callable[[str], int | None]
 
 MODES: dict[str, InboundMode] = {"REDIRECT": "redirect", "TPROXY": "tproxy", "NONE": "none", "": "redirect"}
 OPTION_BY_FIELD = {

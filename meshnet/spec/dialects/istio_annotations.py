@@ -6,9 +6,13 @@ istio-iptables options, which ``dialects/istio`` then turns into a Spec.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Any
+
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID
 from meshnet.model.ports import parse_port
+from meshnet.model.spec import Families, Profile, Spec
 from meshnet.model.value import replace, value
 from meshnet.spec import scalars
 from meshnet.spec.dialects.istio import spec_from_options
@@ -17,13 +21,6 @@ from meshnet.spec.dialects.settings import SettingsReader, describe_value
 from meshnet.spec.fields import MAX_CIDRS, MAX_INTERFACES, MAX_PORTS
 from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
-    from meshnet.model.spec import Families, Profile, Spec
 
 PROXY_CONTAINER = "istio-proxy"
 INIT_CONTAINERS = ("istio-init", "meshnet-init")

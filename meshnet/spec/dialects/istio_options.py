@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    ValueType = Literal["value", "list", "bool", "seconds"]
+ValueType = Literal["value", "list", "bool", "seconds"]
 
 
 @value

@@ -6,18 +6,25 @@ are rejected, and settings that do not affect interception are ignored.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from meshnet.model.cidr import Cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.names import DNS_PROXY_PORT, INBOUND_PORT, OUTBOUND_PORT
 from meshnet.model.ports import PortRange, parse_port, parse_port_range
 from meshnet.model.spec import (
     ALL,
     Dns,
+    DnsCapture,
+    Families,
     Inbound,
     InterfaceNetwork,
     Interfaces,
     Outbound,
     Sidecar,
     Spec,
+    Transports,
     UserExclusion,
 )
 from meshnet.spec import scalars
@@ -26,14 +33,6 @@ from meshnet.spec.dialects.istio import parse_lenient_cidr
 from meshnet.spec.dialects.settings import SettingsReader, Translation, describe_value
 from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import printable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Any
-
-    from meshnet.model.cidr import Cidr
-    from meshnet.model.spec import DnsCapture, Families, Transports
 
 DEFAULT_UID = 5678
 """Kuma's default uid for the proxy."""

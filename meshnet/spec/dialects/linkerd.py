@@ -6,10 +6,13 @@ reaches the application. The ``--subnets-to-ignore`` flag excludes inbound conne
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
 from meshnet.model.names import INBOUND_PORT, OUTBOUND_PORT
 from meshnet.model.ports import PortRange, parse_port, parse_port_range
-from meshnet.model.spec import ALL, Inbound, Outbound, Sidecar, Spec
-from meshnet.model.value import value
+from meshnet.model.spec import ALL, Families, Inbound, Outbound, Sidecar, Spec
 from meshnet.spec import scalars
 from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio import parse_lenient_cidr
@@ -17,17 +20,10 @@ from meshnet.spec.dialects.istio_options import parse_go_bool
 from meshnet.spec.dialects.settings import SettingsReader, Translation
 from meshnet.spec.nodes import printable
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from typing import Any, Literal
-
-    from meshnet.model.spec import Families
-
-    ValueType = Literal["value", "list", "bool"]
+ValueType = Literal["value", "list", "bool"]
 
 
-@value
+@dataclass(frozen=True, slots=True)
 class Flag:
     """A linkerd2-proxy-init flag. ``ignored`` flags are accepted but do not affect interception."""
 

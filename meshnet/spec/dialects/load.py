@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any, TypeVar
+
 from meshnet.model.errors import SpecError
+from meshnet.model.spec import Profile, Spec
 from meshnet.model.text import printable
+from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
+from meshnet.spec.dialects.kuma import translate
+from meshnet.spec.dialects.settings import Translation
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, TypeVar
-
-    from meshnet.model.spec import Profile, Spec
-    from meshnet.spec.dialects.istio_annotations import NotIntercepted
-    from meshnet.spec.dialects.settings import Translation
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 
 def load_pod(text: str, file_name: str, profile: Profile) -> Spec | NotIntercepted:
@@ -22,16 +20,12 @@ def load_pod(text: str, file_name: str, profile: Profile) -> Spec | NotIntercept
 
     Raises SpecError if the manifest is invalid.
     """
-    from meshnet.spec.dialects.istio_annotations import spec_from_pod
-
     pod = parse_yaml(text, file_name, "Pod", convert_scalars=True)
     return _with_file_name(file_name, lambda: spec_from_pod(pod, profile=profile))
 
 
 def load_kuma(text: str, file_name: str) -> Translation:
     """Translate a Kuma transparent-proxy configuration. Raises SpecError if it is invalid."""
-    from meshnet.spec.dialects.kuma import translate
-
     document = parse_yaml(text, file_name, "configuration", convert_scalars=False)
     return _with_file_name(file_name, lambda: translate(document))
 
