@@ -16,6 +16,7 @@ from meshnet.kernel.netns import create_anonymous
 from tests.cni.conftest import netns_path
 from tests.cni.runner import MESHNET_CNI, PluginError, call
 from tests.netns.snapshot import snapshot
+from tests.seed import SEED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,7 +57,7 @@ def test_pods_in_random_order_with_kills_then_gc(
     config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int
 ) -> None:
     """Simulates a runtime that is killed along with its plugins, restarts, and sends GC."""
-    rng = random.Random(6)
+    rng = random.Random(SEED)
     settings = config(removeRulesOnDelete=True)
     pods = {f"pod-{number}": scratch() for number in range(count)}
     empty = snapshot(next(iter(pods.values())))

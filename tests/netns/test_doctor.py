@@ -14,6 +14,7 @@ from tests.netns import fuzz, randomrules
 from tests.netns.commands import meshnet
 from tests.netns.snapshot import run, snapshot
 from tests.saved import format_rule_set
+from tests.seed import SEED
 from tests.unit.simulate.mutations import goldens, without_rule
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ def test_unreachable_rules_never_match_in_kernel(world: FuzzNetwork, name: str) 
     ]
     assert any(rule.shadowed_by for rule in unreachable_rules)
     positions = {(rule.position.table, rule.position.chain, rule.position.number) for rule in unreachable_rules}
-    rng = random.Random(name)
+    rng = random.Random(f"{SEED} {name}")
     flows = [fuzz.random_flow(rng, 4, 0) for _ in range(FLOW_COUNT)]
     outcomes = []
     load(world, rules)

@@ -8,8 +8,9 @@ from meshnet.model.host import Listener
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.walk import Pod
 from tests.netns import fuzz, randomrules
+from tests.seed import SEED
 
-SEED, FLOW_COUNT = 1, 340
+FLOW_COUNT = 340
 
 
 @pytest.mark.parametrize("family", [4, 6])

@@ -24,11 +24,12 @@ from tests.netns.proxied import CLIENT, OUTSIDE, POD, rules
 from tests.netns.proxied import pod as pod
 from tests.netns.sandboxed import PYTHON, SandboxHost, public_install
 from tests.netns.test_run import TRANSPARENT
+from tests.seed import SEED
 from tests.unit.sandbox.test_tls import openssl_hello
 from tests.unit.sandbox.test_tls_tunnel import certificate as certificate
 from tests.unit.sandbox.test_tls_tunnel import server_context as server_context
 
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 7))]
+SEEDS = [SEED, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(SEED + 1, SEED + 6))]
 PROXY_PORT = 3128
 ALLOW = ("--allow", "shop.test")
 ROUTES = {

@@ -10,6 +10,7 @@ from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
 from tests import conformance
 from tests.extensions import MATCHES, TARGETS
 from tests.saved import format_rule_set
+from tests.seed import SEED
 
 
 @pytest.mark.conformance
@@ -77,7 +78,7 @@ JUNK_TOKENS = (*JUNK.split(" "), '"')
 
 def test_corrupted_rules_are_rejected_or_round_trip() -> None:
     """After random token edits, parsing either raises RulesError or loses nothing."""
-    rng = random.Random(1)
+    rng = random.Random(SEED)
     parsed_count = 0
     for _ in range(3000):
         match_text = rng.choice(MATCHES)[1]

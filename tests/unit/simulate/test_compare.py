@@ -15,6 +15,7 @@ from meshnet.simulate import compare as compare_module
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
+from tests.seed import SEED
 from tests.unit.simulate import mutations
 from tests.unit.simulate.mutations import goldens, host, rule_indexes, side, swaps, without_rule
 from tests.unit.simulate.pods import table
@@ -74,7 +75,7 @@ def test_swapping_independent_rules_makes_no_difference(golden: tuple[str, RuleS
 def test_random_packets_confirm_reported_equality(golden: tuple[str, RuleSet]) -> None:
     """Delete 12 rules, one at a time. Whenever ``compare`` reports no difference, check it with 300 packets."""
     name, rule_set = golden
-    rng = random.Random(name)
+    rng = random.Random(f"{SEED} {name}")
     flows = random_flows(rule_set, rng, 300)
     original = Pod([rule_set], compare_module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
     outcomes = [outcome(original, flow) for flow in flows]

@@ -14,6 +14,7 @@ from meshnet.simulate.hosts import with_matching_addresses
 from meshnet.simulate.reach import MIN_MERGED_RUN, RulePosition, find_unreachable_rules
 from meshnet.simulate.walk import Pod
 from tests.combinations import sample
+from tests.seed import SEED
 from tests.unit.simulate.mutations import goldens, host, side, without_rule
 from tests.unit.simulate.pods import table
 from tests.unit.simulate.test_compare import random_flows
@@ -182,7 +183,7 @@ def test_unreachable_rules_never_match_and_can_be_deleted(golden: tuple[str, Rul
     results = find_unreachable_rules(rule_set, (host(), with_matching_addresses(rule_set, host())))
     pod = Pod([rule_set], compare_module._with_interfaces(host(), side(rule_set), side(rule_set), "eth0"))
     matched = set()
-    for flow in random_flows(rule_set, random.Random(name), 300):
+    for flow in random_flows(rule_set, random.Random(f"{SEED} {name}"), 300):
         matched |= {(hop.table, hop.chain, hop.number) for hop in pod.walk(flow).hops if hop.rule is not None}
     for result in results:
         position = result.position
