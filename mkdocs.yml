@@ -47,6 +47,7 @@ nav:
       - CNI plugin settings: reference/cni.md
       - Istio, Linkerd and Kuma settings: reference/dialects.md
       - Lab scenario files: reference/scenarios.md
+      - Performance: reference/performance.md
       - Upgrading: reference/upgrading.md
   - Background:
       - How the kernel behaves: background/kernel.md
