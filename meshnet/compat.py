@@ -106,7 +106,7 @@ SCENARIO_ACTIONS = {
 # (old package, today's package): modules
 MODULES = {
     ("cni", "cni.plugin"): "attachments child cleanup config delete entry errors id_map limits log "
-    "pod_netns podinfo protocol readiness result selection verbs",
+    "pod_netns podinfo readiness result selection verbs",
     ("cni", "cni.install"): "agents conflist installer manifests networks node node_files paths",
     ("cni", "cni.agent"): "daemon_set evictions metrics plugin_account repair repair_loop watcher",
     ("kernel", "kernel.netlink"): "conntrack routes rtnetlink sockets",

@@ -28,7 +28,7 @@ from meshnet.model.spec import (
     UserExclusion,
 )
 from meshnet.model.value import replace
-from meshnet.spec.check import find_problems
+from meshnet.spec.load import find_problems
 from meshnet.spec.scalars import KERNEL_TABLES
 
 if TYPE_CHECKING:

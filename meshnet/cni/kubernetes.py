@@ -8,22 +8,23 @@ from __future__ import annotations
 
 import os
 import socket
+import ssl
 import time
 from binascii import a2b_base64
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NoReturn
+from http.client import HTTPConnection, HTTPException, HTTPResponse
+from typing import Any, NoReturn
+from urllib.parse import urlsplit
 
 from meshnet.cni.config_file import read_config_file
-from meshnet.cni.plugin.protocol import NOT_AVAILABLE, TRY_LATER
+from meshnet.cni.protocol import NOT_AVAILABLE, TRY_LATER
 from meshnet.kernel import libc
 from meshnet.kernel.process.run import DEFAULT_TIMEOUT, start_fork
+from meshnet.kernel.process.site_packages import make_importable
 from meshnet.model.errors import ApiError, CniError, DeadlineExceeded
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode
 
-if TYPE_CHECKING:
-    import ssl
-    from http.client import HTTPConnection, HTTPResponse
 ATTEMPT_TIMEOUT_SECONDS = 5.0
 """Timeout for one connection attempt or response."""
 
@@ -100,6 +101,7 @@ def _parse_json_or_yaml(text: str) -> dict[str, Any]:
     if text.lstrip().startswith("{"):
         data = decode(text)
     else:
+        make_importable("yaml")
         import yaml
 
         from meshnet.spec.bounded_yaml import load_documents
@@ -270,8 +272,6 @@ class Api:
 
         Does not retry. Raises ApiError, OSError or ValueError on failure.
         """
-        from http.client import HTTPException
-
         accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
         connection, response = self._send(
             "GET",
@@ -293,8 +293,6 @@ class Api:
 
     def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         """Send one request and return the decoded JSON response."""
-        from http.client import HTTPException
-
         connection, response = self._send(method, path, body)
         try:
             text = response.read(MAX_RESPONSE_BYTES + 1)
@@ -313,14 +311,11 @@ class Api:
         timeout: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> tuple[HTTPConnection, HTTPResponse]:
         """Send a request on a new connection. The caller must read the response and close the connection."""
-        from http.client import HTTPConnection, HTTPException
-
         credentials = (
             self._credentials if isinstance(self._credentials, Credentials) else load_credentials(self._credentials)
         )
-        scheme, _, rest = credentials.server.partition("://")
-        server, slash, path_prefix = rest.partition("/")
-        host, port = _split_host_port(server, 443 if scheme == "https" else 80)
+        url = urlsplit(credentials.server)
+        host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
         headers = {"Accept": accept, "User-Agent": "meshnet-cni", "Connection": "close"}
         if credentials.token:
             headers["Authorization"] = f"Bearer {credentials.token}"
@@ -329,24 +324,20 @@ class Api:
         connection = HTTPConnection(host, port)
         try:
             connection.sock = _connect(host, port)
-            if scheme == "https":
+            if url.scheme == "https":
                 connection.sock = _tls_context(credentials).wrap_socket(connection.sock, server_hostname=host)
             connection.sock.settimeout(timeout)
-            connection.request(
-                method, f"{slash}{path_prefix}{path}", encode(body) if body is not None else None, headers
-            )
+            connection.request(method, url.path + path, encode(body) if body is not None else None, headers)
             return connection, connection.getresponse()
         except HTTPException as error:
             connection.close()
-            raise OSError(f"invalid HTTP response from {server}: {type(error).__name__}") from error
+            raise OSError(f"invalid HTTP response from {url.netloc}: {type(error).__name__}") from error
         except BaseException:
             connection.close()
             raise
 
 
 def _tls_context(credentials: Credentials) -> ssl.SSLContext:
-    import ssl
-
     context = ssl.create_default_context(cadata=credentials.ca_certificate or None)
     if credentials.insecure:
         context.check_hostname = False
@@ -360,13 +351,6 @@ def _tls_context(credentials: Credentials) -> ssl.SSLContext:
         finally:
             os.close(fd)
     return context
-
-
-def _split_host_port(server: str, default_port: int) -> tuple[str, int]:
-    host, colon, port = server.rpartition(":")
-    if not colon or port.endswith("]"):  # no port, as in "example.com" or "[::1]"
-        return server.strip("[]"), default_port
-    return host.strip("[]"), int(port)
 
 
 def _connect(host: str, port: int) -> socket.socket:

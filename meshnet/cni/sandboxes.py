@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from meshnet.cni.plugin.attachments import AttachmentStore
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
+from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
 from meshnet.kernel.netns import NETNS_DIRECTORIES, Namespace, NamespaceRef, open_namespace
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode

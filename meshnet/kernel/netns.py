@@ -10,6 +10,7 @@ import fcntl
 import os
 from typing import Literal
 
+from meshnet.kernel import libc
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import MeshnetError, NamespaceError, PermissionMissing, UsageError
 from meshnet.model.value import value
@@ -373,13 +374,7 @@ def unshare(flags: int) -> None:
 
 
 def _syscall(name: str, *arguments: int) -> None:
-    """Make a system call via ``posix`` if available (Python 3.12+), and via libc otherwise."""
-    native = getattr(os, name, None)
-    if native is not None:
-        native(*arguments)
-        return
-    import ctypes
-
-    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, os.strerror(error_number))
+    if hasattr(os, name):  # Python 3.12 and later
+        getattr(os, name)(*arguments)
+    else:
+        libc.call(name, *arguments)

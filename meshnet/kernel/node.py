@@ -6,11 +6,11 @@ kube-proxy may assign every service IP to the node.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 
 from meshnet.kernel.netlink.client import ROUTE, Netlink
 from meshnet.kernel.netlink.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
-from meshnet.kernel.process.run import environment
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.facts import NODE_VARIABLE, Facts
@@ -77,7 +77,7 @@ def _source_addresses(node_netlink: Netlink, destinations: Iterable[tuple[Family
 
 def _addresses_from_environment() -> list[Cidr]:
     """Parse the comma-separated node addresses in the environment, as provided by ``status.hostIPs``."""
-    values = [text.strip() for text in environment().get(NODE_VARIABLE, "").split(",") if text.strip()]
+    values = [text.strip() for text in os.environ.get(NODE_VARIABLE, "").split(",") if text.strip()]
     if len(values) > MAX_ADDRESSES:
         raise SpecError([f"{NODE_VARIABLE}: too many addresses ({len(values)}), the limit is {MAX_ADDRESSES}"])
     cidrs = []

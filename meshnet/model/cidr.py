@@ -1,12 +1,12 @@
 """Strict parsing and formatting of IPv4 and IPv6 addresses and CIDRs. Host names are never resolved.
 
-This module avoids ``ipaddress``, which adds 50% to interpreter start-up and is much slower on a list of 10,000 CIDRs.
 IPv6 follows RFC 4291 section 2.2 and RFC 5952. An IPv4 address must be four decimal numbers without leading zeros,
 because iptables parses ``010`` as eight and ``10.0.0`` as ``10.0.0.0``.
 """
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address, IPv6Address
 from typing import Literal
 
 from meshnet.model.errors import InvalidValue
@@ -87,8 +87,11 @@ def parse_address(text: object) -> tuple[Family, int]:
     if not isinstance(text, str):
         raise InvalidValue(f"invalid address ({text})", 'use a quoted string, such as "10.0.0.1" or "2001:db8::1"')
     family: Family = 6 if ":" in text else 4
-    address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
-    if address is None:
+    try:
+        address = int(IPv6Address(text) if family == 6 else IPv4Address(text))
+    except ValueError:
+        address = None
+    if address is None or "%" in text:  # ipaddress accepts a zone, which no rule can match
         raise InvalidValue(
             f"invalid IPv{family} address ({text})",
             "use 16-bit hexadecimal groups, such as 2001:db8::1"
@@ -118,79 +121,7 @@ def parse_cidr(text: object) -> Cidr:
 def format_address(family: Family, address: int) -> str:
     """Format an address in canonical notation (RFC 5952 section 4 for IPv6)."""
     if family == 4:
-        return ".".join(str(address >> shift & 255) for shift in (24, 16, 8, 0))
-    groups = [address >> shift & 0xFFFF for shift in range(112, -1, -16)]
-    start, length = _longest_zero_run(groups)
-    hex_groups = [f"{group:x}" for group in groups]
-    if length < 2:
-        return ":".join(hex_groups)
-    return ":".join(hex_groups[:start]) + "::" + ":".join(hex_groups[start + length :])
-
-
-def _parse_ipv4(text: str) -> int | None:
-    """Return an IPv4 address as an integer, or None if it is malformed."""
-    parts = text.split(".")
-    if len(parts) != 4:
-        return None
-    address = 0
-    for part in parts:
-        octet = parse_decimal(part)
-        if octet is None or octet > 255:
-            return None
-        address = address << 8 | octet
-    return address
-
-
-def _parse_ipv6(text: str) -> int | None:
-    """Return an IPv6 address as an integer, or None if it is malformed."""
-    head, double_colon, tail = text.partition("::")
-    if double_colon and "::" in tail:
-        return None
-    left = _parse_groups(head, allow_ipv4_suffix=not double_colon)
-    right = _parse_groups(tail, allow_ipv4_suffix=True) if double_colon else []
-    if left is None or right is None:
-        return None
-    omitted_groups = 8 - len(left) - len(right)
-    has_valid_length = omitted_groups >= 1 if double_colon else omitted_groups == 0  # "::" replaces at least one group
-    if not has_valid_length:
-        return None
-    address = 0
-    for group in [*left, *([0] * omitted_groups), *right]:
-        address = address << 16 | group
-    return address
-
-
-def _parse_groups(text: str, *, allow_ipv4_suffix: bool) -> list[int] | None:
-    """Parse colon-separated IPv6 groups such as ``2001:db8`` into integers, or return None if they are malformed.
-
-    With ``allow_ipv4_suffix``, the text may end in an IPv4 address, as in ``ffff:10.0.0.1``.
-    """
-    if not text:
-        return []
-    groups: list[int] = []
-    parts = text.split(":")
-    for index, part in enumerate(parts):
-        if "." in part:
-            ipv4 = _parse_ipv4(part) if allow_ipv4_suffix and index == len(parts) - 1 else None
-            if ipv4 is None:
-                return None
-            groups += [ipv4 >> 16, ipv4 & 0xFFFF]
-        elif 1 <= len(part) <= 4 and all(char in "0123456789abcdefABCDEF" for char in part):
-            groups.append(int(part, 16))
-        else:
-            return None
-    return groups
-
-
-def _longest_zero_run(groups: list[int]) -> tuple[int, int]:
-    """Return (start index, length) of the longest run of zero groups. The first run wins a tie."""
-    best_start, best_length = 0, 0
-    start = None
-    for index, group in enumerate([*groups, 1]):  # the extra non-zero group terminates a trailing run
-        if group == 0:
-            start = index if start is None else start
-        elif start is not None:
-            if index - start > best_length:
-                best_start, best_length = start, index - start
-            start = None
-    return best_start, best_length
+        return str(IPv4Address(address))
+    if address >> 32 == 0xFFFF:  # Python versions disagree on how to print an IPv4-mapped address
+        return f"::ffff:{address >> 16 & 0xFFFF:x}:{address & 0xFFFF:x}"
+    return str(IPv6Address(address))

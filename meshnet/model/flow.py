@@ -8,23 +8,12 @@ from __future__ import annotations
 from typing import Literal
 
 from meshnet.model.cidr import Family, format_address
+from meshnet.model.disposition import Disposition as Disposition
 from meshnet.model.value import value
 
 FlowTransport = Literal["tcp", "udp", "icmp"]
 Direction = Literal["in", "out"]
 State = Literal["NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"]
-Disposition = Literal[
-    "inbound-proxy",
-    "outbound-proxy",
-    "dns-proxy",
-    "redirected",
-    "direct",
-    "dropped",
-    "rejected",
-    "loop",
-    "lost-reply",
-    "undecided",
-]
 
 
 @value

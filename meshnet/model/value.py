@@ -1,52 +1,43 @@
 """``@value``, a fast-loading replacement for ``@dataclass(frozen=True, slots=True)``.
 
 Start-up time matters because meshnet runs once for every pod. Importing ``dataclasses`` takes as long as starting the
-interpreter (it loads inspect, ast, dis and re), and each class adds a millisecond. This decorator is about 50 times
+interpreter (it loads inspect, ast and dis), and each class adds a millisecond. This decorator is about 50 times
 cheaper. It supports positional and keyword arguments, defaults, ``__post_init__``, equality, hashing and ``match``
 patterns. Type checkers treat it as a dataclass.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import Any, TypeVar, cast, dataclass_transform
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, TypeVar, dataclass_transform
-    from typing import assert_never as assert_never
+T = TypeVar("T")
 
-    T = TypeVar("T")
 
-    @dataclass_transform(frozen_default=True)
-    def value(cls: type[T]) -> type[T]: ...
-
-else:
-
-    def assert_never(unhandled):
-        """Mark the unreachable branch of an exhaustive ``match``, like ``typing.assert_never``."""
-        raise AssertionError(f"unhandled value: {unhandled!r}")
-
-    def value(cls):
-        """Make a class frozen and slotted, with one field per annotation. Inheritance is not supported."""
-        namespace = {"__eq__": _eq, "__repr__": _repr} | cls.__dict__
-        field_names = tuple(namespace.get("__annotations__", ()))
-        defaults = {name: namespace.pop(name) for name in field_names if name in namespace}
-        for key in ("__dict__", "__weakref__"):
-            namespace.pop(key, None)
-        if namespace.get("__hash__") is None:  # a class body that defines __eq__ alone sets __hash__ to None
-            namespace["__hash__"] = _hash
-        namespace |= {
-            "__slots__": field_names,
-            "__match_args__": field_names,
-            "__setattr__": _raise_frozen,
-            "__delattr__": _raise_frozen,
-            "__reduce__": _reduce,
-            "_comparison_key": attrgetter("__class__", *field_names),
-        }
-        value_class = type(cls)(cls.__name__, cls.__bases__, namespace)
-        value_class.__init__ = _make_init(value_class, field_names, defaults, "__post_init__" in namespace)
-        return value_class
+@dataclass_transform(frozen_default=True)
+def value(cls: type[T]) -> type[T]:
+    """Make a class frozen and slotted, with one field per annotation. Inheritance is not supported."""
+    namespace: dict[str, Any] = {"__eq__": _eq, "__repr__": _repr, **cls.__dict__}
+    field_names = tuple(namespace.get("__annotations__", ()))
+    defaults = {name: namespace.pop(name) for name in field_names if name in namespace}
+    for key in ("__dict__", "__weakref__"):
+        namespace.pop(key, None)
+    if namespace.get("__hash__") is None:  # a class body that defines __eq__ alone sets __hash__ to None
+        namespace["__hash__"] = _hash
+    namespace |= {
+        "__slots__": field_names,
+        "__match_args__": field_names,
+        "__setattr__": _raise_frozen,
+        "__delattr__": _raise_frozen,
+        "__reduce__": _reduce,
+        "__signature__": _FieldSignature(defaults),
+        "_comparison_key": attrgetter("__class__", *field_names),
+    }
+    metaclass: Any = type(cls)
+    value_class = metaclass(cls.__name__, cls.__bases__, namespace)
+    value_class.__init__ = _make_init(value_class, field_names, defaults, "__post_init__" in namespace)
+    return cast("type[T]", value_class)
 
 
 def replace(instance: T, **changes: Any) -> T:
@@ -57,6 +48,25 @@ def replace(instance: T, **changes: Any) -> T:
     if unknown:
         raise TypeError(f"{type(instance).__name__} has no field {', '.join(unknown)}")
     return type(instance)(**{**fields, **changes})
+
+
+class _FieldSignature:
+    """Shows the fields to ``inspect.signature`` and ``help``, in place of ``*args, **kwargs``."""
+
+    def __init__(self, defaults: dict[str, Any]) -> None:
+        self._defaults = defaults
+
+    def __get__(self, instance: object, owner: type) -> object:
+        if instance is not None:
+            raise AttributeError("__signature__")  # a callable instance has the signature of its __call__
+        from inspect import Parameter, Signature  # the caller has already loaded it
+
+        kind = Parameter.POSITIONAL_OR_KEYWORD
+        parameters = [
+            Parameter(name, kind, default=self._defaults.get(name, Parameter.empty), annotation=annotation)
+            for name, annotation in owner.__annotations__.items()
+        ]
+        return Signature(parameters, return_annotation=None)
 
 
 def _make_init(

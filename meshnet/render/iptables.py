@@ -7,24 +7,19 @@ its values in one rule.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Family
 from meshnet.model.hooks import TABLES, Hook, TableName
 from meshnet.model.names import rule_comment
 from meshnet.model.plan import APPENDED, ChainText, EntryText, TableText
+from meshnet.model.ranges import Ranges
 from meshnet.model.value import replace
+from meshnet.render.ipset import MIN_SET_ENTRIES, SetRegistry
+from meshnet.rules.extensions.log import Log
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import Match, Target
 from meshnet.rules.program import Program, SpecRule
-
-if TYPE_CHECKING:
-    from meshnet.model.ranges import Ranges
-    from meshnet.render.ipset import SetRegistry
-MIN_SET_ENTRIES = 100
-"""Lists of this length or more become ipsets. For shorter ones, a rule per entry is as fast and needs no ipset tool."""
-
 
 LOG_GROUP, LOG_SIZE, MAX_LOG_PREFIX_LENGTH = 1337, 20, 63
 """The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work.
@@ -119,8 +114,6 @@ class _RuleRenderer:
         texts = tuple(render_rule(rule, family, self._sets))
         if not self._traced:
             return texts
-        from meshnet.rules.extensions.log import Log
-
         log_rule = replace(rule, target=Log(rule.id[:MAX_LOG_PREFIX_LENGTH], LOG_GROUP, LOG_SIZE))
         log_texts = render_rule(log_rule, family, self._sets)
         return tuple(text for pair in zip(log_texts, texts, strict=True) for text in pair)

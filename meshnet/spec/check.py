@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import LOOPBACK, Cidr
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
 from meshnet.model.value import value
-
-if TYPE_CHECKING:
-    from meshnet.spec.fields import Section
-
-SHORT_LIST_LENGTH = 32
-"""Lists up to this length skip the length check. ``_check_networks`` enforces the lower limit on a network's CIDRs."""
+from meshnet.spec.fields import SPEC, ScalarList, Section, SectionList
 
 
 @value
@@ -34,23 +28,9 @@ class Conflict:
 def find_conflicts(spec: Spec) -> list[Conflict]:
     """Return all conflicts between the fields of a spec. If any lists are too long, report only those."""
     # Enforce the length limits first, because some of the other checks take quadratic time.
-    if _needs_length_check(spec):
-        from meshnet.spec.fields import SPEC
-
-        if too_long := list(_check_list_lengths(SPEC, spec, path_prefix="")):
-            return too_long
+    if too_long := list(_check_list_lengths(SPEC, spec, path_prefix="")):
+        return too_long
     return [conflict for check in CHECKS for conflict in check(spec)]
-
-
-def _needs_length_check(spec_part: object) -> bool:
-    """Return whether a spec, or any part of one, contains a list with more than SHORT_LIST_LENGTH entries.
-
-    Most specs don't, so they can skip the exact length check and the slow import that it needs.
-    """
-    if isinstance(spec_part, tuple):
-        return len(spec_part) > SHORT_LIST_LENGTH or any(map(_needs_length_check, spec_part))
-    field_names = getattr(spec_part, "__match_args__", ())
-    return any(_needs_length_check(getattr(spec_part, name)) for name in field_names)
 
 
 def _check_list_lengths(section: Section, instance: object, path_prefix: str) -> Iterator[Conflict]:
@@ -59,8 +39,6 @@ def _check_list_lengths(section: Section, instance: object, path_prefix: str) ->
     ``section`` defines the fields and their limits, and ``instance`` has their values. ``path_prefix`` is the section's
     path, such as ``inbound.``.
     """
-    from meshnet.spec.fields import ScalarList, Section, SectionList
-
     for field in section.fields:
         path = f"{path_prefix}{field.key}"
         field_value = getattr(instance, field.attribute)  # a list field may hold a string instead, such as "*"
@@ -79,20 +57,6 @@ def _check_list_lengths(section: Section, instance: object, path_prefix: str) ->
             case SectionList(entry_section=entry_section):
                 for index, entry in enumerate(field_value):
                     yield from _check_list_lengths(entry_section, entry, f"{path}[{index}].")
-
-
-def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
-    """Fully validate a Spec that was built in Python. Return (path, message, hint) for each problem."""
-    from meshnet.spec.decode import Decoder
-    from meshnet.spec.dump import to_document
-    from meshnet.spec.nodes import Mapping, to_node
-
-    # Serialise the spec and decode it again, so that it gets the same checks as a spec file.
-    root = to_node(to_document(spec))
-    assert isinstance(root, Mapping)
-    decoder = Decoder()
-    decoder.decode_spec(root)
-    return [(problem.path, problem.message, problem.hint) for problem in decoder.problems]
 
 
 def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:

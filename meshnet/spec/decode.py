@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -9,7 +10,7 @@ from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source, Spec
 from meshnet.model.value import replace
 from meshnet.spec.check import find_conflicts
-from meshnet.spec.dump import format_section
+from meshnet.spec.document import dump_section
 from meshnet.spec.fields import FIELDS, HEADER, SPEC, Field, ScalarList, ScalarType, Section, SectionList, SingleValue
 from meshnet.spec.nearest import closest_match
 from meshnet.spec.nodes import ListNode, Mapping, Node, Scalar, describe_node, printable
@@ -249,7 +250,8 @@ class Decoder:
 
 def _format_example(shape: SectionList) -> str:
     """Return a sample list entry as inline YAML, for use in a hint."""
-    return format_section(shape.entry_section, shape.example, shape.required_keys)
+    example = dump_section(shape.entry_section, shape.example)
+    return "{" + ", ".join(f"{key}: {json.dumps(example[key])}" for key in shape.required_keys or example) + "}"
 
 
 def _paths_overlap(path: str, other: str) -> bool:

@@ -8,7 +8,7 @@ from meshnet.model.errors import SpecError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.spec.decode import Decoder
-from meshnet.spec.dump import to_document
+from meshnet.spec.document import to_document
 from meshnet.spec.fields import HEADER, Section
 from meshnet.spec.nodes import NO_LINE, Mapping, Scalar, describe_node, to_node
 from meshnet.spec.problem import to_spec_error
@@ -49,10 +49,8 @@ def load_text(text: str, file: str) -> Spec:
 
     Raises SpecError listing every problem. ``file`` is the file name to use in messages.
     """
-    from meshnet.spec.tree import parse_tree  # imported lazily because the CNI plugin never needs it
-
     decoder = Decoder(file)
-    spec = decoder.decode_spec(parse_tree(text, file))
+    spec = decoder.decode_spec(_parse(text, file))
     if decoder.problems:
         raise to_spec_error(file, decoder.problems)
     return spec
@@ -63,10 +61,24 @@ def load_document(section: Section, text: str, file: str) -> Any:
 
     Returns the object built by ``section.factory``. Raises SpecError listing every problem.
     """
-    from meshnet.spec.tree import parse_tree
-
     decoder = Decoder(file)
-    instance = decoder.decode_document(section, parse_tree(text, file))
+    instance = decoder.decode_document(section, _parse(text, file))
     if decoder.problems:
         raise to_spec_error(file, decoder.problems)
     return instance
+
+
+def find_problems(spec: Spec) -> list[tuple[str, str, str]]:
+    """Fully validate a Spec that was built in Python. Return (path, message, hint) for each problem."""
+    # Serialise the spec and decode it again, so that it gets the same checks as a spec file.
+    root = to_node(to_document(spec))
+    assert isinstance(root, Mapping)
+    decoder = Decoder()
+    decoder.decode_spec(root)
+    return [(problem.path, problem.message, problem.hint) for problem in decoder.problems]
+
+
+def _parse(text: str, file: str) -> Mapping:
+    from meshnet.spec.tree import parse_tree  # loads PyYAML, which the CNI plugin doesn't need
+
+    return parse_tree(text, file)

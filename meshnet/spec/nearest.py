@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from difflib import SequenceMatcher
 
 MAX_COMPARED_LENGTH = 64
 """Longer input is truncated, because comparison takes quadratic time. No valid name is longer."""
@@ -12,37 +13,21 @@ def closest_match(text: str, candidates: Iterable[str]) -> str:
     """Return the candidate most similar to ``text``, or "" if none is close enough to suggest."""
     text = text[: 2 * MAX_COMPARED_LENGTH]  # avoid normalising a huge input
     normalised = _normalise(text)[:MAX_COMPARED_LENGTH]
+    # The CNI plugin rejects a key that has a match. get_close_matches is too lenient: logFileMaxSize matches logFile.
     max_edits = max(1, len(normalised) // 3)
-    best = ""
-    best_distance = max_edits + 1
-    for candidate in candidates:
-        normalised_candidate = _normalise(candidate)
-        if abs(len(normalised_candidate) - len(normalised)) >= best_distance:
-            continue  # the lengths differ too much for this to be a closer match
-        edits = edit_distance(normalised, normalised_candidate)
-        if edits < best_distance:
-            best = candidate
-            best_distance = edits
-    return best
+    edits = {
+        candidate: _count_edits(normalised, name)
+        for candidate in candidates
+        if abs(len(name := _normalise(candidate)) - len(normalised)) <= max_edits
+    }
+    return min((name for name in edits if edits[name] <= max_edits), key=edits.__getitem__, default="")
 
 
-def edit_distance(source: str, target: str) -> int:
-    """Return the number of insertions, deletions, substitutions and adjacent swaps from ``source`` to ``target``."""
-    previous_row: list[int] = []
-    row = list(range(len(target) + 1))
-    for i, source_char in enumerate(source, 1):
-        two_rows_back = previous_row
-        previous_row = row
-        row = [i]
-        for j, target_char in enumerate(target, 1):
-            substitution = previous_row[j - 1] + (source_char != target_char)
-            deletion = previous_row[j] + 1
-            insertion = row[j - 1] + 1
-            edits = min(substitution, deletion, insertion)
-            if i > 1 and j > 1 and source_char == target[j - 2] and source[i - 2] == target_char:
-                edits = min(edits, two_rows_back[j - 2] + 1)
-            row.append(edits)
-    return row[-1]
+def _count_edits(source: str, target: str) -> int:
+    steps = SequenceMatcher(None, source, target).get_opcodes()
+    count = sum(max(i2 - i1, j2 - j1) for tag, i1, i2, j1, j2 in steps if tag != "equal")
+    is_swap = count == 2 and sorted(source) == sorted(target)
+    return 1 if is_swap else count
 
 
 def _normalise(name: str) -> str:

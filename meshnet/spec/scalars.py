@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Literal
 
@@ -47,9 +48,8 @@ def parse_id_range(text: str) -> IdRange:
 
 def parse_mark(text: str) -> int:
     """Parse a hexadecimal or decimal mark or mask. Zero is rejected because it would match unmarked packets."""
-    digits = text[2:] if text.startswith("0x") else ""
-    if digits and len(digits) <= 16 and all(char in "0123456789abcdefABCDEF" for char in digits):
-        mark: int | None = int(digits, 16)
+    if re.fullmatch(r"0x[0-9a-fA-F]{1,16}", text):
+        mark: int | None = int(text, 16)
     else:
         mark = parse_decimal(text)
     if mark is None:

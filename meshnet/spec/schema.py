@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.model.spec import MAX_ID, Spec
-from meshnet.spec.dump import dump_section, to_document
+from meshnet.spec.document import dump_section, to_document
 from meshnet.spec.fields import (
     API_VERSION,
     FIELDS,

@@ -7,14 +7,13 @@ recursion. It also lets meshnet detect tags, anchors and extra documents.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import yaml
 
 from meshnet.model.errors import SpecError
 from meshnet.spec.nodes import ListNode, Mapping, Node, Scalar, printable
 from meshnet.spec.problem import ROOT_PATH, Problem, to_spec_error
-
-if TYPE_CHECKING:
-    import yaml
 
 ErrorFactory = Callable[[int, str, str], SpecError]
 
@@ -153,8 +152,6 @@ class _TreeBuilder:
 
 def _parse_events(text: str, make_error: ErrorFactory) -> Iterator[Any]:
     """Yield YAML parser events. On invalid input, raise the error built by ``make_error(line, message, hint)``."""
-    import yaml  # imported lazily: it accounts for a third of the load time, and specs built in Python don't need it
-
     loader = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
     if text.lstrip("\ufeff \t\r\n")[:1] == "{":
         # JSON may be indented with tabs, but some YAML parsers reject them.

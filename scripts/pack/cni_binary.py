@@ -44,6 +44,10 @@ EXCLUDED_MODULES += [
     "curses",
     "ftplib",
     "netrc",
+    "readline",
+    "rlcompleter",
+    "sitecustomize",
+    "usercustomize",
 ]
 """Modules that appear in reachable import statements, but that neither program ever loads."""
 

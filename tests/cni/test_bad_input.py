@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from meshnet.cni.plugin import config as config_module
 from meshnet.cni.plugin import entry
-from meshnet.cni.plugin.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
+from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
 from tests.cni.conftest import netns_path
 from tests.cni.runner import MESHNET_CNI, run_plugin
 from tests.netns.snapshot import snapshot

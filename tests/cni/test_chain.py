@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.plugin.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
+from meshnet.cni.protocol import MIN_VERSION_BY_VERB, SUPPORTED_VERSIONS
 from tests.cni.conftest import netns_path
 from tests.cni.runner import PluginError, Runtime, call
 from tests.netns.commands import meshnet

@@ -19,8 +19,8 @@ from meshnet.cni.plugin.child import run_in_child
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.pod_netns import run_in_netns
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE
 from meshnet.cni.plugin.selection import decide_from_manifest
+from meshnet.cni.protocol import BAD_NAMESPACE
 from meshnet.cni.sandboxes import Sandbox, SandboxIndex
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.spec import Spec

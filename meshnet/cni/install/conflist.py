@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from meshnet.cni.plugin.protocol import SUPPORTED_VERSIONS, is_valid_name
+from meshnet.cni.protocol import SUPPORTED_VERSIONS, is_valid_name
 from meshnet.model.errors import NotReady
 
 PLUGIN_TYPE = "meshnet-cni"

@@ -10,7 +10,7 @@ from meshnet.cni.install.node_files import BINARY_NAME, read_text
 from meshnet.cni.install.paths import NodePaths
 from meshnet.cni.kubernetes import in_cluster_account_dir
 from meshnet.cni.plugin.config import Config, decode_config, parse_config
-from meshnet.cni.plugin.protocol import LATEST_VERSION
+from meshnet.cni.protocol import LATEST_VERSION
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import CniError, MeshnetError, NotReady, SpecError, ToolError
 from meshnet.spec.dialects.load import parse_yaml

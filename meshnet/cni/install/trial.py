@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 
-from meshnet.cni.plugin.protocol import LATEST_VERSION
+from meshnet.cni.protocol import LATEST_VERSION
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import MissingToolError, ToolError
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from meshnet.cni.plugin.protocol import IO_FAILURE
+from meshnet.cni.protocol import IO_FAILURE
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
 from meshnet.spec.jsontext import decode, encode

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import MAX_MEMORY_BYTES, Deadline, extend_deadline, limit_memory
-from meshnet.cni.plugin.protocol import TRY_LATER
+from meshnet.cni.protocol import TRY_LATER
 from meshnet.kernel.process.run import start_fork
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode, encode

@@ -6,7 +6,7 @@ from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
-from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_NAMESPACE, OPERATION_FAILED, UNKNOWN_CONTAINER
+from meshnet.cni.protocol import BAD_CONFIG, BAD_NAMESPACE, OPERATION_FAILED, UNKNOWN_CONTAINER
 from meshnet.model.errors import CniError, HostNamespaceError
 from meshnet.reconciler.session import Session
 

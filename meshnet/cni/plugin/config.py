@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from meshnet.cni.plugin.protocol import (
+from meshnet.cni.protocol import (
     BAD_CONFIG,
     INCOMPATIBLE,
     UNDECODABLE,

@@ -15,7 +15,7 @@ from meshnet.cni.plugin.config import Config, decode_config, parse_config
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.protocol import Request, parse_request
+from meshnet.cni.protocol import Request, parse_request
 from meshnet.model.errors import CniError
 
 TIMEOUT_SECONDS, GRACE_SECONDS = 3.0, 0.9

@@ -9,10 +9,12 @@ from typing import Any, NoReturn
 
 from meshnet import __version__
 from meshnet.cni.plugin.config import decode_config, get_cni_version, parse_config
+from meshnet.cni.plugin.delete import delete
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline, limit_memory
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.protocol import (
+from meshnet.cni.plugin.verbs import HANDLERS
+from meshnet.cni.protocol import (
     IO_FAILURE,
     LATEST_VERSION,
     SUPPORTED_VERSIONS,
@@ -21,7 +23,6 @@ from meshnet.cni.plugin.protocol import (
     Request,
     parse_request,
 )
-from meshnet.cni.plugin.verbs import HANDLERS
 from meshnet.model.errors import CniError
 from meshnet.spec.jsontext import decode, encode
 
@@ -55,8 +56,6 @@ def run() -> None:
 def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> tuple[int, str]:
     """Handle one CNI request and return (exit code, text for standard output)."""
     if environment.get("CNI_COMMAND") == "DEL":
-        from meshnet.cni.plugin.delete import delete
-
         delete(environment, read_stdin)
         return 0, ""
     version = LATEST_VERSION

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from meshnet.cni.plugin.limits import timeout_error
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE, INTERNAL, OPERATION_FAILED, TRY_LATER
+from meshnet.cni.protocol import BAD_NAMESPACE, INTERNAL, OPERATION_FAILED, TRY_LATER
 from meshnet.model.errors import BusyError, CniError, DeadlineExceeded, MeshnetError, NamespaceError
 
 

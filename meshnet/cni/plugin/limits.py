@@ -10,7 +10,7 @@ import signal
 import time
 from collections.abc import Callable
 
-from meshnet.cni.plugin.protocol import TRY_LATER
+from meshnet.cni.protocol import TRY_LATER
 from meshnet.model.errors import CniError, DeadlineExceeded
 
 MAX_MEMORY_BYTES = 256 * 1024 * 1024

@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from meshnet.cni.plugin.child import run_in_child
 from meshnet.cni.plugin.errors import to_cni_error
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
+from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
 from meshnet.kernel.netlink.client import ROUTE, Netlink
 from meshnet.kernel.netns import CURRENT_NAMESPACE, Namespace, NamespaceRef, open_namespace
 from meshnet.kernel.process import userns
@@ -85,44 +86,16 @@ def _run_session(
 
 def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backend: BackendOption) -> list[str]:
     """Run ``action`` in a child process, as root of the pod's user namespace."""
-    from meshnet.cni.plugin.child import run_in_child
 
     def enter_and_run() -> list[str]:
         userns.enter_as_root(userns_fd, namespace)
         return _run_session(namespace, CURRENT_NAMESPACE, action, backend, lock=False, node_netlink=node_netlink)
 
-    _preload_modules()
+    from meshnet.cni.plugin import preload  # noqa: F401
+
     # Take the lock and open the socket in the parent: the child loses access to the node's /run and network.
     with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as node_netlink:
         return run_in_child("running in the pod's user namespace", enter_and_run)
-
-
-def _preload_modules() -> None:
-    """Import the modules that are normally loaded on first use.
-
-    Call this before switching to the pod's user namespace, where meshnet's source files may be unreadable.
-    """
-    import meshnet.compiler.istio.dns
-    import meshnet.compiler.istio.interfaces
-    import meshnet.compiler.istio.order
-    import meshnet.compiler.istio.tproxy
-    import meshnet.compiler.passes.order
-    import meshnet.compiler.pipeline
-    import meshnet.kernel.netlink.conntrack
-    import meshnet.kernel.netlink.routes
-    import meshnet.kernel.node
-    import meshnet.model.nft
-    import meshnet.reconciler.apply
-    import meshnet.reconciler.connections
-    import meshnet.reconciler.host
-    import meshnet.reconciler.managed_rules
-    import meshnet.reconciler.restorable
-    import meshnet.reconciler.unreadable
-    import meshnet.render.ipset
-    import meshnet.render.iptables
-    import meshnet.render.plan
-    import meshnet.render.rewrite
-    import meshnet.rules.terminating  # noqa: F401
 
 
 def _is_node_namespace(namespace: Namespace) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
-from meshnet.cni.plugin.protocol import BAD_ENVIRONMENT, Request
+from meshnet.cni.protocol import BAD_ENVIRONMENT, Request
 from meshnet.model.errors import CniError
 from meshnet.model.value import value
+from meshnet.spec.dialects.istio_annotations import PROXY_CONTAINER, STATUS_ANNOTATION
 from meshnet.spec.jsontext import decode
 
 TEMPLATES_ANNOTATION = "inject.istio.io/templates"
@@ -49,8 +51,6 @@ def manifest_from_annotations(annotations: Mapping[str, Any], identity: PodIdent
     Container names come from the Istio injector's status annotation. Annotations do not include the proxy's user or
     environment, so the defaults apply to those.
     """
-    from meshnet.spec.dialects.istio_annotations import PROXY_CONTAINER, STATUS_ANNOTATION
-
     status = annotations.get(STATUS_ANNOTATION)
     spec: dict[str, Any] = {"containers": [], "initContainers": []}
     injected = _parse_injection_status(status) if isinstance(status, str) else {}
@@ -82,5 +82,4 @@ def _parse_injection_status(status: str) -> dict[str, Any]:
 
 def _is_object_name(name: str) -> bool:
     """Return whether ``name`` is a valid Kubernetes object name (a DNS subdomain)."""
-    allowed = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
-    return 0 < len(name) <= 253 and allowed.issuperset(name) and name[0] not in "-." and name[-1] not in "-."
+    return bool(re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from meshnet.cni.plugin.protocol import BAD_CONFIG, SUPPORTED_VERSIONS, require_version
+from meshnet.cni.protocol import BAD_CONFIG, SUPPORTED_VERSIONS, require_version
 from meshnet.model.errors import CniError
 
 

@@ -11,11 +11,12 @@ from typing import Any
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.podinfo import PodIdentity, manifest_from_annotations, parse_pod_identity
-from meshnet.cni.plugin.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
+from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
 from meshnet.model.errors import CniError, SpecError
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace, value
 from meshnet.spec.check import find_conflicts
+from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION, NotIntercepted, explicit_fields, spec_from_pod
 from meshnet.spec.fields import FIELDS, Section
 from meshnet.spec.load import load_data
 
@@ -72,8 +73,6 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     Some container runtimes pass the pod's annotations to the plugin. These are used to skip pods without a sidecar
     early, and as a fallback if the API request fails.
     """
-    from meshnet.spec.dialects.istio_annotations import STATUS_ANNOTATION
-
     pod = str(identity)
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
@@ -91,7 +90,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
 
 
 def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
-    from meshnet.cni.kubernetes import Api
+    from meshnet.cni.kubernetes import Api  # loads ssl and http.client, which a static spec doesn't need
 
     return Api(config.kubeconfig).pod(identity.namespace, identity.name, identity.uid)
 
@@ -102,8 +101,6 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
     ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
     defaults are invalid.
     """
-    from meshnet.spec.dialects.istio_annotations import NotIntercepted, explicit_fields, spec_from_pod
-
     defaults, default_fields = load_configured_spec(config) if config.interception else (None, frozenset())
     profile = defaults.profile if defaults is not None and "profile" in default_fields else "istio"
     try:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from meshnet.cni.plugin import result
+from meshnet.cni.plugin import cleanup, result
 from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
 from meshnet.cni.plugin.log import Logger
 from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
-from meshnet.cni.plugin.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE, Request
 from meshnet.cni.plugin.selection import decide
+from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE, Request
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import CniError
 from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.reconciler.session import Session
-from meshnet.spec.dump import to_document
+from meshnet.spec.document import to_document
 from meshnet.spec.jsontext import encode
 from meshnet.spec.load import load_data
 
@@ -99,8 +99,6 @@ def check(request: Request, config: Config, logger: Logger) -> str:
 def gc(request: Request, config: Config, logger: Logger) -> str:
     """Handle GC: delete the records of attachments that the runtime no longer lists."""
     del request
-    from meshnet.cni.plugin import cleanup
-
     return cleanup.collect_garbage(config, logger)
 
 

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from meshnet.compiler.draft import Draft
-from meshnet.compiler.istio import inbound, outbound, tproxy
+from meshnet.compiler.istio import dns, inbound, interfaces, outbound, tproxy
 from meshnet.compiler.istio.chains import redirects_dns
 from meshnet.model.spec import Spec
 
 
 def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
-    """Yield the passes in order. The interface, TPROXY and DNS passes are imported only if the spec needs them."""
+    """Yield the passes in order."""
     uses_tproxy = spec.inbound.mode == "tproxy"
     uses_dns = redirects_dns(spec)
     if spec.interfaces.guest or spec.interfaces.exclude:
-        from meshnet.compiler.istio import interfaces
-
         yield from (interfaces.intercept_guests, interfaces.exclude)
     yield from (inbound.drop_invalid, inbound.add_redirect_chains)
     if uses_tproxy:
@@ -30,8 +28,6 @@ def passes(spec: Spec) -> Iterator[Callable[[Draft], None]]:
     )
     yield outbound.exclude_groups
     if uses_dns:
-        from meshnet.compiler.istio import dns
-
         yield from (dns.capture, dns.assign_zones)
     yield from (outbound.exclude_loopback, outbound.exclude_cidrs, outbound.intercept)
     if uses_tproxy:

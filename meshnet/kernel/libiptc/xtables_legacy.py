@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from meshnet.kernel import libc, netns
+from meshnet.kernel.libiptc import legacy_child
 from meshnet.kernel.netfilter.xtables import LOCK_TIMEOUT_SECONDS, Xtables
 from meshnet.kernel.process.locks import acquire_lock
 from meshnet.kernel.process.run import DEFAULT_TIMEOUT, CommandResult, pip_install_hint, start_fork
@@ -55,8 +56,6 @@ class LegacyLibrary(Xtables):
             return deferred_task(lambda: "")
 
         def operation() -> str:
-            from meshnet.kernel.libiptc import legacy_child
-
             return legacy_child.save(family, tables, counters)
 
         return start_in_child(operation)
@@ -66,8 +65,6 @@ class LegacyLibrary(Xtables):
         lock_path = os.environ.get("XTABLES_LOCKFILE", LOCK_PATH) if netns.in_initial_namespace() else ""
 
         def operation() -> str:
-            from meshnet.kernel.libiptc import legacy_child
-
             if lock_path:
                 # The lock is released when the child exits.
                 lock = os.open(lock_path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -27,8 +27,6 @@ Backend = Literal["iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 VARIANTS: tuple[Variant, ...] = ("nft", "legacy")
 COUNTERS_RULE_SEPARATOR = "] -A "
 """Separates a rule's counters from its chain in ``iptables-save -c`` output."""
-MAX_SYMLINKS = 40
-"""The kernel's own limit (MAXSYMLINKS in linux/namei.h)."""
 BACKEND: dict[Variant, Backend] = {"nft": "iptables-nft", "legacy": "iptables-legacy"}
 
 
@@ -339,7 +337,7 @@ def _default_variant(families: Sequence[Family]) -> tuple[Variant | Literal[""],
         path = find_program(command)
         if path is None:
             continue
-        _, _, binary = _resolve_symlinks(path).rpartition("/")
+        binary = os.path.basename(os.path.realpath(path))
         for variant in VARIANTS:
             if binary in (f"xtables-{variant}-multi", tool_name(family, variant)):
                 return variant, binary
@@ -348,13 +346,3 @@ def _default_variant(families: Sequence[Family]) -> tuple[Variant | Literal[""],
             version = result.out.strip()
             return ("nft" if "nf_tables" in version else "legacy"), version
     return "", ""
-
-
-def _resolve_symlinks(path: str) -> str:
-    for _ in range(MAX_SYMLINKS):
-        try:
-            target = os.readlink(path)
-        except OSError:  # not a symlink
-            break
-        path = target if target.startswith("/") else f"{path.rpartition('/')[0]}/{target}"
-    return path

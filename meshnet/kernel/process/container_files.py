@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_PATH_COMPONENTS = 256
 """Limit on the directories and symlinks traversed for one path. The kernel allows 40 symlinks (path_resolution(7))."""
-
-REGULAR, DIRECTORY, SYMLINK = 0o100000, 0o040000, 0o120000
-FILE_TYPE_MASK = 0o170000
-"""File type bits from inode(7). Importing ``stat`` for them would slow down every pod's start-up."""
 
 
 def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
@@ -27,7 +24,7 @@ def read_file(root: str, path: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
     fd = _resolve_in_root(root, path)
     try:
         status = os.fstat(fd)
-        if status.st_mode & FILE_TYPE_MASK != REGULAR:
+        if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "not a regular file", path)
         if not status.st_size:  # it may be a /proc file: those report size 0, and reading them can block
             return b""
@@ -59,7 +56,7 @@ def _resolve_in_root(root: str, path: str) -> int:
                     os.close(fd_stack.pop())
                 continue
             fd = os.open(name, flags | os.O_NOFOLLOW, dir_fd=fd_stack[-1])
-            if os.fstat(fd).st_mode & FILE_TYPE_MASK != SYMLINK:
+            if not stat.S_ISLNK(os.fstat(fd).st_mode):
                 fd_stack.append(fd)
                 continue
             try:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
+
+from meshnet.kernel import libc
 
 CLONE_NEWNS = 0x00020000
 MS_NOSUID, MS_NODEV, MS_BIND, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x1000, 0x4000, 0x40000
@@ -21,12 +22,11 @@ def mount_private_shared_memory(size: str = "256m") -> None:
 
     Requires CAP_SYS_ADMIN, which may come from a user namespace. Raises OSError on failure.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    _check_libc(libc.unshare(CLONE_NEWNS), "unshare")
-    _check_libc(libc.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None), "making mounts private")
-    flags = ctypes.c_ulong(MS_NOSUID | MS_NODEV)
+    _call("unshare", "unshare", CLONE_NEWNS)
+    _call("making mounts private", "mount", b"none", b"/", None, MS_REC | MS_PRIVATE, None)
+    flags = MS_NOSUID | MS_NODEV
     options = f"size={size},mode=1777".encode()
-    _check_libc(libc.mount(b"tmpfs", SHARED_MEMORY.encode(), b"tmpfs", flags, options), f"mounting {SHARED_MEMORY}")
+    _call(f"mounting {SHARED_MEMORY}", "mount", b"tmpfs", SHARED_MEMORY.encode(), b"tmpfs", flags, options)
 
 
 def make_reachable(path: str, uid: int, gid: int) -> None:
@@ -47,11 +47,10 @@ def make_reachable(path: str, uid: int, gid: int) -> None:
 
 def _cover_with_public_view(directory: str) -> None:
     """Mount a world-readable directory over ``directory``, and bind the original entries into it."""
-    libc = ctypes.CDLL(None, use_errno=True)
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        flags = ctypes.c_ulong(MS_NOSUID | MS_NODEV)
-        _check_libc(libc.mount(b"tmpfs", os.fsencode(directory), b"tmpfs", flags, b"mode=755"), f"covering {directory}")
+        flags = MS_NOSUID | MS_NODEV
+        _call(f"covering {directory}", "mount", b"tmpfs", os.fsencode(directory), b"tmpfs", flags, b"mode=755")
         for name in os.listdir(fd):
             source, target = f"/proc/self/fd/{fd}/{name}", os.path.join(directory, name)
             with contextlib.suppress(FileNotFoundError, PermissionError):  # just deleted, or another user's FUSE mount
@@ -59,16 +58,14 @@ def _cover_with_public_view(directory: str) -> None:
                     os.symlink(os.readlink(source), target)
                     continue
                 (os.mkdir if os.path.isdir(source) else os.mknod)(target)
-                flags = ctypes.c_ulong(MS_BIND | MS_REC)
-                _check_libc(
-                    libc.mount(os.fsencode(source), os.fsencode(target), None, flags, None), f"binding {target}"
-                )
+                flags = MS_BIND | MS_REC
+                _call(f"binding {target}", "mount", os.fsencode(source), os.fsencode(target), None, flags, None)
     finally:
         os.close(fd)
 
 
-def _check_libc(code: int, action: str) -> None:
-    """Raise OSError from errno if a libc call returned a non-zero ``code``."""
-    if code:
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, f"{action}: {os.strerror(error_number)}")
+def _call(action: str, function: str, *arguments: object) -> None:
+    try:
+        libc.call(function, *arguments)
+    except OSError as error:
+        raise OSError(error.errno, f"{action}: {error.strerror}") from None

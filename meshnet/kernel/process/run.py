@@ -1,6 +1,6 @@
 """Run child processes with a timeout, without a shell or threads.
 
-This uses ``os.posix_spawn`` directly, because importing ``subprocess`` or ``os`` would slow down start-up. A child's
+This uses ``os.posix_spawn`` directly, because importing ``subprocess`` would slow down start-up. A child's
 standard streams are memfds rather than pipes, so large output cannot cause a deadlock. A child runs in the network
 namespace of the thread that started it.
 """
@@ -24,6 +24,8 @@ DEFAULT_TIMEOUT = 30.0
 
 SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Searched after PATH. The tools are installed here, but minimal containers and cron leave sbin out of PATH."""
+
+ALL_SIGNALS = signal.valid_signals()
 
 DEFAULT_SIGNALS = (signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
 """Signals reset to their default action in the child. Python itself ignores SIGPIPE and SIGXFSZ.
@@ -50,28 +52,11 @@ class CommandResult:
         return self.code == 0
 
 
-_INITIAL_ENVIRONMENT: dict[str, str] = {}
-
-
-def environment() -> Mapping[str, str]:
-    """Return the environment variables without importing ``os``.
-
-    If ``os`` is already imported, return ``os.environ``, which reflects changes made since start-up.
-    """
-    if "os" in sys.modules:
-        return sys.modules["os"].environ  # type: ignore[no-any-return]
-    if not _INITIAL_ENVIRONMENT:
-        encoding = sys.getfilesystemencoding()
-        for name, text in os.environb.items():
-            _INITIAL_ENVIRONMENT[name.decode(encoding, "surrogateescape")] = text.decode(encoding, "surrogateescape")
-    return _INITIAL_ENVIRONMENT
-
-
 def find_program(program: str) -> str | None:
     """Return the path of a program in PATH or the sbin directories, or None if it is not installed."""
     if "/" in program:
         return program if _is_executable_file(program) else None
-    for directory in (*environment().get("PATH", "/bin:/usr/bin").split(":"), *SBIN):
+    for directory in (*os.environ.get("PATH", "/bin:/usr/bin").split(":"), *SBIN):
         path = f"{directory or '.'}/{program}"
         if _is_executable_file(path):
             return path
@@ -89,7 +74,7 @@ class SignalsBlocked:
     def __enter__(self) -> None:
         self._previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())  # only reads the mask
         try:
-            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
         except BaseException:  # raised by the handler of a signal that was already pending
             signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
             raise
@@ -253,7 +238,7 @@ class ChildProcess:
 
 def debian_package(program: str) -> str:
     """Return the Debian package that provides a program."""
-    name = program.rpartition("/")[2]
+    name = os.path.basename(program)
     if name.startswith(("iptables", "ip6tables", "xtables")):
         return "iptables"
     return PACKAGES.get(name, name)
@@ -284,7 +269,7 @@ def _make_spawner(
         actions = [(os.POSIX_SPAWN_DUP2, stream, child_fd) for child_fd, stream in enumerate(streams)]
         # Duplicating a descriptor onto itself clears close-on-exec in the child (posix_spawn_file_actions_adddup2(3)).
         actions += [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
-        variables = {**environment(), "LC_ALL": "C", **(env or {})}
+        variables = {**os.environ, "LC_ALL": "C", **(env or {})}
         try:
             return os.posix_spawn(
                 path, list(argv), variables, file_actions=actions, setsigmask=(), setsigdef=DEFAULT_SIGNALS
@@ -296,8 +281,7 @@ def _make_spawner(
 
 
 def _is_executable_file(path: str) -> bool:
-    # The second check excludes directories: "path/" only exists if the path is a directory.
-    return os.access(path, os.X_OK) and not os.access(f"{path}/", os.F_OK)
+    return os.access(path, os.X_OK) and not os.path.isdir(path)
 
 
 def _create_memfd(name: str) -> int:

@@ -32,6 +32,7 @@ from meshnet.model.value import replace, value
 from meshnet.spec import scalars
 from meshnet.spec.check import command_line_hint, find_conflicts
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue, parse_go_bool
+from meshnet.spec.nodes import printable
 
 Lookup = Callable[[str], int | None]
 
@@ -225,8 +226,6 @@ class _OptionReader:
         try:
             return parse(text)
         except InvalidValue as error:
-            from meshnet.spec.nodes import printable
-
             self.problems.append(f"{self.label(name)}: {printable(error.message, max_length=160)}: {error.hint}")
             return default
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+import yaml
+
 from meshnet.model.errors import SpecError
 from meshnet.model.spec import Profile, Spec
 from meshnet.model.text import printable
+from meshnet.spec.bounded_yaml import LimitExceeded, load_documents
 from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
 from meshnet.spec.dialects.kuma import translate
 from meshnet.spec.dialects.settings import Translation
@@ -36,10 +39,6 @@ def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars:
     ``content_name``, such as "Pod", is used in error messages. Without ``convert_scalars``, numbers and booleans stay
     strings.
     """
-    import yaml
-
-    from meshnet.spec.bounded_yaml import LimitExceeded, load_documents
-
     try:
         documents = load_documents(text, convert_scalars=convert_scalars)
     except LimitExceeded as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.plugin.errors import to_cni_error
-from meshnet.cni.plugin.protocol import UNKNOWN_CONTAINER
+from meshnet.cni.protocol import UNKNOWN_CONTAINER
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.errors import CniError, MeshnetError
 from meshnet.model.plan import ChangeSet, Receipt

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
-from meshnet.cni.kubernetes import Api, Credentials, _split_host_port, read_kubeconfig
+from meshnet.cni.kubernetes import Api, Credentials, read_kubeconfig
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.model.errors import ApiError, CniError
 from tests.cni.api import TOKEN, FakeApi, injected_pod, self_signed_certificate
@@ -142,8 +142,14 @@ def test_unresolvable_server_name(api: FakeApi, monkeypatch: pytest.MonkeyPatch)
         ("api.example:1", ("api.example", 1)),
     ],
 )
-def test_host_and_port(server: str, expected: tuple[str, int]) -> None:
-    assert _split_host_port(server, 443) == expected
+def test_host_and_port(server: str, expected: tuple[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*address):
+        raise LookupError(*address)
+
+    monkeypatch.setattr("meshnet.cni.kubernetes._connect", refuse)
+    with pytest.raises(LookupError) as caught:
+        Api(Credentials(f"https://{server}/prefix")).get("/api")
+    assert caught.value.args == expected
 
 
 def test_trickling_response_times_out() -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from meshnet.cni.plugin.podinfo import PodIdentity, manifest_from_annotations, parse_pod_identity
-from meshnet.cni.plugin.protocol import Request
+from meshnet.cni.protocol import Request
 from meshnet.model.errors import CniError
 from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
 

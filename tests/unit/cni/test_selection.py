@@ -9,8 +9,8 @@ import pytest
 
 from meshnet.cni.plugin import selection
 from meshnet.cni.plugin.config import ANNOTATIONS_CAPABILITY, parse_config
-from meshnet.cni.plugin.protocol import Request
 from meshnet.cni.plugin.selection import decide, decide_from_manifest, load_configured_spec
+from meshnet.cni.protocol import Request
 from meshnet.model.errors import CniError
 from tests.cni.api import FakeApi, injected_pod
 from tests.cni.deadlines import NEVER, expire_after_attempts

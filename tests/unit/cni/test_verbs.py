@@ -11,8 +11,8 @@ from meshnet.cni.plugin import verbs
 from meshnet.cni.plugin.attachments import AttachmentStore
 from meshnet.cni.plugin.config import parse_config
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.protocol import Request
 from meshnet.cni.plugin.verbs import HANDLERS
+from meshnet.cni.protocol import Request
 from meshnet.model.errors import BusyError, CniError, ToolError
 from tests.unit.cni.pods import FakePod, FakeSession, Pods
 

@@ -6,7 +6,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Inbound, Marks, Outbound, Passthrough, Sidecar, Spec, port
-from meshnet.spec.check import find_problems
+from meshnet.spec.load import find_problems
 
 
 def test_default_spec_is_valid() -> None:

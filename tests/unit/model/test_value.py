@@ -1,7 +1,9 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import pickle
+from typing import get_type_hints
 
 import pytest
 
@@ -105,3 +107,16 @@ def test_values_can_be_pickled_and_copied() -> None:
     spec = Spec(interfaces=Interfaces(("eth0",)))
     assert pickle.loads(pickle.dumps(spec)) == spec
     assert copy.deepcopy(spec) == copy.copy(spec) == spec
+
+
+def test_introspection_shows_the_fields():
+    @value
+    class Listener:
+        port: int
+        host: str = "::"
+
+        def __call__(self, backlog): ...
+
+    assert str(inspect.signature(Listener)) == "(port: 'int', host: 'str' = '::') -> None"
+    assert get_type_hints(Listener) == {"port": int, "host": str}
+    assert str(inspect.signature(Listener(80))) == "(backlog)"

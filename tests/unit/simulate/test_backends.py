@@ -29,8 +29,7 @@ from meshnet.rules.nftables import nft_ruleset
 from meshnet.rules.packet import Packet
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.world import SimulatedKernel, compile_matches
-from meshnet.spec.check import find_problems
-from meshnet.spec.load import load_text
+from meshnet.spec.load import find_problems, load_text
 from tests import conformance
 from tests.combinations import sample
 from tests.netns.test_istio_iptables import cases as istio_cases

@@ -5,7 +5,8 @@ import pytest
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Dns, IdRange, Inbound, Interfaces, Marks, Outbound, Routing, Sidecar, Spec, UserExclusion
-from meshnet.spec.check import find_conflicts, find_problems
+from meshnet.spec.check import find_conflicts
+from meshnet.spec.load import find_problems
 from tests.unit.spec.helpers import load_errors, load_spec
 
 BRIDGE = "{interface: br0, cidrs: [172.17.0.0/16]}"

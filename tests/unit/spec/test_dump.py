@@ -10,7 +10,8 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Inbound, InterfaceNetwork, Interfaces, Outbound, Spec, UserExclusion
 from meshnet.model.value import replace
-from meshnet.spec.dump import dump_scalar, to_document, to_yaml
+from meshnet.spec.document import dump_scalar
+from meshnet.spec.dump import to_document, to_yaml
 from meshnet.spec.fields import PORT
 from meshnet.spec.load import load_text
 from tests.strategies import specs

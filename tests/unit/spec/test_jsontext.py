@@ -2,8 +2,6 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
-import sys
 
 import pytest
 from hypothesis import given
@@ -59,21 +57,3 @@ def test_matches_the_json_package(text: str) -> None:
             decode(text)
     else:
         assert decode(text) == expected
-
-
-def test_json_package_is_only_imported_on_error() -> None:
-    script = (
-        "import sys; from meshnet.spec.jsontext import decode, encode\n"
-        "assert decode(encode({'a': [1]})) == {'a': [1]}\n"
-        "assert not {'json', 're'} & set(sys.modules)\n"
-        "try: decode('{')\n"
-        "except ValueError as error: assert 'line 1' in str(error)\n"
-    )
-    subprocess.run((sys.executable, "-S", "-c", script), check=True)
-
-
-def test_falls_back_to_json_without_the_c_module(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "_json", None)
-    assert decode(encode({"a": [1.5, "é"]})) == {"a": [1.5, "é"]}
-    with pytest.raises(ValueError):
-        decode("[")

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from meshnet.model.errors import SpecError
 from meshnet.model.spec import Spec
-from meshnet.spec.check import find_problems
 from meshnet.spec.dialects import kuma, linkerd
 from meshnet.spec.dialects.istio_annotations import (
     GUEST_ANNOTATIONS,
@@ -22,7 +21,7 @@ from meshnet.spec.dialects.istio_annotations import (
 )
 from meshnet.spec.dialects.linkerd import FLAGS
 from meshnet.spec.dump import to_yaml
-from meshnet.spec.load import load_text
+from meshnet.spec.load import find_problems, load_text
 
 SAMPLE_STRINGS = (
     "", "*", "80", "0", "-1", "65536", "80,443", "1-2", "2-1", "22:30", "tcp:53,3000-5000:106-108", "10.0.0.0/8",

@@ -7,8 +7,8 @@ import pytest
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.spec.check import find_problems
 from meshnet.spec.dialects.istio_annotations import NotIntercepted, spec_from_pod
+from meshnet.spec.load import find_problems
 
 TRAFFIC = "traffic.sidecar.istio.io/"
 STATUS = {"sidecar.istio.io/status": "injected"}

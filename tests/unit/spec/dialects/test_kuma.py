@@ -8,9 +8,9 @@ import yaml
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import ALL, IdRange, Spec, UserExclusion
-from meshnet.spec.check import find_problems
 from meshnet.spec.dialects.kuma import ALL_SETTINGS, IGNORED_SETTINGS, translate
 from meshnet.spec.dialects.settings import Translation
+from meshnet.spec.load import find_problems
 
 DEFAULTS = """\
 kumaDPUser: "5678"

@@ -5,8 +5,8 @@ import pytest
 from meshnet.model.errors import SpecError
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.spec.check import find_problems
 from meshnet.spec.dialects.linkerd import FLAGS_BY_NAME, translate
+from meshnet.spec.load import find_problems
 
 REQUIRED_FLAGS = "--incoming-proxy-port 4143 --outgoing-proxy-port 4140 --proxy-uid 2102"
 

@@ -1,11 +1,12 @@
 """Request parameters and error codes of the CNI protocol (specification 1.1.0, sections 2 and 5).
 
 The runtime passes parameters in environment variables and the network configuration on stdin. The plugin writes a JSON
-result or error to stdout. Every request loads this module, so keep its imports minimal.
+result or error to stdout.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from meshnet.model.errors import CniError
@@ -40,9 +41,6 @@ MAX_CONTAINER_ID_LENGTH = 200
 
 MAX_INTERFACE_BYTES = 15
 """IFNAMSIZ from linux/if.h, minus the terminating NUL."""
-
-ALPHANUMERIC = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
-NAME_CHARACTERS = ALPHANUMERIC | set("_.-")
 
 
 @value
@@ -109,7 +107,7 @@ def require_version(verb: str, version: str) -> None:
 
 def is_valid_name(name: str) -> bool:
     """Return whether ``name`` is a valid CNI container id or network name."""
-    return name != "" and name[0] in ALPHANUMERIC and NAME_CHARACTERS.issuperset(name)
+    return bool(re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", name))
 
 
 def is_valid_interface(name: str) -> bool:

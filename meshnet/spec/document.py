@@ -1,0 +1,47 @@
+"""Convert a Spec to plain data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshnet.model.cidr import Cidr
+from meshnet.model.ports import PortRange
+from meshnet.model.spec import IdRange, Spec
+from meshnet.spec.fields import FAMILY, HEADER, SPEC, ScalarList, ScalarType, Section, SectionList
+
+
+def to_document(spec: Spec) -> dict[str, Any]:
+    """Return the spec as JSON-compatible data, including fields that have their default value."""
+    return {**HEADER, **dump_section(SPEC, spec)}
+
+
+def dump_scalar(scalar_type: ScalarType, scalar: object) -> str | int | bool | None:
+    """Convert a scalar spec value, such as a Cidr or PortRange, to JSON-compatible data."""
+    match scalar:
+        case PortRange() | IdRange():
+            return scalar.first if scalar.first == scalar.last else str(scalar)
+        case Cidr():
+            shows_prefix = scalar_type.key in ("cidr", "client", "loopbackCidr")
+            return str(scalar) if shows_prefix else scalar.address
+        case int() if scalar_type.key == FAMILY.key:
+            return f"ipv{scalar}"
+        case str() | int() | None:
+            return scalar
+    raise TypeError(f"cannot serialise {scalar!r} as a spec value of type {scalar_type.key}")
+
+
+def dump_section(section: Section, instance: object) -> dict[str, Any]:
+    """Convert part of a spec, such as an Inbound, to a JSON-compatible dict. ``section`` defines its fields."""
+    data: dict[str, Any] = {}
+    for field in section.fields:
+        field_value = getattr(instance, field.attribute)
+        match field.shape:
+            case Section():
+                data[field.key] = dump_section(field.shape, field_value)
+            case SectionList():
+                data[field.key] = [dump_section(field.shape.entry_section, entry) for entry in field_value]
+            case ScalarList() if not isinstance(field_value, str):  # a list field can also hold a keyword such as "*"
+                data[field.key] = [dump_scalar(field.shape.scalar_type, entry) for entry in field_value]
+            case _:
+                data[field.key] = dump_scalar(field.shape.scalar_type, field_value)
+    return data
