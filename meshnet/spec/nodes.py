@@ -6,12 +6,8 @@ into false before they could be validated.
 
 from __future__ import annotations
 
-from typing import Union
-
 from meshnet.model.text import printable as printable  # re-exported for the dialect parsers
 from meshnet.model.value import value
-
-Node = Union["Scalar", "ListNode", "Mapping"]
 
 NULL_SPELLINGS = ("", "~", "null", "Null", "NULL")
 NO_LINE = 0
@@ -43,6 +39,9 @@ class Mapping:
 
     line: int
     entries: list[tuple[Node, Node]]
+
+
+Node = Scalar | ListNode | Mapping
 
 
 def describe_node(node: Node) -> str:

@@ -25,7 +25,8 @@ DEFAULT_TIMEOUT = 30.0
 SBIN = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Searched after PATH. The tools are installed here, but minimal containers and cron leave sbin out of PATH."""
 
-ALL_SIGNALS = signal.valid_signals()
+NAMED_SIGNALS = tuple(signal.Signals)
+"""Leaves out the unnamed real-time signals: pthread_sigmask raises and catches an exception for each, which is slow."""
 
 DEFAULT_SIGNALS = (signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
 """Signals reset to their default action in the child. Python itself ignores SIGPIPE and SIGXFSZ.
@@ -64,7 +65,7 @@ def find_program(program: str) -> str | None:
 
 
 class SignalsBlocked:
-    """A context manager that defers all signals until the block exits.
+    """A context manager that defers signals until the block exits.
 
     Otherwise KeyboardInterrupt could be raised between starting a process and storing its pid, leaking the process.
     """
@@ -74,7 +75,7 @@ class SignalsBlocked:
     def __enter__(self) -> None:
         self._previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())  # only reads the mask
         try:
-            signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
+            signal.pthread_sigmask(signal.SIG_BLOCK, NAMED_SIGNALS)
         except BaseException:  # raised by the handler of a signal that was already pending
             signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
             raise

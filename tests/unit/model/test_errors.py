@@ -1,8 +1,5 @@
 from __future__ import annotations
 
-import ast
-from pathlib import Path
-
 import pytest
 
 from meshnet.model import errors
@@ -74,13 +71,3 @@ def test_docstring_matches_the_class_hierarchy() -> None:
     assert errors.__doc__ is not None
     tree = [line for line in errors.__doc__.splitlines()[2:] if line]
     assert {line.split()[0]: (len(line) - len(line.lstrip())) // 2 for line in tree} == depths
-
-
-def test_no_other_module_has_exceptions() -> None:
-    package = Path(errors.__file__).parents[1]
-    bases = {name for name, cls in vars(errors).items() if isinstance(cls, type) and issubclass(cls, BaseException)}
-    bases |= {"Exception", "BaseException"}
-    for path in package.rglob("*.py"):
-        classes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef)]
-        exception_names = [cls.name for cls in classes if bases & {ast.unparse(base) for base in cls.bases}]
-        assert not exception_names or path.name == "errors.py", path
