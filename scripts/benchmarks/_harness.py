@@ -1,0 +1,70 @@
+"""Time a command, and install the checkout and release 0.1.0 so that they start in the same way."""
+
+import compileall
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+import venv
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASE, RELEASE_COMMIT = "0.1.0", "44175a9b"
+PARTS = ("meshnet", "scripts/bin")
+
+
+class Timing(NamedTuple):
+    wall_ms: float
+    cpu_ms: float
+
+
+def time_command(*argv: str | Path, stdin: str = "", expect: str = "", **variables: str) -> Timing:
+    """Time a command and its children. Exit if it fails, or if its output lacks ``expect``."""
+    env = os.environ | variables
+    cpu_start, start = _children_cpu_seconds(), time.perf_counter()
+    # No timeout: subprocess would then poll for the exit, which adds milliseconds.
+    result = subprocess.run(argv, input=stdin, capture_output=True, text=True, env=env, check=False)
+    timing = Timing((time.perf_counter() - start) * 1e3, (_children_cpu_seconds() - cpu_start) * 1e3)
+    output = result.stdout + result.stderr
+    if result.returncode or expect not in output:
+        sys.exit(f"bench: unexpected result of {' '.join(map(str, argv))} (exit code {result.returncode}):\n{output}")
+    return timing
+
+
+def install_release(directory: Path) -> Path:
+    """Install the release from git's history into a new directory, and return its bin directory."""
+    if not shutil.which("git"):
+        sys.exit(f"bench: git is needed to compare with {RELEASE}")
+    archive = subprocess.run(("git", "archive", RELEASE_COMMIT, *PARTS), cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        sys.exit(
+            f"bench: cannot get {RELEASE} (commit {RELEASE_COMMIT}) from git: {archive.stderr.decode().strip()}\n"
+            "Use a clone with the whole history. In a shallow clone, run: git fetch --unshallow"
+        )
+    directory.mkdir()
+    subprocess.run(("tar", "-x", "-C", directory), input=archive.stdout, check=True)
+    return _install(directory)
+
+
+def install_checkout(directory: Path) -> Path:
+    for part in PARTS:
+        shutil.copytree(ROOT / part, directory / part, ignore=shutil.ignore_patterns("__pycache__"))
+    return _install(directory)
+
+
+def _install(directory: Path) -> Path:
+    """Lay the sources out like an installed wheel. The dependencies come from the running environment."""
+    venv.create(directory, symlinks=True)
+    (site_dir,) = directory.glob("lib/python3*/site-packages")
+    (site_dir / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    compileall.compile_dir((directory / "meshnet").rename(site_dir / "meshnet"), quiet=1)
+    return shutil.copytree(directory / "scripts/bin", directory / "bin", dirs_exist_ok=True)
+
+
+def _children_cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
