@@ -21,17 +21,17 @@ __version__ = "0.1.0"
 sys.meta_path.append(MovedModules())
 
 if TYPE_CHECKING:
-    from meshnet.api import apply as apply
-    from meshnet.api import compare as compare
-    from meshnet.api import compile as compile
-    from meshnet.api import diff as diff
-    from meshnet.api import doctor as doctor
-    from meshnet.api import explain as explain
-    from meshnet.api import load as load
-    from meshnet.api import remove as remove
-    from meshnet.api import trace as trace
-    from meshnet.api import verify as verify
-    from meshnet.api import watch as watch
+    from meshnet.api.changes import apply as apply
+    from meshnet.api.changes import compile as compile
+    from meshnet.api.changes import diff as diff
+    from meshnet.api.changes import remove as remove
+    from meshnet.api.diagnose import compare as compare
+    from meshnet.api.diagnose import doctor as doctor
+    from meshnet.api.diagnose import explain as explain
+    from meshnet.api.probes import trace as trace
+    from meshnet.api.probes import verify as verify
+    from meshnet.api.probes import watch as watch
+    from meshnet.api.specs import load as load
     from meshnet.diagnosis.packet import Packet as Packet
     from meshnet.diagnosis.pod import PodSettings as PodSettings
     from meshnet.model.errors import BusyError as BusyError

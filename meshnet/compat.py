@@ -119,6 +119,8 @@ MODULES = {
     "proxy_address receive service socks_tunnel tls_tunnel upstream",
     ("sandbox", "sandbox.policy"): "access",
     ("lab", "lab.report"): "outcomes page picture",
+    ("probe", "observe"): "envoy_admin host",
+    ("reconciler", "observe"): "active_rules",
     ("rules", "rules.iptables"): "iptables_rule listing saved",
     ("rules", "rules.nftables"): "nft_rule nft_ruleset nft_tokens",
     ("lab", "testbed"): "application capture certificate client installed launch process resolver servers topology",

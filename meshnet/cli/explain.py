@@ -7,7 +7,6 @@ from typing import Any
 import click
 
 import meshnet
-from meshnet.api import Rules, load_saved_rules, read_text
 from meshnet.cli import output
 from meshnet.cli.conflicts import StrictCommand, reject_with
 from meshnet.cli.options import (
@@ -23,6 +22,8 @@ from meshnet.cli.options import (
 from meshnet.diagnosis.picture import draw_explanation
 from meshnet.diagnosis.scenario import predict_all
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
+from meshnet.observe.files import read_text
+from meshnet.observe.rule_files import Rules, load_saved_rules
 
 
 @click.command(cls=StrictCommand)

@@ -7,11 +7,11 @@ from typing import Any
 import click
 
 import meshnet
-from meshnet.api import read_text
 from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.model.spec import Profile, Spec
+from meshnet.observe.files import read_text
 from meshnet.spec.dialects import linkerd
 from meshnet.spec.dialects.istio_annotations import NotIntercepted
 from meshnet.spec.dialects.load import load_kuma, load_pod

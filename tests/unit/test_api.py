@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import meshnet
-from meshnet import api
+from meshnet.api import diagnose, probes
 from meshnet.kernel.netfilter import detect
 from meshnet.kernel.netfilter.detect import FamilyState, VariantState
-from meshnet.kernel.netlink import sockets
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.names import NFT_TABLE_COMMENT
 from meshnet.model.sockets import ListeningSocket
-from meshnet.probe import host as probing
+from meshnet.observe import files
+from meshnet.observe import namespace as observing
 from meshnet.probe import trace as tracing
 from meshnet.probe.trace import MatchedRule
 from tests.unit.cli.commands import HEAD
@@ -74,15 +74,17 @@ class FakePod(FakeNamespace):
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     fake = FakePod()
-    monkeypatch.setattr(api, "require_capabilities", lambda *_: None)
-    monkeypatch.setattr(api, "open_namespace", fake.open)
+    for module in (diagnose, probes):
+        monkeypatch.setattr(module, "require_capabilities", lambda *_: None)
+        monkeypatch.setattr(module, "open_namespace", fake.open)
     monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)
     fake.tables = fake_tables(monkeypatch)
-    monkeypatch.setattr(probing, "read_network_config", lambda _: host())
+    monkeypatch.setattr(observing, "read_network_config", lambda _: host())
     monkeypatch.setattr(tracing, "send_and_trace", lambda *_: fake.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
     monkeypatch.setattr(tracing, "watch_packets", fake.watch_packets)
-    monkeypatch.setattr(sockets, "listening_sockets", lambda _: fake.sockets)
+    for module in (diagnose, probes, observing):
+        monkeypatch.setattr(module, "listening_sockets", lambda _: fake.sockets)
     return fake
 
 
@@ -210,7 +212,7 @@ def test_a_spec_from_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_non_text_file_is_rejected(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: bytes, message: str
 ) -> None:
-    monkeypatch.setattr(api, "MAX_FILE_BYTES", 99)
+    monkeypatch.setattr(files, "MAX_FILE_BYTES", 99)
     (tmp_path / "pod.yaml").write_bytes(content)
     with pytest.raises(meshnet.UsageError, match=message):
         meshnet.load(tmp_path / "pod.yaml")

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from meshnet.probe import envoy_admin
-from meshnet.probe.envoy_admin import fetch_config_dump
+from meshnet.observe import envoy_admin
+from meshnet.observe.envoy_admin import fetch_config_dump
 from tests.scratch import scratch as scratch
 
 if TYPE_CHECKING:

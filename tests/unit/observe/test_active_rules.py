@@ -10,7 +10,7 @@ from meshnet.kernel.netfilter import detect
 from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.names import NFT_TABLE_COMMENT
-from meshnet.reconciler.active_rules import ActiveRules, read_active_rules
+from meshnet.observe.active_rules import ActiveRules, read_active_rules
 from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.kernel.fake_nft import fake_tables
 from tests.unit.simulate.pods import table

@@ -1,0 +1,101 @@
+"""Compile a spec, and bring a namespace in line with it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref
+from meshnet.model import arguments
+from meshnet.model.cidr import Family
+from meshnet.model.spec import Spec
+from meshnet.observe.facts import local_facts, namespace_facts
+from meshnet.observe.files import File, as_spec
+from meshnet.reconciler.changes import Changes, describe_changes
+from meshnet.reconciler.compiled import CompileResult, compile_for_backend
+from meshnet.reconciler.drain import drain as drain_namespace
+from meshnet.reconciler.session import BackendOption as Backend
+from meshnet.reconciler.session import Session
+
+
+def compile(  # noqa: A001 (meshnet.compile)
+    spec: Spec | File,
+    *,
+    netns: File | None = None,
+    pid: int | None = None,
+    backend: Backend = "auto",
+    families: tuple[Family, ...] = (4, 6),
+) -> CompileResult:
+    """Return the rules and routes that a spec would add to an empty namespace.
+
+    Without ``netns`` or ``pid``, no namespace is inspected, and the pod is assumed to have both IPv4 and IPv6.
+
+        plan = meshnet.compile(spec)
+        print(plan)
+        for rule in plan.rules:
+            print(rule.chain, rule.rule, rule.origin)
+    """
+    arguments.check_choice("backend", backend, BACKENDS)
+    families = arguments.as_tuple("families", families)
+    if not families or any(family not in (4, 6) for family in families):
+        raise arguments.invalid("families", families, "use (4,), (6,) or (4, 6)")
+    spec = as_spec(spec)
+    facts = local_facts(spec) if netns is None and pid is None else namespace_facts(spec, as_namespace_ref(netns, pid))
+    return compile_for_backend(spec, facts, backend, families)
+
+
+def apply(
+    spec: Spec | File, *, netns: File | None = None, pid: int | None = None, backend: Backend = "auto"
+) -> Changes:
+    """Apply a spec to a namespace and return the changes made.
+
+    If a step fails, all changes are rolled back and a MeshnetError is raised.
+
+        changes = meshnet.apply(spec, netns="pod")
+        print(len(changes), "changes on", changes.backend)
+    """
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = as_spec(spec)
+    with Session(as_namespace_ref(netns, pid), backend) as session:
+        return describe_changes(session, session.apply(spec).changes)
+
+
+def diff(spec: Spec | File, *, netns: File | None = None, pid: int | None = None, backend: Backend = "auto") -> Changes:
+    """Return the changes that ``apply`` would make, without making them.
+
+    The result is falsy if the namespace already matches the spec.
+
+        for difference in meshnet.diff(spec, netns="pod"):
+            print("missing" if difference.missing else "unexpected", difference.entry)
+    """
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = as_spec(spec)
+    with Session(as_namespace_ref(netns, pid), backend) as session:
+        return describe_changes(session, session.changes(spec))
+
+
+def remove(
+    *,
+    netns: File | None = None,
+    pid: int | None = None,
+    backend: Backend = "auto",
+    dry_run: bool = False,
+    drain: float | None = None,
+    progress: Callable[[int], None] = lambda _: None,
+) -> Changes:
+    """Remove everything meshnet added to a namespace, whichever spec it came from.
+
+    If ``drain`` is set, first stop intercepting new connections and wait up to that many seconds for the open ones to
+    close. ``progress`` is called whenever the number of open connections changes.
+
+        meshnet.remove(netns="pod")
+    """
+    arguments.check_choice("backend", backend, BACKENDS)
+    arguments.check_flags(dry_run=dry_run)
+    arguments.check_optional_seconds("drain", drain)
+    progress = as_callback("progress", progress)
+    ref = as_namespace_ref(netns, pid)
+    if drain is not None and not dry_run:
+        return drain_namespace(ref, backend, drain, progress)
+    with Session(ref, backend) as session:
+        change_set = session.removal_changes() if dry_run else session.remove().changes
+        return describe_changes(session, change_set)

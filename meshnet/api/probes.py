@@ -1,0 +1,187 @@
+"""Follow real packets through a namespace."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+
+from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref
+from meshnet.diagnosis.explanation import describe_trace
+from meshnet.diagnosis.packet import Packet
+from meshnet.kernel.netlink.sockets import listening_sockets
+from meshnet.kernel.netns import Namespace, namespace_ref, open_namespace, require_capabilities
+from meshnet.model import arguments
+from meshnet.model.cidr import Family
+from meshnet.model.errors import BusyError, ToolError, UsageError
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
+from meshnet.observe.files import File, as_spec
+from meshnet.observe.namespace import read_namespace
+from meshnet.observe.processes import find_listeners
+from meshnet.probe import trace as tracing
+from meshnet.probe.trace import LivePacket, TraceResult
+from meshnet.probe.verify import UntouchedRule, Verification
+from meshnet.probe.verify import verify as send_probes
+from meshnet.probe.verify_traced import verify_by_tracing
+from meshnet.reconciler.session import BackendOption as Backend
+from meshnet.reconciler.session import Session
+from meshnet.reconciler.unreadable import UnknownStateError
+from meshnet.simulate.walk import Pod
+
+EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
+_FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"
+
+
+def verify(
+    spec: Spec | File,
+    *,
+    netns: File | None = None,
+    pid: int | None = None,
+    peer: File | None = None,
+    backend: Backend = "auto",
+    progress: Callable[[int, int], None] = lambda *_: None,
+) -> Verification:
+    """Send test packets through a namespace, and return whether each one went where the spec predicts.
+
+    This works whether or not the application and the proxy are running. ``peer`` is the namespace to send inbound
+    packets from, by default a temporary one. ``progress`` is called with (packets done, total).
+
+        result = meshnet.verify(spec, netns="pod")
+        assert result.ok, result
+    """
+    arguments.check_choice("backend", backend, BACKENDS)
+    spec = as_spec(spec)
+    progress = as_callback("progress", progress)
+    peer = None if peer is None else arguments.as_path("peer", peer)
+    with Session(as_namespace_ref(netns, pid), backend) as session:
+        resolved_spec, families = session.resolve(spec)
+        try:
+            drift = session.changes(spec).differences
+            notices = ["the namespace does not match the spec; run `meshnet diff` for details"] if drift else []
+        except UnknownStateError as error:  # packets can still be sent
+            notices = [error.message]
+        counters_before = session.counters()
+        with _open_peer(peer) as peer_namespace:
+            try:
+                result = send_probes(session.namespace, resolved_spec, families, peer=peer_namespace, progress=progress)
+            except BusyError:  # the running proxy occupies the ports that the test needs, so use tracing instead
+                loaded_rules, active_rules = read_namespace(session.namespace, for_tracing=True)
+                rules = [rule_set for rule_set in loaded_rules.rules if rule_set.family in families]
+                sockets = listening_sockets(session.namespace)
+                result = verify_by_tracing(
+                    session.namespace,
+                    resolved_spec,
+                    rules,
+                    active_rules.rule_numbers,
+                    sockets,
+                    peer=peer_namespace,
+                    progress=progress,
+                )
+                notices.append("the proxy is running, so results come from tracing each packet through the rules")
+        unmatched_rules = tuple(UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
+        return replace(result, backend=session.backend, rules_untouched=unmatched_rules, notices=tuple(notices))
+
+
+def trace(
+    packet: Packet, *, netns: File | None = None, pid: int | None = None, peer: File | None = None
+) -> TraceResult:
+    """Send a packet, and return the rules it matched in the kernel alongside those that the simulator predicted.
+
+    An inbound packet is sent from the ``peer`` namespace.
+
+        traced = meshnet.trace(meshnet.Packet(direction="out", uid=1000, dst="203.0.113.9", dport=443), netns="pod")
+        assert traced.agree, traced
+    """
+    if not isinstance(packet, Packet):
+        raise arguments.invalid("packet", packet, "use a meshnet.Packet")
+    peer = None if peer is None else arguments.as_path("peer", peer)
+    if packet.proto == "icmp" or packet.state != "NEW":
+        raise UsageError(
+            "`meshnet trace` can only send the first packet of a TCP or UDP connection",
+            hint="for ICMP, or for later packets of a connection, use `meshnet explain`",
+        )
+    # Default to a random source port. With a fixed port, a second trace would reuse the first one's conntrack entry
+    # and skip the nat table.
+    packet = replace(packet, sport=packet.sport or secrets.choice(EPHEMERAL_PORTS))
+    with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
+        loaded_rules, active_rules = read_namespace(namespace, for_tracing=True)
+        assert loaded_rules.network is not None
+        flow = packet.flow(loaded_rules.network)
+        predicted = Pod(loaded_rules.rules, loaded_rules.network).walk(flow)
+        events = tracing.send_and_trace(namespace, flow, peer_namespace, active_rules.rule_numbers(flow.family))
+        kernel_matches = tracing.matched_rules(events, loaded_rules.ruleset(flow.family))
+        sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
+    predicted_path = describe_trace(predicted, loaded_rules)
+    result = tracing.TraceResult(
+        flow,
+        predicted_path.result,
+        predicted_path.summary,
+        tracing.predicted_rules(predicted),
+        kernel_matches,
+        loaded_rules.notes,
+    )
+    if predicted.end != "delivered":
+        return result
+    # The packet stays in the pod, so report which process, if any, listens at its final destination.
+    listeners = find_listeners(sockets, flow, predicted.port, predicted.destination)
+    if not listeners:
+        return replace(result, refused_port=predicted.port)
+    return replace(result, listener=f"{listeners[0].process or 'an unknown process'} on {listeners[0]}")
+
+
+def watch(
+    nft_filter: str = "",
+    *,
+    family: Family = 4,
+    netns: File | None = None,
+    pid: int | None = None,
+    on_lost: Callable[[int], None] | None = None,
+) -> Iterator[LivePacket]:
+    """Return an iterator over live packets, each with its endpoints, the rules it matched and its outcome.
+
+    ``nft_filter`` is an nft match expression that selects the packets. By default, all packets are reported.
+    If packets arrive faster than they are read, ``on_lost`` is called with the number of trace events lost so far.
+
+        for packet in meshnet.watch("tcp dport 80", netns="pod"):
+            print(packet.source, packet.result)
+    """
+    arguments.check_text("nft_filter", nft_filter)
+    arguments.check_choice("family", family, (4, 6))
+    as_namespace_ref(netns, pid)
+    if set("{};\n\"'\\#") & set(nft_filter):
+        raise UsageError(
+            f"invalid filter {nft_filter!r}: braces, quotes, semicolons, backslashes, # and newlines are not allowed",
+            hint=_FILTER_HINT,
+        )
+    return _watch_packets(nft_filter, family, netns, pid, as_callback("on_lost", on_lost))
+
+
+def _watch_packets(
+    nft_filter: str, family: Family, netns: File | None, pid: int | None, on_lost: Callable[[int], None]
+) -> Iterator[LivePacket]:
+    """Yield live packets. This is separate from ``watch`` so that an invalid filter fails before iteration starts."""
+    with _open_for_tracing(netns, pid) as namespace:
+        loaded_rules, active_rules = read_namespace(namespace, for_tracing=True)
+        try:
+            yield from tracing.watch_packets(
+                namespace, family, nft_filter, loaded_rules.ruleset(family), active_rules.rule_numbers(family), on_lost
+            )
+        except ToolError as error:
+            # nft quotes the line that failed. "Could not process rule" means that it parsed, but the kernel refused it.
+            if nft_filter and nft_filter in error.detail and "Could not process rule" not in error.detail:
+                raise UsageError(
+                    f"invalid filter {nft_filter!r}: nft rejected it", hint=_FILTER_HINT, detail=error.detail
+                ) from error
+            raise
+
+
+def _open_for_tracing(netns: File | None, pid: int | None) -> Namespace:
+    ref = as_namespace_ref(netns, pid)
+    require_capabilities(("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW"), "trace")
+    return open_namespace(ref)
+
+
+def _open_peer(peer: str | None) -> AbstractContextManager[Namespace | None]:
+    """Return a context manager for the peer namespace, which yields None if no peer is given."""
+    return open_namespace(namespace_ref(peer)) if peer else nullcontext()

@@ -1,0 +1,1 @@
+"""Read files and live namespaces into values, without changing anything."""

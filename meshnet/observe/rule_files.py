@@ -1,0 +1,54 @@
+"""Load the rules to analyse from a spec or from saved output."""
+
+from __future__ import annotations
+
+from meshnet.diagnosis.subject import (
+    LoadedRules,
+    check_size,
+    is_saved_rules,
+    merge_loaded_rules,
+    rules_from_spec,
+    rules_from_text,
+)
+from meshnet.model.cidr import Family
+from meshnet.model.spec import Spec
+from meshnet.observe.facts import local_facts
+from meshnet.observe.files import File, as_spec, read_text, reject_double_stdin
+from meshnet.reconciler.session import BackendOption as Backend
+from meshnet.spec.load import load_text
+from meshnet.spec.tree import MAX_SIZE_MIB
+
+Rules = Spec | LoadedRules | File
+
+
+def load_rules(
+    rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", file_family: Family | None = None
+) -> LoadedRules:
+    """Return the rules to analyse, given a spec, a spec file, or a file of iptables-save or ``nft list`` output.
+
+    ``families`` and ``backend`` are used to compile a spec. ``file_family`` tells whether saved rules are IPv4 or IPv6.
+    """
+    if isinstance(rules, LoadedRules):
+        return rules
+    if not isinstance(rules, Spec):
+        # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
+        text, name = read_text(rules, "spec or rule set", errors="replace")
+        if len(text) > MAX_SIZE_MIB << 20:  # too large for a spec, and even detecting the format would be slow
+            check_size(text, name)
+        if is_saved_rules(text):
+            return rules_from_text(text, name, file_family)
+        rules = load_text(text, name)
+    rules = as_spec(rules)
+    return rules_from_spec(rules, families, backend, local_facts(rules))
+
+
+def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules:
+    """Load and merge an iptables-save file and an ip6tables-save file. Either may be None."""
+    reject_double_stdin(ipv4_file, ipv6_file)
+    files: tuple[tuple[Family, File | None], ...] = ((4, ipv4_file), (6, ipv6_file))
+    rule_sources = []
+    for family, file in files:
+        if file is not None:
+            text, name = read_text(file, "rule set", errors="replace")
+            rule_sources.append(rules_from_text(text, name, family))
+    return merge_loaded_rules(rule_sources)

@@ -1,0 +1,42 @@
+import inspect
+import subprocess
+import sys
+from typing import get_type_hints
+
+import pytest
+
+import meshnet
+import meshnet.testing
+from tests.unit.cli.commands import HEAD
+
+PUBLIC = {
+    f"{package.__name__}.{name}": getattr(package, name)
+    for package in (meshnet, meshnet.testing)
+    for name in package.__all__
+}
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_signature_names_its_parameters(name):
+    parameters = inspect.signature(PUBLIC[name]).parameters
+    assert list(parameters) != ["args", "kwargs"]
+    assert set(getattr(PUBLIC[name], "__match_args__", ())) <= set(parameters)
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_type_hints_resolve(name):
+    exported = inspect.unwrap(PUBLIC[name])
+    members = inspect.getmembers(exported) if inspect.isclass(exported) else []
+    methods = [getattr(member, "fget", member) for key, member in members if key == "__init__" or key[0] != "_"]
+    for annotated in (exported, *filter(inspect.isfunction, methods)):
+        assert get_type_hints(annotated).keys() >= inspect.get_annotations(annotated).keys()
+
+
+@pytest.mark.parametrize("arguments", [["compile"], ["apply", "--netns", "./absent"]])
+def test_applying_a_spec_loads_no_diagnosis(arguments, tmp_path):
+    (tmp_path / "pod.yaml").write_text(HEAD)
+    script = "import sys\nfrom meshnet.cli.main import main\ntry: main()\nfinally: print(*sys.modules)"
+    command = [sys.executable, "-c", script, *arguments, "pod.yaml"]
+    modules = set(subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False).stdout.split())
+    assert "meshnet.api.changes" in modules
+    assert not modules & {"meshnet.diagnosis", "meshnet.probe", "meshnet.simulate"}
