@@ -7,7 +7,7 @@ comparing two plans. An iptables rule is stored as the text after ``-A CHAIN``. 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
@@ -201,3 +201,25 @@ class Receipt:
     backend: str
     changes: ChangeSet
     notices: tuple[str, ...] = ()
+
+
+def label_diff_line(line: str, label: str) -> str:
+    """Insert a label after the sign of a diff line: "+ RULE" becomes "+ LABEL RULE"."""
+    sign, _, text = line.partition(" ")
+    return f"{sign} {label} {text}"
+
+
+def chain_differences(
+    chain: str, new: Sequence[str], old: Sequence[str], same: Callable[[str, str], bool] = str.__eq__
+) -> list[str]:
+    """Return the diff lines for a chain, omitting the unchanged rules at its start and end."""
+    if new == old:
+        return []
+    start, new_end, old_end = 0, len(new), len(old)
+    while start < min(new_end, old_end) and same(new[start], old[start]):
+        start += 1
+    while start < min(new_end, old_end) and same(new[new_end - 1], old[old_end - 1]):
+        new_end, old_end = new_end - 1, old_end - 1
+    removed = [f"- -A {chain} {rule}" for rule in old[start:old_end]]
+    added = [f"+ -A {chain} {rule}" for rule in new[start:new_end]]
+    return removed + added

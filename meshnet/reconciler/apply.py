@@ -5,16 +5,14 @@ To remove everything, apply an empty plan.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from socket import IPPROTO_UDP
 
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.errors import MeshnetError, ToolError
 from meshnet.model.plan import ChangeSet, Observed, Plan
 from meshnet.model.value import replace
+from meshnet.reconciler.host import KernelAccess
 from meshnet.reconciler.reconcile import reconcile
-
-if TYPE_CHECKING:
-    from meshnet.reconciler.host import KernelAccess
 
 
 def pending_changes(kernel: KernelAccess, plan: Plan) -> ChangeSet:
@@ -49,14 +47,13 @@ def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, re
     The result includes a notice if the changes switch backends or break open connections.
     """
     changes = reconcile(plan, observed, rewrite=rewrite)
-    if not changes.steps or not observed.managed.backends:
+    if not (changes.steps and observed.managed.backends and plan.backends):
         return changes
     from meshnet.reconciler.connections import count_broken_connections
 
-    installs_rules = bool(plan.backends)  # false when removing everything
-    old_backends = [name for name in observed.managed.backends if installs_rules and name not in plan.backends]
+    old_backends = [name for name in observed.managed.backends if name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
-    if installs_rules and (count := count_broken_connections(observed.managed, plan, kernel.connections)):
+    if count := count_broken_connections(observed.managed, plan, kernel.connections):
         notices.append(
             f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
@@ -67,14 +64,15 @@ def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, re
 def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:
     """Delete UDP conntrack entries that would keep sending packets where the old rules sent them."""
     if not any(" udp " in rule for plan in (before, after) for rule in plan.rules()):
-        return  # most specs have no UDP rules, so skip the import and the conntrack dump
+        return  # most specs have no UDP rules, so skip the conntrack dump
+    entries = [entry for entry in kernel.connections() if entry.protocol == IPPROTO_UDP]
+    if not entries:
+        return  # a new pod has none, and needn't load the rule parsers
     from meshnet.reconciler.connections import is_stale_udp_entry, udp_redirect_ports
 
     old_ports, new_ports = udp_redirect_ports(before), udp_redirect_ports(after)
     if old_ports or new_ports:
-        kernel.delete_connections(
-            entry for entry in kernel.connections() if is_stale_udp_entry(entry, old_ports, new_ports)
-        )
+        kernel.delete_connections(entry for entry in entries if is_stale_udp_entry(entry, old_ports, new_ports))
 
 
 def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseException) -> None:

@@ -1,7 +1,5 @@
 """Work out how a change of rules affects existing connections.
 
-The functions inspect the rule text in a plan (meshnet's rules and routes), in either iptables or nftables syntax.
-
 NAT is decided on a connection's first packet and stored in conntrack. A UDP flow therefore keeps following the old
 rules until its conntrack entry is deleted.
 
@@ -11,22 +9,32 @@ intercepted connections have closed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from socket import IPPROTO_UDP
 
 from meshnet.kernel.netlink.conntrack import Entry
+from meshnet.model.hooks import TableName
 from meshnet.model.names import COMMENT_PREFIX
-from meshnet.model.nft import UNRECOGNISED_MARKER, NftTable
+from meshnet.model.nft import NftTable
 from meshnet.model.plan import Plan, TableText
 from meshnet.model.ports import parse_decimal
 from meshnet.model.value import replace, value
 from meshnet.reconciler.restorable import restorable_iptables, restorable_nft
-
-T = TypeVar("T", TableText, NftTable)
+from meshnet.render.iptables import format_rules
+from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.protocol import Protocol
+from meshnet.rules.extensions.reject import Reject
+from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.extensions.verdicts import Return
+from meshnet.rules.iptables import iptables_rule
+from meshnet.rules.nftables import nft_rule
+from meshnet.rules.parsing import RuleSyntaxError
+from meshnet.rules.ruleset import Rule
 
 DNS_SERVER_PORT = 53
-IPPROTO_UDP = 17
-NO_LISTENER_COMMENT_SUFFIX = '.no-listener"'
+NO_LISTENER_COMMENT_SUFFIX = ".no-listener"
 DRAINED_COMMENT_PREFIX = f"{COMMENT_PREFIX}drained."
 """Comment prefix of a rule that replaces a redirect during a drain. The redirect's ports follow the prefix, so that a
 second drain can still identify the intercepted connections."""
@@ -53,14 +61,9 @@ class ConnectionMatcher:
 
 def connection_matcher(plan: Plan) -> ConnectionMatcher:
     """Return the ports and marks that identify connections intercepted by a plan's rules."""
-    ports: set[int] = set()
-    marks: set[tuple[int, int]] = set()
-    meshnet_rules = [rule for rule in plan.rules() if COMMENT_PREFIX in rule]
-    for rule in meshnet_rules:
-        ports |= set(_redirect_ports(rule))
-        if (mark := _restored_mark(rule)) is not None:
-            marks.add(mark)
-    return ConnectionMatcher(frozenset(ports), frozenset(marks))
+    own_rules = (rule for rule in _rules(plan, "nat") if rule.comment.startswith(COMMENT_PREFIX))
+    ports = frozenset(port for rule in own_rules for port in _redirect_ports(rule))
+    return ConnectionMatcher(ports, _restored_marks(plan))
 
 
 def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: Callable[[], tuple[Entry, ...]]) -> int:
@@ -69,7 +72,7 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
     A connection breaks if its replies are routed by a mark that the new plan no longer handles. Connections redirected
     with NAT keep working.
     """
-    old, new = connection_matcher(old_plan), connection_matcher(new_plan)
+    old, new = (ConnectionMatcher(frozenset(), _restored_marks(plan)) for plan in (old_plan, new_plan))
     if old.marks <= new.marks:  # the new plan still handles every old mark
         return 0
     return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in list_connections())
@@ -77,7 +80,7 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
 
 def udp_redirect_ports(plan: Plan) -> frozenset[int]:
     """Return the ports that a plan's rules redirect UDP to."""
-    udp_rules = (rule for rule in plan.rules() if "-p udp" in rule or "l4proto udp" in rule)
+    udp_rules = (rule for rule in _rules(plan, "nat") if Protocol((IPPROTO_UDP,)) in rule.matches)
     return frozenset(port for rule in udp_rules for port in _redirect_ports(rule))
 
 
@@ -104,83 +107,86 @@ def draining_plan(plan: Plan) -> Plan:
     """
     return replace(
         plan,
-        tables=tuple(_drained_table(restorable_iptables(table)) for table in plan.tables),
-        nft=tuple(_drained_table(table) for table in map(restorable_nft, plan.nft) if table is not None),
+        tables=tuple(_drained_iptables(restorable_iptables(table)) for table in plan.tables),
+        nft=tuple(_drained_nft(table) for table in map(restorable_nft, plan.nft) if table is not None),
     )
 
 
-def _drained_table(table: T) -> T:
-    """Return the table without the rules that intercept or reject new connections."""
-    chains = []
-    for chain in table.chains:
-        replacements = (_rewrite_rule_for_drain(rule) for rule in chain.rules)
-        chains.append(replace(chain, rules=tuple(rule for rule in replacements if rule)))
-    return replace(table, chains=tuple(chains))
+def _drained_iptables(table: TableText) -> TableText:
+    def drain(text: str) -> str:
+        rule = iptables_rule.parse_rule(text, table.family)
+        if comment := _drained_comment(rule):
+            (text,) = format_rules(rule.matches, Return(), comment, table.family)
+        return "" if _diverts_or_rejects(rule) else text
+
+    return replace(
+        table,
+        chains=tuple(replace(chain, rules=tuple(filter(None, map(drain, chain.rules)))) for chain in table.chains),
+    )
 
 
-def _rewrite_rule_for_drain(rule: str) -> str:
-    """Return the replacement for a rule during a drain, or "" to delete the rule.
+def _drained_nft(table: NftTable) -> NftTable:
+    sets = {nft_set.name: nft_set for nft_set in table.sets}
 
-    Redirects become RETURN rules. Rules that divert or reject new connections are deleted, as are rules that meshnet
-    could not parse. All other rules are returned unchanged.
-    """
-    diverts_or_rejects = not {"tproxy", "TPROXY", "reject", "REJECT"}.isdisjoint(rule.split())
-    is_drop_after_tproxy = NO_LISTENER_COMMENT_SUFFIX in rule  # drops new connections if the proxy isn't listening
-    if diverts_or_rejects or is_drop_after_tproxy or UNRECOGNISED_MARKER in rule:
-        return ""
+    def drain(text: str) -> str:
+        _, rule = nft_rule.parse_rule(text, sets)
+        if comment := _drained_comment(rule):
+            matches, _, _ = text.removesuffix(f'"{rule.comment}"').rpartition("redirect to ")
+            return f'{matches}return comment "{comment}"'
+        return "" if _diverts_or_rejects(rule) else text
+
+    return replace(
+        table,
+        chains=tuple(replace(chain, rules=tuple(filter(None, map(drain, chain.rules)))) for chain in table.chains),
+    )
+
+
+def _diverts_or_rejects(rule: Rule) -> bool:
+    return isinstance(rule.target, Tproxy | Reject) or rule.comment.endswith(NO_LISTENER_COMMENT_SUFFIX)
+
+
+def _drained_comment(rule: Rule) -> str:
+    """Return the comment for the rule that replaces one of meshnet's redirects, or "" for any other rule."""
     ports = _redirect_ports(rule)
-    is_meshnet_redirect = bool(ports) and COMMENT_PREFIX in rule
-    is_already_drained = DRAINED_COMMENT_PREFIX in rule
-    if not is_meshnet_redirect or is_already_drained:
-        return rule
-    comment = f'"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"'
-    before_comment, _, _ = rule.partition(f'"{COMMENT_PREFIX}')
-    if " -j REDIRECT " in rule:
-        return f"{before_comment}{comment} -j RETURN"
-    nft_matches, _, _ = before_comment.partition("redirect to ")
-    return f"{nft_matches}return comment {comment}"
+    if ports and isinstance(rule.target, Translate) and rule.comment.startswith(COMMENT_PREFIX):
+        return f"{DRAINED_COMMENT_PREFIX}{ports[0]}-{ports[-1]}"
+    return ""
 
 
-def _redirect_ports(rule: str) -> range:
-    """Return the ports that a rule redirects to, or an empty range if it isn't a redirect."""
-    if DRAINED_COMMENT_PREFIX in rule:  # a drain disabled this redirect and saved its ports in the comment
-        _, _, comment_tail = rule.partition(DRAINED_COMMENT_PREFIX)
-        return _parse_port_range(comment_tail.partition('"')[0])
-    tokens = rule.split()
-    for keyword, offset in (("--to-ports", 1), ("redirect", 2)):  # "--to-ports 15001" or "redirect to :15001"
-        if keyword not in tokens:
+def _rules(plan: Plan, iptables_table: TableName) -> Iterator[Rule]:
+    """Yield the rules of one iptables table, and all nftables rules."""
+    for table in plan.tables:
+        if table.table != iptables_table:
             continue
-        port_index = tokens.index(keyword) + offset
-        if port_index < len(tokens) and (ports := _parse_port_range(tokens[port_index])):
-            return ports
+        texts = [entry.rule for entry in table.entries] + [text for chain in table.chains for text in chain.rules]
+        for text in texts:
+            with suppress(RuleSyntaxError):  # another program put this rule in meshnet's chain
+                yield from iptables_rule.parse_rules(text, table.family)
+    for nft_table in plan.nft:
+        sets = {nft_set.name: nft_set for nft_set in nft_table.sets}
+        yield from (nft_rule.parse_rule(text, sets)[1] for chain in nft_table.chains for text in chain.rules)
+
+
+def _redirect_ports(rule: Rule) -> range:
+    """Return the ports that a rule redirects to, or did before a drain."""
+    match rule.target:
+        case Translate(kind="REDIRECT", ports=(first, last)):
+            return range(first, last + 1)
+        case Return() if rule.comment.startswith(DRAINED_COMMENT_PREFIX):
+            low, _, high = rule.comment.removeprefix(DRAINED_COMMENT_PREFIX).partition("-")
+            start, end = parse_decimal(low), parse_decimal(high or low)
+            if start is not None and end is not None and end <= 65535:
+                return range(start, end + 1)
     return range(0)
 
 
-def _parse_port_range(text: str) -> range:
-    """Parse "80", "80-90" or ":80". Return an empty range if the text is invalid."""
-    first, _, last = text.removeprefix(":").partition("-")
-    start, end = parse_decimal(first), parse_decimal(last or first)
-    if start is None or end is None or end > 65535:
-        return range(0)
-    return range(start, end + 1)
-
-
-def _restored_mark(rule: str) -> tuple[int, int] | None:
-    """Return the (mark, mask) that a restore-mark rule tests for, or None for any other rule.
-
-    A restore-mark rule copies the connection mark to the packet.
-    """
-    tokens = rule.split()
-    try:
-        if "--restore-mark" in tokens and "connmark" in tokens:
-            mark, _, mask = tokens[tokens.index("connmark") + 2].partition("/")  # "connmark --mark MARK[/MASK]"
-            return int(mark, 0), int(mask or "0xffffffff", 0)
-        if "ct mark " in rule and " meta mark set " in rule:
-            match rule.partition("ct mark ")[2].split():
-                case ["&", mask, _operator, mark, *_]:
-                    return int(mark, 0), int(mask, 0)
-                case [mark, *_]:
-                    return int(mark, 0), 0xFFFFFFFF
-    except (ValueError, IndexError):  # another program's rule, in an unexpected format
-        return None
-    return None
+def _restored_marks(plan: Plan) -> frozenset[tuple[int, int]]:
+    """Return each (connection mark, mask) that meshnet's rules copy to packets."""
+    return frozenset(
+        (number, match.mask)
+        for rule in _rules(plan, "mangle")
+        if rule.comment.startswith(COMMENT_PREFIX) and restores_mark(rule)
+        for match in rule.matches
+        if isinstance(match, HasConnectionMark) and not match.negated
+        for number in match.numbers
+    )

@@ -6,10 +6,9 @@ from collections.abc import Iterable
 
 from meshnet.model.errors import ToolError
 from meshnet.model.nft import NftChain, NftTable
-from meshnet.model.plan import Observed, Step
+from meshnet.model.plan import Observed, Step, chain_differences, label_diff_line
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
-from meshnet.reconciler.reconcile import chain_differences, label_diff_line
 from meshnet.render.nft_text import render_missing_sets, render_transaction, set_differences
 
 

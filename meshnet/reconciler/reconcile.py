@@ -18,6 +18,7 @@ built-in iptables chains. "Foreign" means created by another program.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
+from functools import partial
 
 from meshnet.model.cidr import Cidr, Family
 from meshnet.model.hooks import Hook, TableName
@@ -32,6 +33,8 @@ from meshnet.model.plan import (
     RoutingEntry,
     Step,
     TableText,
+    chain_differences,
+    label_diff_line,
 )
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange, is_localnet_marker
 
@@ -203,12 +206,6 @@ def _reconcile_iptables(
     return steps, differences
 
 
-def label_diff_line(line: str, label: str) -> str:
-    """Insert a label after the sign of a diff line: "+ RULE" becomes "+ LABEL RULE"."""
-    sign, _, text = line.partition(" ")
-    return f"{sign} {label} {text}"
-
-
 def _table_order(planned_nat: TableText | None = None, *, plan_has_filter: bool = False) -> tuple[TableName, ...]:
     """Return the order in which to write the iptables tables, so that no packet escapes during the change."""
     # Write the table that will intercept inbound traffic first, before the old interception rules are removed.
@@ -249,35 +246,19 @@ def table_differences(new: TableText, old: TableText, earlier_rules: Sequence[Ea
 
     ``earlier_rules`` lists the foreign rules that could stop packets before they reach meshnet's rules.
     """
+    same_rule = partial(_same_rule, family=new.family)
     new_chains = {chain.name: chain.rules for chain in new.chains}
     old_chains = {chain.name: chain.rules for chain in old.chains}
     differences: list[str] = []
     for name in sorted({*new_chains, *old_chains}):
         if name not in new_chains or name not in old_chains:
             differences.append(f"{'+' if name in new_chains else '-'} -N {name}")
-        differences += chain_differences(name, new_chains.get(name, ()), old_chains.get(name, ()), new.family)
+        differences += chain_differences(name, new_chains.get(name, ()), old_chains.get(name, ()), same_rule)
     for hook, new_entries, old_entries in _entries_by_hook(new, old):
         new_rules = [entry.rule for entry in new_entries]
         old_rules = [entry.rule for entry in old_entries]
-        differences += chain_differences(hook, new_rules, old_rules, new.family)
+        differences += chain_differences(hook, new_rules, old_rules, same_rule)
     return [*differences, *_diff_displaced_entries(new, old, earlier_rules)]
-
-
-def chain_differences(chain: str, new: Sequence[str], old: Sequence[str], family: Family | None = None) -> list[str]:
-    """Return the diff lines for a chain, omitting the unchanged rules at its start and end.
-
-    Pass ``family`` for iptables rules, to ignore formatting differences between iptables versions.
-    """
-    if new == old:
-        return []
-    start, new_end, old_end = 0, len(new), len(old)
-    while start < min(new_end, old_end) and _same_rule(new[start], old[start], family):
-        start += 1
-    while start < min(new_end, old_end) and _same_rule(new[new_end - 1], old[old_end - 1], family):
-        new_end, old_end = new_end - 1, old_end - 1
-    removed = [f"- -A {chain} {rule}" for rule in old[start:old_end]]
-    added = [f"+ -A {chain} {rule}" for rule in new[start:new_end]]
-    return removed + added
 
 
 def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Sequence[EarlierRule]) -> Iterator[str]:
@@ -341,10 +322,10 @@ def _is_in_place(new: EntryText, old: EntryText, family: Family) -> bool:
     return (allows_any_position or new.position == old.position) and _same_rule(new.rule, old.rule, family)
 
 
-def _same_rule(left: str, right: str, family: Family | None) -> bool:
-    """Return whether two rules are equal. If ``family`` is given, normalise them as iptables rules first."""
-    if left == right or family is None:
-        return left == right
+def _same_rule(left: str, right: str, family: Family) -> bool:
+    """Return whether two rules are equal, apart from how different iptables versions print them."""
+    if left == right:
+        return True
     from meshnet.render.rewrite import normalise_iptables_rule
 
     normalised = normalise_iptables_rule(left, family)  # "" if the rule can't be parsed

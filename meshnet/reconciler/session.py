@@ -30,7 +30,6 @@ from meshnet.rules.program import Program
 
 if TYPE_CHECKING:
     from meshnet.reconciler.counters import Counters
-    from meshnet.reconciler.host import KernelAccess
 BackendOption = Literal["auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
 BACKEND_OPTIONS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
-from meshnet.model.ranges import merge_ranges
+from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.value import value
-
-if TYPE_CHECKING:
-    from meshnet.model.ranges import Ranges
 
 Field = Literal[
     "protocol", "source", "destination", "source_port", "port", "in_interface", "out_interface", "mark", "connmark",
@@ -68,7 +65,6 @@ class InterfaceNames:
 
 def build_range_test(ranges: Iterable[tuple[int, int]]) -> Callable[[int], bool]:
     """Return a predicate that tests whether a number is in any of the inclusive ranges."""
-    # Imported lazily: only the simulator needs it, and this module is loaded whenever a pod starts.
     merged = merge_ranges(ranges)
     if len(merged) == 1:
         ((low, high),) = merged

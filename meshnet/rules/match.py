@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
+from meshnet.model.ranges import Ranges
+from meshnet.rules.fields import Field, Values
 
 if TYPE_CHECKING:
     from meshnet.model.host import IpSet
     from meshnet.model.nft import SetType
-    from meshnet.model.ranges import Ranges
-    from meshnet.rules.fields import Field, Values
     from meshnet.rules.packet import Packet, Sock
 
 PacketTest: TypeAlias = "Callable[[Packet], Any]"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.model.cidr import Family
-from meshnet.rules.ruleset import Rule
 
 FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
 
@@ -152,7 +151,7 @@ class Packet:
         self.tproxy_socket: Sock | None = None
         self.redirected = False  # redirected by DNAT, REDIRECT or TPROXY
         self.route: Any = None
-        self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []  # the fields of trace.Hop
+        self.hops: list[tuple[str, str, str, int, Any, str, int]] = []  # the fields of trace.Hop
 
     @property
     def has_ports(self) -> bool:

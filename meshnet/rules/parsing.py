@@ -7,7 +7,7 @@ reports "undecided" instead of guessing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
 from meshnet.model.errors import InvalidValue
@@ -17,13 +17,10 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.match import Match, Target
 
-if TYPE_CHECKING:
-    from meshnet.rules.nftables.nft_tokens import NftTokens
-
 IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
 IptablesTargetParser = Callable[[dict[str, str], Family], Target]
-NftMatchParser: TypeAlias = "Callable[[NftTokens], Iterable[Match]]"
-NftStatementParser: TypeAlias = "Callable[[NftTokens], Target]"
+NftMatchParser = Callable[[Any], Iterable[Match]]  # takes NftTokens, which builds on this module
+NftStatementParser = Callable[[Any], Target]
 R = TypeVar("R", bound=Callable[..., object])
 
 IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from meshnet.model.cidr import Family
 from meshnet.model.hooks import BaseChain, built_in_chain
+from meshnet.model.text import split_tokens
 from meshnet.model.value import value
 from meshnet.rules.match import Match, Target
 
@@ -31,12 +32,9 @@ class Rule:
     @property
     def display_text(self) -> str:
         """The rule text without its comment and counters."""
-        from meshnet.rules.iptables import iptables_rule
-        from meshnet.rules.nftables import nft_rule
-
         if not self.text or self.text[0] in "-!":  # iptables syntax
-            return iptables_rule.without_comment(self.text)
-        return nft_rule.without_comment_and_counter(self.text)
+            return without_comment(self.text)
+        return without_comment_and_counter(self.text)
 
 
 @value
@@ -87,3 +85,34 @@ def merge_by_family(rule_sets: Iterable[RuleSet]) -> tuple[RuleSet, ...]:
     for rule_set in rule_sets:
         by_family[rule_set.family] = (*by_family.get(rule_set.family, ()), *rule_set.tables)
     return tuple(RuleSet(family, tables) for family, tables in sorted(by_family.items()))
+
+
+def without_comment(text: str) -> str:
+    """Return the rule text without its ``-m comment --comment TEXT`` clause."""
+    if "--comment" not in text:
+        return text
+    tokens = split_tokens(text)
+    if "--comment" in tokens:
+        start = tokens.index("--comment") - 2  # the index of "-m"
+        if start >= 0 and tokens[start + 1] == "comment":
+            del tokens[start : start + 4]
+    return " ".join(map(quote, tokens))
+
+
+def quote(token: str) -> str:
+    """Quote a token if it is empty or contains spaces, quotes, backslashes or unprintable characters."""
+    if token.isprintable() and token and not set(" \t\"'\\") & set(token):
+        return token
+    return '"' + "".join(f"\\{char}" if char in "\"'\\" else char for char in token) + '"'
+
+
+def without_comment_and_counter(text: str) -> str:
+    """Return the rule text without its comment and counter."""
+    if text.endswith('"') and ' comment "' in text:
+        text = text.rpartition(' comment "')[0]
+    tokens = text.split(" ")
+    if "counter" in tokens:
+        index = tokens.index("counter")
+        has_counts = tokens[index + 1 : index + 2] == ["packets"]  # counter packets N bytes N
+        del tokens[index : index + (5 if has_counts else 1)]
+    return " ".join(tokens)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
+from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, SortOrder, iptables_negation
@@ -21,7 +22,6 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.model.nft import SetType
-    from meshnet.model.ranges import Ranges
     from meshnet.rules.nftables.nft_tokens import NftTokens
 Side = Literal["source", "destination"]
 

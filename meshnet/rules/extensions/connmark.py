@@ -19,7 +19,7 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_match,
     parse_nft_mark_update,
 )
-from meshnet.rules.fields import MaskedValues
+from meshnet.rules.fields import Field, MaskedValues, Values
 from meshnet.rules.match import (
     NO_VERDICT,
     Action,
@@ -44,7 +44,6 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
-    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
     from meshnet.rules.ruleset import Rule
@@ -275,3 +274,14 @@ def statement_from_nft(tokens: NftTokens) -> Target:
     if xor_bits:
         raise UnknownSyntax  # SaveMark cannot change bits while copying them
     return SaveMark(packet_mask=keep_mask, connection_mask=FULL_MASK)
+
+
+@parses_nft_statement("meta mark set")
+def packet_mark_statement_from_nft(tokens: NftTokens) -> Target:
+    """Parse ``meta mark set``, which either changes the packet mark or copies the connection mark to it."""
+    source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
+    if source in ("", "meta"):  # a constant, or a change to the existing packet mark
+        return SetMark(xor_bits, mask=~keep_mask & FULL_MASK)
+    if xor_bits:
+        raise UnknownSyntax  # RestoreMark cannot change bits while copying them
+    return RestoreMark(packet_mask=FULL_MASK, connection_mask=keep_mask)

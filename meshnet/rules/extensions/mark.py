@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from meshnet.model.cidr import Family
 from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.value import value
-from meshnet.rules.fields import MaskedValues
+from meshnet.rules.fields import Field, MaskedValues, Values
 from meshnet.rules.match import (
     NO_VERDICT,
     Action,
@@ -29,11 +29,9 @@ from meshnet.rules.parsing import (
     parses_iptables_match,
     parses_iptables_target,
     parses_nft_match,
-    parses_nft_statement,
 )
 
 if TYPE_CHECKING:
-    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
@@ -214,16 +212,3 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
 def target_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     return SetMark(*parse_iptables_mark_update(options))
-
-
-@parses_nft_statement("meta mark set")
-def statement_from_nft(tokens: NftTokens) -> Target:
-    """Parse ``meta mark set``, which either changes the packet mark or copies the connection mark to it."""
-    from meshnet.rules.extensions.connmark import RestoreMark
-
-    source, keep_mask, xor_bits = parse_nft_mark_update(tokens)
-    if source in ("", "meta"):  # a constant, or a change to the existing packet mark
-        return SetMark(xor_bits, mask=~keep_mask & FULL_MASK)
-    if xor_bits:
-        raise UnknownSyntax  # RestoreMark cannot change bits while copying them
-    return RestoreMark(packet_mask=FULL_MASK, connection_mask=keep_mask)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.ports import PortRange
 from meshnet.model.value import value
-from meshnet.rules.fields import RangeSet
+from meshnet.rules.fields import Field, RangeSet, Values
 from meshnet.rules.match import Action, NftContext, Simulator, Target, format_number_range
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -21,7 +21,6 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
-    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nftables.nft_tokens import NftTokens
 
 Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]

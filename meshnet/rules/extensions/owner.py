@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
+from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import (
@@ -28,7 +29,6 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
-    from meshnet.model.ranges import Ranges
     from meshnet.rules.nftables.nft_tokens import NftTokens
 
 ANY_ID = RangeSet(((0, MAX_OWNER_ID),))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.ports import PortRange
+from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import RangeSet
@@ -23,7 +24,6 @@ from meshnet.rules.match import (
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
-    from meshnet.model.ranges import Ranges
     from meshnet.rules.nftables.nft_tokens import NftTokens
 Side = Literal["source", "destination", "either"]
 

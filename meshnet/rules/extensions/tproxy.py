@@ -10,7 +10,7 @@ from meshnet.model.marks import Mark
 from meshnet.model.value import value
 from meshnet.rules.extensions.mark import format_nft_mark_update
 from meshnet.rules.extensions.nat import parse_nft_endpoint
-from meshnet.rules.fields import MaskedValues, RangeSet
+from meshnet.rules.fields import Field, MaskedValues, RangeSet, Values
 from meshnet.rules.match import ACCEPTED, DROPPED, Action, NftContext, Simulator, Target
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -23,7 +23,6 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
-    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 

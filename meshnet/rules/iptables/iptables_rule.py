@@ -18,6 +18,7 @@ from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Retu
 from meshnet.rules.match import Match, Target
 from meshnet.rules.parsing import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
 from meshnet.rules.ruleset import Rule
+from meshnet.rules.ruleset import quote as quote
 
 SHORT_OPTIONS = {
     "--protocol": "-p", "--proto": "-p", "--source": "-s", "--src": "-s", "--destination": "-d", "--dst": "-d",
@@ -120,25 +121,6 @@ def parse_rule(text: str, family: Family) -> Rule:
     """Parse exactly one rule, as iptables-save prints it after ``-A CHAIN``."""
     (rule,) = parse_rules(text, family)
     return rule
-
-
-def without_comment(text: str) -> str:
-    """Return the rule text without its ``-m comment --comment TEXT`` clause."""
-    if "--comment" not in text:
-        return text
-    tokens = split_tokens(text)
-    if "--comment" in tokens:
-        start = tokens.index("--comment") - 2  # the index of "-m"
-        if start >= 0 and tokens[start + 1] == "comment":
-            del tokens[start : start + 4]
-    return " ".join(map(quote, tokens))
-
-
-def quote(token: str) -> str:
-    """Quote a token if it is empty or contains spaces, quotes, backslashes or unprintable characters."""
-    if token.isprintable() and token and not set(" \t\"'\\") & set(token):
-        return token
-    return '"' + "".join(f"\\{char}" if char in "\"'\\" else char for char in token) + '"'
 
 
 def group_options(tokens: Sequence[str]) -> tuple[list[Option], list[Clause]]:

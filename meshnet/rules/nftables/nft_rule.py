@@ -57,18 +57,6 @@ def tokenise(text: str) -> Iterator[str]:
         yield from part.split()
 
 
-def without_comment_and_counter(text: str) -> str:
-    """Return the rule text without its comment and counter."""
-    if text.endswith('"') and ' comment "' in text:
-        text = text.rpartition(' comment "')[0]
-    tokens = text.split(" ")
-    if "counter" in tokens:
-        index = tokens.index("counter")
-        has_counts = tokens[index + 1 : index + 2] == ["packets"]  # counter packets N bytes N
-        del tokens[index : index + (5 if has_counts else 1)]
-    return " ".join(tokens)
-
-
 class _Parser:
     """A parser for one rule.
 

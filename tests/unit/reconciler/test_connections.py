@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from meshnet.kernel.netlink.conntrack import TCP, UDP, Entry
+from meshnet.model.nft import NftChain, NftTable
 from meshnet.model.plan import ChainText, EntryText, Plan, TableText
 from meshnet.reconciler.connections import (
-    _rewrite_rule_for_drain,
     connection_matcher,
     count_broken_connections,
     draining_plan,
@@ -159,4 +159,18 @@ def test_draining_plan_keeps_only_rules_for_open_connections(backend, mode, prof
     ],
 )
 def test_drained_rule_text(rule, drained):
-    assert _rewrite_rule_for_drain(rule) == drained
+    if rule.startswith("-"):
+        installed = Plan((TableText(6, "nat", (ChainText("MESHNET_X", (rule,)),), ()),))
+    else:
+        installed = Plan(nft=(NftTable("meshnet", (), (NftChain("nat_x", "", (rule,)),)),))
+    assert "".join(draining_plan(installed).rules()) == drained
+
+
+def test_words_in_comments_and_negated_matches_do_not_count():
+    rules = (
+        '-m comment --comment "meshnet: -p udp --to-ports 99 REJECT x" -j RETURN',
+        "! -p udp -j REDIRECT --to-ports 98",
+    )
+    installed = Plan((TableText(4, "nat", (ChainText("MESHNET_X", rules),), ()),))
+    assert udp_redirect_ports(installed) == connection_matcher(installed).ports == frozenset()
+    assert draining_plan(installed) == installed

@@ -12,8 +12,9 @@ from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Continue, Jump
-from meshnet.rules.iptables.iptables_rule import group_options, parse_rule, parse_rules, without_comment
+from meshnet.rules.iptables.iptables_rule import group_options, parse_rule, parse_rules
 from meshnet.rules.parsing import Option, RuleSyntaxError
+from meshnet.rules.ruleset import without_comment
 
 
 def grouped(text):

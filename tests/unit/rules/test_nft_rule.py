@@ -23,7 +23,8 @@ from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
-from meshnet.rules.nftables.nft_rule import parse_rule, tokenise, without_comment_and_counter
+from meshnet.rules.nftables.nft_rule import parse_rule, tokenise
+from meshnet.rules.ruleset import without_comment_and_counter
 
 PORTS = ((80, 80), (9000, 9100))
 ADDRESS_RANGES = ((10 << 24, (11 << 24) - 1), (0x7F000001, 0x7F000001))
