@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from difflib import get_close_matches
 from importlib import import_module
 from typing import Any
 
@@ -90,8 +91,6 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in COMMANDS and not args[0].startswith("-"):
-            from difflib import get_close_matches
-
             similar = get_close_matches(args[0], COMMANDS, n=1)
             suggestion = f" Did you mean {similar[0]}?" if similar else ""
             raise click.UsageError(f"No such command: {args[0]}.{suggestion}", ctx)

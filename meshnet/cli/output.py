@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from collections.abc import Iterable
 from typing import Any
@@ -11,15 +12,13 @@ import click
 
 from meshnet.compat import with_old_keys
 from meshnet.model.errors import MeshnetError, SpecError
+from meshnet.model.flow import Flow
+from meshnet.model.layout import line_width, paragraph
 
 
 def fit_to_terminal() -> None:
     """Wrap tables and notes at the terminal's width from now on. Does nothing if stdout is a file or a pipe."""
     if sys.stdout is not None and sys.stdout.isatty():
-        import shutil
-
-        from meshnet.model.layout import line_width
-
         line_width.set(shutil.get_terminal_size().columns)
 
 
@@ -43,7 +42,6 @@ def to_json_value(result: Any) -> Any:
     A ``@value`` object (meshnet's dataclass) becomes a dict of its fields and properties. ``Flow`` and ``Difference``
     objects become strings.
     """
-    from meshnet.model.flow import Flow
     from meshnet.reconciler.changes import Difference
 
     result_type = type(result)
@@ -87,8 +85,6 @@ def print_log(line: str) -> None:
 
 def print_notes(lines: Iterable[str]) -> None:
     """Print each line to stderr as a note."""
-    from meshnet.model.layout import paragraph
-
     for line in lines:
         print_stderr(paragraph(line, "note: "))
 

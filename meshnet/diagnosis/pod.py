@@ -13,9 +13,14 @@ from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import arguments, names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, parse_decimal
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
@@ -93,7 +98,7 @@ def simulated_network(
         for name, link_addresses in addresses.items()
     )
     policy_rules, routes, loopback_cidrs = _policy_routing(loaded_rules) if settings.policy_route else ((), (), ())
-    default_routes = tuple(Route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
+    default_routes = tuple(unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
     extra_loopback_addresses = [
         Address(cidr.family, cidr.network, ADDRESS_BITS[cidr.family]) for cidr in loopback_cidrs
     ]
@@ -223,7 +228,7 @@ def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address
     return addresses
 
 
-def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[RoutingRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
+def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[PolicyRule, ...], tuple[Route, ...], tuple[Cidr, ...]]:
     """Return the policy rules, local routes and extra loopback addresses for the simulated pod.
 
     A spec defines all three. Saved rules include no routes, so assume the usual setup, in which packets marked by
@@ -231,16 +236,12 @@ def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[RoutingRule, ...],
     """
     if loaded_rules.program is not None:
         program = loaded_rules.program
-        policy_rules = tuple(
-            RoutingRule(rule.family, RULE_PRIORITY, rule.table, rule.mark) for rule in program.policy_rules
-        )
-        routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
-        return policy_rules, routes, tuple(entry.address for entry in program.loopback_addresses)
+        return program.policy_rules, program.local_routes, tuple(entry.address for entry in program.loopback_addresses)
     marks = [(ruleset.family, mark) for ruleset in loaded_rules.rules for mark in tproxy_marks(ruleset)]
     families = sorted({family for family, _ in marks})
     return (
-        tuple(RoutingRule(family, RULE_PRIORITY, ROUTING_TABLE, mark) for family, mark in marks),
-        tuple(Route(Cidr(family, network=0, prefix=0), "lo", ROUTING_TABLE, "local") for family in families),
+        tuple(PolicyRule(family, mark, ROUTING_TABLE) for family, mark in marks),
+        tuple(Route(Cidr(family, network=0, prefix=0), ROUTING_TABLE) for family in families),
         (),
     )
 

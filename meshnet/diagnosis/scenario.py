@@ -16,9 +16,14 @@ from typing import Any
 from meshnet.model.cidr import Cidr, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
 from meshnet.model.layout import table
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables.parse import parse_iptables
@@ -243,12 +248,12 @@ def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address,
         for entry in case["measured"]
     )
     any_address = Cidr(4, network=0, prefix=0)
-    routes = [Route(any_address, "eth0")]
+    routes = [unicast_route(any_address, "eth0")]
     policy_rules = []
     if case["policy_routing"]:
         mark, routing_table = routing
-        routes.append(Route(any_address, "lo", routing_table, "local"))
-        policy_rules.append(RoutingRule(4, RULE_PRIORITY, routing_table, mark))
+        routes.append(Route(any_address, routing_table))
+        policy_rules.append(PolicyRule(4, mark, routing_table))
     network = NetworkConfig(
         (LOOPBACK_LINK, Link("eth0", (pod_address,))), tuple(routes), tuple(policy_rules), assume_listeners=False
     )

@@ -15,8 +15,13 @@ from meshnet.lab.testbed import sidecar_settings
 from meshnet.model.cidr import Cidr, Family, format_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.conversation import ConversationTrace, SidecarBehaviour
 from meshnet.rules.iptables.parse import parse_iptables
@@ -128,12 +133,12 @@ def _simulated_network(run: Run, mark_routes: list[tuple[Mark, int, int]], local
     addresses = tuple(
         Address(family, address_to_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
     )
-    routes = [Route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES]
+    routes = [unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES]
     policy_rules = []
     for mark, table, priority in mark_routes:
         for family in FAMILIES:
-            routes.append(Route(Cidr(family, network=0, prefix=0), "lo", table, "local"))
-            policy_rules.append(RoutingRule(family, priority, table, mark))
+            routes.append(Route(Cidr(family, network=0, prefix=0), table))
+            policy_rules.append(PolicyRule(family, mark, table, priority=priority))
     # The sidecar connects to the application from this address, so it must be assigned to lo.
     passthrough = Address(6, address_to_int(ADDRESSES["passthrough"][6]), 128)
     loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))

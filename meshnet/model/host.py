@@ -5,16 +5,11 @@ from __future__ import annotations
 from typing import Literal
 
 from meshnet.model.cidr import Cidr, Family
-from meshnet.model.marks import Mark
 from meshnet.model.plan import SetText
 from meshnet.model.ports import Transport
 from meshnet.model.ranges import Ranges
+from meshnet.model.routing import PolicyRule, Route
 from meshnet.model.value import value
-
-RouteKind = Literal["unicast", "local", "blackhole", "unreachable", "prohibit", "throw"]
-
-LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
-"""Routing table numbers from linux/rtnetlink.h."""
 
 
 @value
@@ -46,34 +41,6 @@ class Link:
 
 
 LOOPBACK_LINK = Link("lo", (Address(4, 0x7F000001, 8), Address(6, 1, 128)))
-
-
-@value
-class Route:
-    """An explicitly added route. Local and connected routes are derived from the interface addresses instead."""
-
-    cidr: Cidr
-    link: str
-    table: int = MAIN_TABLE
-    kind: RouteKind = "unicast"
-    source: int | None = None
-
-
-@value
-class RoutingRule:
-    """A policy rule (``ip rule``). Matching packets use ``table``, unless ``kind`` specifies another action."""
-
-    family: Family
-    priority: int
-    table: int
-    mark: Mark | None = None
-    source: Cidr | None = None
-    destination: Cidr | None = None
-    in_interface: str = ""
-    out_interface: str = ""
-    uids: tuple[int, int] | None = None
-    negated: bool = False
-    kind: Literal["", "blackhole", "unreachable", "prohibit"] = ""
 
 
 @value
@@ -133,15 +100,17 @@ class NetworkConfig:
 
     ``assume_listeners``: in addition to ``listeners``, assume that an application listens on every destination port and
     a transparent socket on every TPROXY port.
+    ``assume_default_rules``: in addition to ``policy_rules``, assume those for the local, main and default tables.
     """
 
     links: tuple[Link, ...] = (LOOPBACK_LINK,)
     routes: tuple[Route, ...] = ()
-    policy_rules: tuple[RoutingRule, ...] = ()
+    policy_rules: tuple[PolicyRule, ...] = ()
     listeners: tuple[Listener, ...] = ()
     sets: tuple[IpSet, ...] = ()
     forwarding_families: tuple[Family, ...] = ()
     assume_listeners: bool = True
+    assume_default_rules: bool = True
 
     def link(self, name: str) -> Link | None:
         return next((link for link in self.links if link.name == name), None)

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, format_address
 from meshnet.model.marks import Mark
 from meshnet.model.names import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshnet.model.text import printable
 from meshnet.model.value import value
 
-LOCAL = 2
+LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
+
+DEFAULT_METRIC = {4: 0, 6: 1024}
+"""The metric that the kernel assigns if none is given (IP6_RT_PRIO_USER in linux/ipv6_route.h)."""
+
 TYPES = {
     1: "unicast",
-    LOCAL: "local",
+    2: "local",
     3: "broadcast",
     4: "anycast",
     5: "multicast",
@@ -24,6 +28,9 @@ TYPES = {
     9: "throw",
 }
 """Route type names by number (RTN_UNICAST and so on in linux/rtnetlink.h)."""
+
+ACTIONS = {1: "lookup", 2: "goto", 3: "nop", 6: "blackhole", 7: "unreachable", 8: "prohibit"}
+"""Policy rule actions by number (FR_ACT_* in linux/fib_rules.h)."""
 
 
 @value
@@ -46,6 +53,15 @@ class PolicyRule:
     outgoing: str = ""
     inverted: bool = False
     message: bytes = b""
+    uids: tuple[int, int] | None = None
+    ip_protocol: int = 0  # of the packet, whereas ``protocol`` tells who added the rule
+    source_ports: tuple[int, int] | None = None
+    ports: tuple[int, int] | None = None
+    tos: int = 0
+    action: str = "lookup"  # one of ACTIONS
+    goto: int | None = None  # the priority at which "goto" continues
+    suppress_prefix: int | None = None  # ignore a route whose prefix is no longer than this
+    unknown_attributes: tuple[int, ...] = ()  # the FRA_* numbers that only ``message`` holds
 
     ip_object = "rule"
 
@@ -56,7 +72,15 @@ class PolicyRule:
             ("fwmark", self.mark),
             ("iif", printable(self.incoming)),
             ("oif", printable(self.outgoing)),
+            ("tos", hex(self.tos) if self.tos else None),
+            ("uidrange", _format_range(self.uids)),
+            ("ipproto", self.ip_protocol or None),
+            ("sport", _format_range(self.source_ports)),
+            ("dport", _format_range(self.ports)),
             ("lookup", self.table or None),  # the table is 0 for blackhole and goto rules
+            ("suppress_prefixlength", self.suppress_prefix),
+            ("goto", self.goto),
+            ("type", None if self.action in ("lookup", "goto") else self.action),
             ("pref", self.priority),
             ("protocol", self.protocol),
         )
@@ -74,11 +98,12 @@ class Route:
     destination: Cidr
     table: int
     protocol: int = ROUTE_PROTOCOL
-    kind: int = LOCAL
+    kind: str = "local"
     device: str = "lo"
     gateway: str = ""
     metric: int = 0
     message: bytes = b""
+    source: int | None = None  # the preferred source address
 
     ip_object = "route"
 
@@ -96,9 +121,14 @@ class Route:
             ("dev", printable(self.device)),
             ("table", self.table),
             ("proto", self.protocol),
+            ("src", None if self.source is None else format_address(self.family, self.source)),
             ("metric", self.metric or None),
         )
-        return f"{TYPES.get(self.kind, self.kind)} {destination} {_format_selectors(selectors)}"
+        return f"{self.kind} {destination} {_format_selectors(selectors)}"
+
+
+def unicast_route(destination: Cidr, device: str, table: int = MAIN_TABLE) -> Route:
+    return Route(destination, table, kind="unicast", device=device)
 
 
 def is_localnet_marker(entry: PolicyRule | Route | LocalAddress) -> bool:
@@ -107,7 +137,7 @@ def is_localnet_marker(entry: PolicyRule | Route | LocalAddress) -> bool:
     The kernel does not record who set a sysctl. During cleanup, meshnet turns route_localnet off again only if this
     route exists.
     """
-    return isinstance(entry, Route) and entry.kind == LOCAL and entry.destination == LOOPBACK[4]
+    return isinstance(entry, Route) and entry.kind == "local" and entry.destination == LOOPBACK[4]
 
 
 @value
@@ -143,6 +173,10 @@ class RoutingChange:
 
     def __str__(self) -> str:
         return f"ip -{self.entry.family} {self.line}"
+
+
+def _format_range(bounds: tuple[int, int] | None) -> str:
+    return f"{bounds[0]}-{bounds[1]}" if bounds else ""
 
 
 def _format_selectors(selectors: Iterable[tuple[str, object]]) -> str:

@@ -2,39 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from meshnet.kernel import links
 from meshnet.kernel.netfilter import ipsets
 from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netns import Namespace
-from meshnet.model import routing
 from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
-from meshnet.model.host import (
-    LOCAL_TABLE,
-    LOOPBACK_LINK,
-    Address,
-    Link,
-    NetworkConfig,
-    Route,
-    RouteKind,
-    RoutingRule,
-    to_simulated_ipset,
-)
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, to_simulated_ipset
 from meshnet.model.names import CHAIN_PREFIX
-
-ROUTE_KINDS: dict[int, RouteKind] = {
-    1: "unicast",
-    2: "local",
-    6: "blackhole",
-    7: "unreachable",
-    8: "prohibit",
-    9: "throw",
-}
-"""RTN_* from linux/rtnetlink.h. Broadcast, anycast and multicast routes are implied by the interface addresses."""
-
-RESERVED_TABLES = (0, 253, 254, 255)  # unspec, default, main, local
 
 
 def read_network_config(namespace: Namespace) -> NetworkConfig:
@@ -55,8 +30,9 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
         sets = ipsets.read_sets(CHAIN_PREFIX)
     return NetworkConfig(
         tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
-        tuple(route for family in families for route in _convert_routes(routing_state[family].routes)),
-        tuple(rule for family in families for rule in _convert_policy_rules(family, routing_state[family].rules)),
+        tuple(route for family in families for route in routing_state[family].routes),
+        tuple(rule for family in families for rule in routing_state[family].rules),
+        assume_default_rules=False,
         sets=tuple(to_simulated_ipset(ipset) for ipset in sets),
         forwarding_families=tuple(
             family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
@@ -87,37 +63,6 @@ def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, .
 
 def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:
     return links.read_sysctl(namespace, key).strip() not in ("", "0")
-
-
-def _convert_routes(routes: tuple[routing.Route, ...]) -> Iterator[Route]:
-    """Convert kernel routes to the simulator's format, skipping broadcast, anycast and multicast routes."""
-    for route in routes:
-        kind = ROUTE_KINDS.get(route.kind)
-        if kind is None or (route.table == LOCAL_TABLE and kind != "local"):
-            continue
-        yield Route(route.destination, route.device, route.table, kind)
-
-
-def _convert_policy_rules(family: Family, rules: tuple[routing.PolicyRule, ...]) -> Iterator[RoutingRule]:
-    """Convert policy rules to the simulator's format.
-
-    Skip the kernel's default rules (local, main and default), which the simulator already has.
-    """
-    for rule in rules:
-        has_selector = rule.mark or rule.source or rule.destination or rule.incoming
-        if rule.table in RESERVED_TABLES and not has_selector:
-            continue
-        yield RoutingRule(
-            family,
-            rule.priority,
-            rule.table,
-            rule.mark,
-            rule.source,
-            rule.destination,
-            rule.incoming,
-            rule.outgoing,
-            negated=rule.inverted,
-        )
 
 
 def conntrack_usage(namespace: Namespace) -> tuple[int, int]:

@@ -20,7 +20,7 @@ from meshnet.model.names import (
 )
 from meshnet.model.plan import RoutingEntry
 from meshnet.model.ports import PortRange
-from meshnet.model.routing import LOCAL, LocalAddress, PolicyRule
+from meshnet.model.routing import LocalAddress, PolicyRule
 from meshnet.render.rewrite import normalise_iptables_rule
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import HasConnectionMark, RestoreMark, SaveMark, SetConnectionMark
@@ -93,7 +93,7 @@ def find_istio_routing(family: Family, routing: RoutingState, tables: tuple[Save
         route
         for route in routing.routes
         if route.protocol != ROUTE_PROTOCOL  # not added by meshnet
-        and (route.kind, route.device, route.gateway) == (LOCAL, "lo", "")
+        and (route.kind, route.device, route.gateway) == ("local", "lo", "")
         and route.destination.covers_all
     ]
     has_istio_route = any(route.table == ROUTE_TABLE for route in catch_all_routes)

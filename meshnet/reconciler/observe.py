@@ -14,7 +14,7 @@ from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import Family
 from meshnet.model.names import PASSTHROUGH6, ROUTE_PROTOCOL, ROUTE_TABLE
 from meshnet.model.plan import Observed, RoutingEntry
-from meshnet.model.routing import LOCAL, LocalAddress
+from meshnet.model.routing import LocalAddress
 from meshnet.model.value import replace
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _may_have_istio_routing(routing: RoutingState) -> bool:
 def _managed_routing(routing: RoutingState) -> list[RoutingEntry]:
     """Return the routes, loopback addresses and policy rules that meshnet owns."""
     routes = [route for route in routing.routes if route.protocol == ROUTE_PROTOCOL]
-    marker_routes = [route for route in routes if route.kind == LOCAL and route.destination.is_single]
+    marker_routes = [route for route in routes if route.kind == "local" and route.destination.is_single]
     # Deduplicate: an address briefly has two marker routes while meshnet switches to another routing table.
     marked_cidrs = dict.fromkeys(route.destination for route in marker_routes)
     addresses = [LocalAddress(cidr) for cidr in marked_cidrs if str(cidr) in routing.loopback]

@@ -157,6 +157,10 @@ class Packet:
     def has_ports(self) -> bool:
         return self.protocol in PROTOCOLS_WITH_PORTS
 
+    def transport_key(self) -> tuple[int, int, int]:
+        """Return the protocol, source port and destination port that policy rules see."""
+        return (self.protocol, self.source_port, self.port) if self.has_ports else (self.protocol, 0, 0)
+
     def five_tuple(self) -> FiveTuple:
         return self.protocol, self.source, self.source_port, self.destination, self.port
 

@@ -30,6 +30,7 @@ NFT_STATEMENTS: dict[str, NftStatementParser] = {}
 """The extensions fill these registries when ``rules/registry.py`` imports them."""
 
 SERVICES = {"ssh": 22, "domain": 53, "http": 80, "ntp": 123, "https": 443}
+BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
 MAX_OWNER_ID = 0xFFFFFFFE
 
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address, parse_cidr
 from meshnet.model.flow import Direction, Flow
-from meshnet.model.host import Address, Link, NetworkConfig, Route
+from meshnet.model.host import Address, Link, NetworkConfig
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.connmark import RestoreMark
 from meshnet.rules.fields import MaskedValues
@@ -397,9 +397,7 @@ def _with_interfaces(network: NetworkConfig, left: Side, right: Side, egress_int
     ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
     links = tuple(Link(name, (next(ipv4), next(ipv6)), route_localnet=localnet) for name in missing)
     routes = tuple(
-        Route(route.cidr, egress_interface, route.table, route.kind, route.source)
-        if route.cidr.covers_all and route.kind == "unicast"
-        else route
+        replace(route, device=egress_interface) if route.destination.covers_all and route.kind == "unicast" else route
         for route in network.routes
     )
     return replace(network, links=(*network.links, *links), routes=routes)

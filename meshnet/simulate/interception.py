@@ -64,11 +64,12 @@ def _essentials(side: Side) -> tuple[object, ...]:
         if chain.rules or chain.policy == "DROP"
     }
     policy_rules = {
-        (replace(rule, priority=0), rule.priority < MAIN_RULE_PRIORITY)
+        (replace(rule, priority=0, protocol=0), rule.priority < MAIN_RULE_PRIORITY)
         for rule in network.policy_rules
         if rule.family == family
     }
-    return chains, policy_rules, {route for route in network.routes if route.cidr.family == family}, set(network.sets)
+    routes = {replace(route, protocol=0) for route in network.routes if route.family == family}
+    return chains, policy_rules, routes, set(network.sets)
 
 
 class _Search(Exploration):

@@ -9,7 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr
-from meshnet.model.host import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, Address, Link, NetworkConfig, RoutingRule
+from meshnet.model.host import Address, Link, NetworkConfig
+from meshnet.model.routing import (
+    DEFAULT_METRIC,
+    DEFAULT_TABLE,
+    LOCAL_TABLE,
+    MAIN_TABLE,
+    PolicyRule,
+)
 from meshnet.model.value import value
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
@@ -19,6 +26,10 @@ LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
 LIMITED_BROADCAST = 0xFFFFFFFF
 MAX_CACHED_ROUTES = 65536
 """Size of the lookup cache. A comparison looks up the same few destinations many times."""
+
+TransportKey = tuple[int, int, int]  # IP protocol, source port, destination port
+NO_TRANSPORT = (0, 0, 0)
+Lookup = tuple[int, int, int, str, str, int, TransportKey]  # the arguments of Routing.find
 
 
 @value
@@ -55,24 +66,24 @@ class _Table:
     def __init__(self) -> None:
         # prefix length -> network address -> route
         self._by_prefix: dict[int, dict[int, RouteResult]] = {}
-        # (number of host bits, routes by network address), with the longest prefix first
-        self._longest_first: list[tuple[int, dict[int, RouteResult]]] = []
+        # (prefix length, number of host bits, routes by network address), with the longest prefix first
+        self._longest_first: list[tuple[int, int, dict[int, RouteResult]]] = []
 
     def add(self, cidr: Cidr, route: RouteResult) -> None:
         self._by_prefix.setdefault(cidr.prefix, {}).setdefault(cidr.network, route)
         bits = ADDRESS_BITS[cidr.family]
-        # Each item is (number of host bits, routes by network address).
         self._longest_first = [
-            (bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)
+            (prefix, bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)
         ]
 
-    def find(self, address: int) -> RouteResult | None:
+    def find(self, address: int, suppress_prefix: int | None = None) -> RouteResult | None:
         """Return the most specific route to an address, or None."""
-        for host_bits, networks in self._longest_first:
+        for prefix, host_bits, networks in self._longest_first:
             network_address = address >> host_bits << host_bits
             route = networks.get(network_address)
             if route is not None:
-                return route
+                is_suppressed = suppress_prefix is not None and prefix <= suppress_prefix
+                return None if is_suppressed and route.kind in ("unicast", "local") else route
         return None
 
 
@@ -87,48 +98,69 @@ class Routing:
         for link in network.links:
             for cidr, implicit_route in _implicit_routes(link, family):
                 self._table(implicit_route.table).add(cidr, implicit_route)
-        for route in network.routes:
-            if route.cidr.family == family:
-                result = RouteResult(route.kind, route.link, route.table, route.source)
-                self._table(route.table).add(route.cidr, result)
+        for route in sorted(network.routes, key=lambda route: route.metric or DEFAULT_METRIC[family]):
+            # The local table's broadcast and multicast routes follow from the addresses.
+            if route.family == family and (route.table != LOCAL_TABLE or route.kind == "local"):
+                result = RouteResult(route.kind, route.device, route.table, route.source)
+                self._table(route.table).add(route.destination, result)
         default_rules = [
-            RoutingRule(family, priority=0, table=LOCAL_TABLE),
-            RoutingRule(family, priority=32766, table=MAIN_TABLE),
-            RoutingRule(family, priority=32767, table=DEFAULT_TABLE),
+            PolicyRule(family, None, LOCAL_TABLE, priority=0),
+            PolicyRule(family, None, MAIN_TABLE, priority=32766),
+            PolicyRule(family, None, DEFAULT_TABLE, priority=32767),
         ]
-        custom_rules = [rule for rule in network.policy_rules if rule.family == family]
-        self._policy_rules = sorted([*default_rules, *custom_rules], key=lambda rule: rule.priority)
-        # (destination, source, mark, input interface, output interface, uid) -> route
-        self._cache: dict[tuple[int, int, int, str, str, int], RouteResult | None] = {}
+        rules = [rule for rule in network.policy_rules if rule.family == family]
+        if network.assume_default_rules or not rules:  # a kernel without policy routing lists no rules
+            rules = default_rules + rules
+        self._policy_rules = sorted(rules, key=lambda rule: rule.priority)
+        self._selects_transport = any(rule.ip_protocol or rule.source_ports or rule.ports for rule in rules)
+        self._cache: dict[Lookup, RouteResult | None] = {}
 
     def _table(self, number: int) -> _Table:
         """Return the routing table with this number, creating it if necessary."""
         return self._tables.setdefault(number, _Table())
 
     def find(
-        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str = "", uid: int = 0
+        self,
+        destination: int,
+        source: int,
+        mark: int,
+        in_interface: str,
+        out_interface: str = "",
+        uid: int = 0,
+        transport: TransportKey = NO_TRANSPORT,
     ) -> RouteResult | None:
         """Return the route for a packet, or None. For locally generated packets, ``in_interface`` is "lo"."""
-        key = (destination, source, mark, in_interface, out_interface, uid)
+        key = (
+            destination,
+            source,
+            mark,
+            in_interface,
+            out_interface,
+            uid,
+            transport if self._selects_transport else NO_TRANSPORT,
+        )
         if key in self._cache:
             return self._cache[key]
-        route = self._find_uncached(*key)
+        route = self._find_uncached(key)
         if len(self._cache) >= MAX_CACHED_ROUTES:
             self._cache.clear()
         self._cache[key] = route
         return route
 
-    def _find_uncached(
-        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str, uid: int
-    ) -> RouteResult | None:
+    def _find_uncached(self, lookup: Lookup) -> RouteResult | None:
         """Try the policy rules in priority order and return the first route found, or None."""
+        destination, _, _, _, out_interface, _, _ = lookup
+        resume_at = 0
         for rule in self._policy_rules:
-            if not self._rule_matches(rule, destination, source, mark, in_interface, out_interface, uid):
+            if rule.priority < resume_at or rule.action == "nop" or not self._rule_matches(rule, lookup):
                 continue
-            if rule.kind:  # a rule such as "unreachable" or "blackhole", which has no table
-                return RouteResult(rule.kind, link="", table=0, selected_by=f"rule {rule.priority}")
+            if rule.action == "goto":  # the kernel ignores a goto whose target is missing
+                resume_at = next((other.priority for other in self._policy_rules if other.priority == rule.goto), 0)
+                continue
+            if rule.action != "lookup":
+                return RouteResult(rule.action, link="", table=0, selected_by=f"rule {rule.priority}")
             table = self._tables.get(rule.table)
-            route = table.find(destination) if table is not None else None
+            route = table.find(destination, rule.suppress_prefix) if table is not None else None
             if route is None or route.kind == "throw" or (out_interface and route.link != out_interface):
                 continue
             if rule.mark is None:
@@ -136,26 +168,21 @@ class Routing:
             return RouteResult(route.kind, route.link, route.table, route.source, f"fwmark {rule.mark}")
         return None
 
-    def _rule_matches(
-        self,
-        rule: RoutingRule,
-        destination: int,
-        source: int,
-        mark: int,
-        in_interface: str,
-        out_interface: str,
-        uid: int,
-    ) -> bool:
-        """Return whether a policy rule matches a packet."""
+    def _rule_matches(self, rule: PolicyRule, lookup: Lookup) -> bool:
+        destination, source, mark, in_interface, out_interface, uid, (protocol, source_port, port) = lookup
         matches = (
-            (not rule.in_interface or rule.in_interface == in_interface)
-            and (not rule.out_interface or rule.out_interface == out_interface)
+            rule.incoming in ("", in_interface)
+            and rule.outgoing in ("", out_interface)
             and (rule.mark is None or rule.mark.matches(mark))
             and (rule.uids is None or rule.uids[0] <= uid <= rule.uids[1])
             and (rule.source is None or rule.source.contains(self.family, source))
             and (rule.destination is None or rule.destination.contains(self.family, destination))
+            and rule.ip_protocol in (0, protocol)
+            and (rule.source_ports is None or rule.source_ports[0] <= source_port <= rule.source_ports[1])
+            and (rule.ports is None or rule.ports[0] <= port <= rule.ports[1])
+            and not rule.tos  # simulated packets have none
         )
-        return matches != rule.negated
+        return matches != rule.inverted and not rule.unknown_attributes
 
     def address_type(self, address: int, link: str = "") -> str:
         """Return an address's type for ``-m addrtype``, such as "LOCAL" (the kernel's __inet_dev_addr_type).

@@ -228,8 +228,8 @@ def _special_ranges(network: NetworkConfig, family: Family) -> Iterator[tuple[in
                 yield address.number, address.number
                 yield address.number & ~host_mask, address.number | host_mask  # its subnet
     for route in network.routes:
-        if route.cidr.family == family:
-            yield route.cidr.network, route.cidr.last
+        if route.family == family:
+            yield route.destination.network, route.destination.last
     if family == 4:
         yield 0xE0000000, 0xEFFFFFFF  # multicast, 224.0.0.0/4
         yield 0xE0000000, 0xE00000FF  # link-local multicast, 224.0.0.0/24

@@ -159,7 +159,14 @@ class Pod:
 
     def _route_out(self, packet: Packet, sock: Sock, routing: Routing) -> str:
         """Route an outgoing packet (ip_route_output_key). Return "" on success, or the reason why routing failed."""
-        route = routing.find(packet.destination, packet.source, packet.mark, in_interface="lo", uid=sock.uid)
+        route = routing.find(
+            packet.destination,
+            packet.source,
+            packet.mark,
+            in_interface="lo",
+            uid=sock.uid,
+            transport=packet.transport_key(),
+        )
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return (
@@ -293,7 +300,9 @@ class Pod:
         multicast_route = routing.multicast_route(packet.destination, link, assume_joined=self.network.assume_listeners)
         if multicast_route is not None and multicast_route.kind == "unreachable":
             return "the pod hasn't joined this multicast group"
-        route = multicast_route or routing.find(packet.destination, packet.source, packet.mark, link)
+        route = multicast_route or routing.find(
+            packet.destination, packet.source, packet.mark, link, transport=packet.transport_key()
+        )
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return "there is no route to the destination"

@@ -20,7 +20,7 @@ from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
 from meshnet.simulate.region import FIRST_PACKET_STATE, RegionTracker, is_new
-from meshnet.simulate.routing import RouteResult, Routing, allows_zero_source
+from meshnet.simulate.routing import NO_TRANSPORT, RouteResult, Routing, TransportKey, allows_zero_source
 from meshnet.simulate.sockets import UNKNOWN_PROCESS, Sockets
 from meshnet.simulate.space import NO_SOCKET, TRANSPARENT_SOCKET, field_name_for_match
 from meshnet.simulate.walk import PacketResult, Pod
@@ -52,7 +52,14 @@ class WatchedRouting(Routing):
                 self._tracker.split(field, (self, cache_key, result), _same_result_predicate(lookup, result))
 
     def find(
-        self, destination: int, source: int, mark: int, in_interface: str, out_interface: str = "", uid: int = 0
+        self,
+        destination: int,
+        source: int,
+        mark: int,
+        in_interface: str,
+        out_interface: str = "",
+        uid: int = 0,
+        transport: TransportKey = NO_TRANSPORT,
     ) -> RouteResult | None:
         """Return the route for a packet, and split off the marks and destinations that would be routed differently."""
         find_route = super().find
@@ -70,7 +77,7 @@ class WatchedRouting(Routing):
                 address, source=0, mark=mark, in_interface=in_interface, out_interface=out_interface
             ),
         )
-        return find_route(destination, source, mark, in_interface, out_interface, uid)
+        return find_route(destination, source, mark, in_interface, out_interface, uid, transport)
 
     def address_type(self, address: int, link: str = "") -> str:
         """Return the address's type, such as LOCAL, and narrow the region to addresses of that type."""

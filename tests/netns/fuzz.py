@@ -19,18 +19,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshnet.kernel import links
 from meshnet.model.cidr import format_address, parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import (
-    LOOPBACK_LINK,
-    Address,
-    IpSet,
-    Link,
-    Listener,
-    NetworkConfig,
-    Route,
-    RoutingRule,
-    SetMember,
-)
+from meshnet.model.host import LOOPBACK_LINK, Address, IpSet, Link, Listener, NetworkConfig, SetMember
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.packet import ACK, RST, SYN
@@ -220,8 +215,8 @@ class FuzzNetwork:
         default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
         return NetworkConfig(
             (LOOPBACK_LINK, *interfaces),
-            (Route(default_cidr, "eth0"), Route(default_cidr, "lo", 133, "local")),
-            (RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),) if settings.policy else (),  # type: ignore[arg-type]
+            (unicast_route(default_cidr, "eth0"), Route(default_cidr, 133)),
+            (PolicyRule(family, Mark(0x539, 0xFFF), 133),) if settings.policy else (),  # type: ignore[arg-type]
             tuple(listener for listener, _ in self.listeners),
             tuple(_address_set(name, family) for name in randomrules.SETS),
             forwarding_families=(family,) if settings.forwards else (),  # type: ignore[arg-type]

@@ -14,8 +14,10 @@ from meshnet.kernel import facts, links, netns
 from meshnet.kernel.netlink import routes, rtnetlink
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.marks import Mark
-from meshnet.model.routing import PolicyRule, Route, RoutingChange
+from meshnet.model.routing import TYPES, PolicyRule, Route, RoutingChange
 from meshnet.model.value import replace
+from meshnet.observe.host import read_network_config
+from meshnet.simulate.routing import Routing
 from tests.netns.snapshot import run, snapshot
 
 if TYPE_CHECKING:
@@ -117,10 +119,11 @@ def parse_ip_routes(family: Family, ip_routes: list[dict[str, Any]]) -> Iterator
             Cidr(family, 0, 0) if route["dst"] == "default" else parse_cidr(route["dst"]),
             int(route.get("table", 254)),
             int(route["protocol"]),
-            int(route.get("type", 1)),
+            TYPES[int(route.get("type", 1))],
             route.get("dev", ""),
             normalise_cidr(route["gateway"]).partition("/")[0] if "gateway" in route else "",
             0 if (family, metric) == (6, 1024) else metric,
+            source=parse_cidr(route["prefsrc"]).network if "prefsrc" in route else None,
         )
 
 
@@ -257,3 +260,39 @@ def test_global_address_detection(
         gathered = facts.gather_facts(netns.CURRENT_NAMESPACE)
     assert (gathered.global_ipv4, gathered.global_ipv6) == expected
     assert gathered.families == (4, 6)
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        ["uidrange 5-9 lookup 7"],
+        ["not uidrange 5-9 lookup 7"],
+        ["ipproto tcp dport 80 lookup 7"],
+        ["sport 1000-2000 lookup main", "lookup 7"],
+        ["tos 0x10 lookup 7"],
+        ["ipproto udp prohibit"],
+        ["nop", "uidrange 5-5 goto 32766", "goto 999", "lookup 7"],
+        ["lookup main suppress_prefixlength 0", "lookup 7"],
+    ],
+    ids="; ".join,
+)
+def test_simulator_chooses_the_route_that_the_kernel_does(pod, family, rules):
+    routes = ["default dev eth0", "default dev eth0 table 7 metric 2000", "default dev far0 table 7"]
+    for route in routes:
+        run(pod, "ip", f"-{family}", "route", "add", *route.split())
+    for priority, rule in enumerate(rules, 10):
+        run(pod, "ip", f"-{family}", "rule", "add", "pref", str(priority), *rule.split())
+    network = read_network_config(pod)
+    far, near = ("203.0.113.9", "10.0.0.9") if family == 4 else ("2001:db8:1::9", "2001:db8::9")
+    for address, uid, transport in ((far, 5, (6, 1500, 80)), (far, 0, (17, 3000, 80)), (near, 0, (6, 3000, 81))):
+        command = "ip -j route get {} uid {} ipproto {} sport {} dport {}".format(address, uid, *transport)
+        with pod.entered():
+            answer = subprocess.run(command.split(), capture_output=True, text=True, check=False)
+        expected = "prohibit" if "Permission denied" in answer.stderr else json.loads(answer.stdout)[0]["dev"]
+        route = Routing(network, family).find(parse_cidr(address).network, 0, 0, "lo", uid=uid, transport=transport)
+        assert (route.link or route.kind) == expected
+    for rule in network.policy_rules:
+        if 0 < rule.priority < 100:  # the printed form recreates the rule
+            run(pod, "ip", f"-{family}", "rule", "del", "pref", str(rule.priority))
+            run(pod, "ip", f"-{family}", "rule", "add", *str(rule).split())
+    assert read_network_config(pod).policy_rules == network.policy_rules

@@ -35,7 +35,7 @@ def test_type_hints_resolve(name):
 @pytest.mark.parametrize("arguments", [["compile"], ["apply", "--netns", "./absent"]])
 def test_applying_a_spec_loads_no_diagnosis(arguments, tmp_path):
     (tmp_path / "pod.yaml").write_text(HEAD)
-    script = "import sys\nfrom meshnet.cli.main import main\ntry: main()\nfinally: print(*sys.modules)"
+    script = "import sys\nfrom meshnet.cli.main import run\ntry: run()\nfinally: print(*sys.modules)"
     command = [sys.executable, "-c", script, *arguments, "pod.yaml"]
     modules = set(subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False).stdout.split())
     assert "meshnet.api.changes" in modules

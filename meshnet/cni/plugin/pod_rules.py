@@ -12,10 +12,13 @@ from meshnet.kernel.netfilter import detect, ipsets, nft, nft_table
 from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.model.cidr import Family
 from meshnet.model.hooks import BUILT_IN_CHAINS
-from meshnet.model.host import LOCAL_TABLE, NetworkConfig, Route, RoutingRule, to_simulated_ipset
+from meshnet.model.host import NetworkConfig, to_simulated_ipset
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.model.plan import Plan
-from meshnet.model.routing import LOCAL
+from meshnet.model.routing import (
+    LOCAL_TABLE,
+    PolicyRule,
+)
 from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
@@ -65,23 +68,17 @@ def require_no_other_interception() -> None:
 
 def with_pod_routing(network: NetworkConfig, routing: RoutingState) -> NetworkConfig:
     """Return a simulated network with the pod's ipsets, and its policy routing for local delivery."""
-    routes = [
-        Route(route.destination, "lo", route.table, "local")
-        for route in routing.routes
-        if route.kind == LOCAL and route.table != LOCAL_TABLE
-    ]
+    routes = [route for route in routing.routes if route.kind == "local" and route.table != LOCAL_TABLE]
     tables = {route.table for route in routes}
     rules = [rule for rule in routing.rules if rule.table in tables]
     for rule in rules:
-        has_selector = rule.source or rule.destination or rule.incoming or rule.outgoing
-        if has_selector or (rule.message and rule.mark and not rule.inverted):
+        mark_only = PolicyRule(rule.family, rule.mark, rule.table, rule.priority, rule.protocol, inverted=rule.inverted)
+        if replace(rule, message=b"") != mark_only:
             raise UnknownStateError(f"cannot simulate the policy rule {rule}")
     return replace(
         network,
         routes=(*(route for route in network.routes if route.kind != "local"), *routes),
-        policy_rules=tuple(
-            RoutingRule(rule.family, rule.priority, rule.table, rule.mark, negated=rule.inverted) for rule in rules
-        ),
+        policy_rules=tuple(rules),
         sets=tuple(map(to_simulated_ipset, ipsets.read_sets(CHAIN_PREFIX))),
     )
 

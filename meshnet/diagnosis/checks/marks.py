@@ -106,7 +106,9 @@ def _check_collisions(pod: ObservedPod, family: Family) -> Iterator[Finding]:
 
 def _check_duplicate_rules(pod: ObservedPod) -> Iterator[Finding]:
     """Yield a note for each fwmark policy rule that exists more than once, ignoring priorities."""
-    policy_rules = [replace(rule, priority=0) for rule in pod.network.policy_rules if rule.mark]
+    policy_rules = [
+        replace(rule, priority=0, protocol=0, message=b"") for rule in pod.network.policy_rules if rule.mark
+    ]
     for rule in dict.fromkeys(policy_rules):
         if (count := policy_rules.count(rule)) > 1 and rule.mark:
             command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"

@@ -1,8 +1,4 @@
-"""A minimal netlink client, with helpers to encode and parse messages and attributes.
-
-It uses the C modules ``_socket`` and ``_struct`` directly. Importing ``socket`` would pull in ``selectors`` and
-``enum``, adding about 50% to the interpreter's start-up time.
-"""
+"""A minimal netlink client, with helpers to encode and parse messages and attributes."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ import struct
 from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, kernel_error
 from meshnet.kernel.netlink.routes import CREATE, NEW_ROUTE, NEW_RULE, apply_changes
+from meshnet.kernel.netlink.rtnetlink import FRA_DPORT_RANGE, FRA_IP_PROTO, FRA_SPORT_RANGE
 from meshnet.model.cidr import ADDRESS_BITS, Family
 from meshnet.model.names import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshnet.model.routing import PolicyRule, Route, RoutingChange
@@ -15,7 +16,6 @@ from meshnet.model.routing import PolicyRule, Route, RoutingChange
 PROTOCOL = ROUTE_PROTOCOL + 1  # with the spec's own number, diff and cni repair would report these entries as drift
 PRIORITY = RULE_PRIORITY + 1  # marked packets must still take the spec's route
 TABLES = range(0x6D6E0000, 0x6D6E1000)
-FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 22, 23, 24
 
 
 def add_table(family: Family, table: int, interface: str, gateway: int) -> None:

@@ -17,6 +17,7 @@ from meshnet.kernel.netlink.rtnetlink import (
     FRA_TABLE,
     IFA_ADDRESS,
     IFA_LOCAL,
+    LOCAL,
     LOOPBACK_INDEX,
     RTA_DST,
     RTA_OIF,
@@ -164,7 +165,7 @@ def _encode_entry(entry: Entry) -> tuple[int, bytes]:
         if entry.message:
             return NEW_ROUTE, entry.message
         cidr = entry.destination
-        header = struct.pack("=BB3xBBB4x", family, cidr.prefix, entry.protocol, SCOPE[entry.family], entry.kind)
+        header = struct.pack("=BB3xBBB4x", family, cidr.prefix, entry.protocol, SCOPE[entry.family], LOCAL)
         destination = attribute(RTA_DST, _pack_address(cidr.family, cidr.network)) if cidr.prefix else b""
         attrs = [(RTA_TABLE, entry.table), (RTA_OIF, LOOPBACK_INDEX)]
         attrs += [(RTA_PRIORITY, entry.metric)] if entry.metric else []

@@ -22,7 +22,7 @@ from meshnet.kernel.netlink.client import (
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, enclosing_cidr, format_address
 from meshnet.model.errors import ToolError
 from meshnet.model.marks import FULL_MASK, Mark
-from meshnet.model.routing import LOCAL, PolicyRule, Route
+from meshnet.model.routing import ACTIONS, DEFAULT_METRIC, TYPES, PolicyRule, Route
 from meshnet.model.value import value
 
 GET_ADDRESS, GET_ROUTE, GET_RULE = 22, 26, 34
@@ -38,6 +38,8 @@ RTM_PROTOCOL_OFFSET, RTM_TYPE_OFFSET, RTM_FLAGS_OFFSET = 5, 7, 8
 
 FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_PRIORITY, FRA_FWMARK, FRA_SUPPRESS_PREFIXLEN = 1, 2, 3, 6, 10, 14
 FRA_TABLE, FRA_FWMASK, FRA_OIFNAME, FRA_PROTOCOL = 15, 16, 17, 21
+FRA_GOTO, FRA_UID_RANGE, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE = 4, 20, 22, 23, 24
+FRA_FLOW, FRA_PAD, FRA_SPORT_MASK, FRA_DPORT_MASK = 11, 18, 28, 29
 FR_ACT_TO_TBL = 1
 FIB_RULE_INVERT = 0x2
 UNSET = 0xFFFFFFFF
@@ -46,6 +48,11 @@ UNSET = 0xFFFFFFFF
 SIMPLE_RULE_ATTRS = {FRA_PRIORITY, FRA_FWMARK, FRA_FWMASK, FRA_TABLE, FRA_PROTOCOL, FRA_SUPPRESS_PREFIXLEN}
 SIMPLE_ROUTE_ATTRS = {RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE, RTA_PREF, RTA_CACHEINFO}
 """The attributes that the kernel reports for meshnet's own fwmark rules and local routes."""
+
+KNOWN_RULE_ATTRS = SIMPLE_RULE_ATTRS | {
+    FRA_DST, FRA_SRC, FRA_IIFNAME, FRA_OIFNAME, FRA_GOTO, FRA_UID_RANGE, FRA_IP_PROTO, FRA_SPORT_RANGE, FRA_DPORT_RANGE,
+    FRA_FLOW, FRA_PAD,  # these two don't affect the choice of route
+}  # fmt: skip
 
 NEXT_HOP_ATTRS = (RTA_OIF, RTA_GATEWAY, RTA_MULTIPATH, RTA_VIA, RTA_ENCAP_TYPE, RTA_ENCAP)
 
@@ -57,11 +64,8 @@ SCOPE = {4: HOST, 6: GLOBAL}
 """The scope of a local route: RT_SCOPE_HOST for IPv4. IPv6 routes always have RT_SCOPE_UNIVERSE."""
 
 RTNH_F_ONLINK = 4
-UNICAST, MAIN = 1, 254
-"""RTN_UNICAST and RT_TABLE_MAIN."""
-
-DEFAULT_METRIC = {4: 0, 6: 1024}
-"""The metric that the kernel assigns if none is given (IP6_RT_PRIO_USER in linux/ipv6_route.h)."""
+UNICAST, LOCAL, MAIN = 1, 2, 254
+"""RTN_UNICAST, RTN_LOCAL and RT_TABLE_MAIN."""
 
 LINK_LOCAL4 = bytes((169, 254))
 """RFC 3927. Pods in IPv6 clusters use such an address for IPv4 egress. It has global scope but is unreachable."""
@@ -161,11 +165,13 @@ def parse_rule(family: Family, body: bytes) -> PolicyRule:
     if FRA_FWMARK in attrs or FRA_FWMASK in attrs:
         mask = _int_attribute(attrs, FRA_FWMASK, default=FULL_MASK)
         mark = Mark(fwmark & mask, mask)
+    suppress_prefix = _int_attribute(attrs, FRA_SUPPRESS_PREFIXLEN, default=UNSET)
+    full_port_masks = {kind for kind in (FRA_SPORT_MASK, FRA_DPORT_MASK) if _int_attribute(attrs, kind) == 0xFFFF}
     is_simple = (
         attrs.keys() <= SIMPLE_RULE_ATTRS
         and action == FR_ACT_TO_TBL
         and not (tos or inverted)
-        and _int_attribute(attrs, FRA_SUPPRESS_PREFIXLEN, default=UNSET) == UNSET
+        and suppress_prefix == UNSET
         and mark is not None
         and mark.number == fwmark  # no bits are set outside the mask
     )
@@ -181,6 +187,15 @@ def parse_rule(family: Family, body: bytes) -> PolicyRule:
         decode_string(attrs.get(FRA_OIFNAME, b"")),
         inverted,
         message=b"" if is_simple else _rule_as_request(body, flags, has_priority=FRA_PRIORITY in attrs),
+        uids=_range_attribute(attrs, FRA_UID_RANGE, "=II"),
+        ip_protocol=_int_attribute(attrs, FRA_IP_PROTO),
+        source_ports=_range_attribute(attrs, FRA_SPORT_RANGE, "=HH"),
+        ports=_range_attribute(attrs, FRA_DPORT_RANGE, "=HH"),
+        tos=tos,
+        action=ACTIONS.get(action, "blackhole"),  # as in fib4_rule_action
+        goto=_int_attribute(attrs, FRA_GOTO) or None,
+        suppress_prefix=None if suppress_prefix == UNSET else suppress_prefix,
+        unknown_attributes=tuple(sorted(attrs.keys() - KNOWN_RULE_ATTRS - full_port_masks)),
     )
 
 
@@ -202,7 +217,8 @@ def parse_route(family: Family, body: bytes) -> Route:
     _, prefix, source_prefix, tos, table, protocol, scope, route_type, flags = struct.unpack_from("=8BI", body)
     attrs = parse_attributes(body, RTMSG_SIZE)
     interface_index = _int_attribute(attrs, RTA_OIF)
-    is_local = route_type == LOCAL and scope == SCOPE[family] and interface_index == LOOPBACK_INDEX
+    kind = TYPES.get(route_type, str(route_type))
+    is_local = kind == "local" and scope == SCOPE[family] and interface_index == LOOPBACK_INDEX
     is_simple = is_local and not (source_prefix or tos) and attrs.keys() <= SIMPLE_ROUTE_ATTRS
     raw_message = b"" if is_simple else _route_as_request(body, flags, with_nexthop=RTA_NH_ID in attrs)
     metric = _int_attribute(attrs, RTA_PRIORITY)
@@ -210,11 +226,12 @@ def parse_route(family: Family, body: bytes) -> Route:
         _decode_cidr(family, attrs.get(RTA_DST, bytes(ADDRESS_BITS[family] // 8)), prefix),
         _int_attribute(attrs, RTA_TABLE, default=table),
         protocol,
-        route_type,
+        kind,
         _interface_name(interface_index),
         _decode_address(family, attrs[RTA_GATEWAY]) if RTA_GATEWAY in attrs else "",
         0 if metric == DEFAULT_METRIC[family] else metric,
         raw_message,
+        int.from_bytes(attrs[RTA_PREFSRC], "big") if RTA_PREFSRC in attrs else None,
     )
 
 
@@ -263,6 +280,10 @@ def _parse_address(family: Family, body: bytes) -> InterfaceAddress:
 
 def _int_attribute(attrs: dict[int, bytes], kind: int, default: int = 0) -> int:
     return int.from_bytes(attrs[kind], sys.byteorder) if kind in attrs else default
+
+
+def _range_attribute(attrs: dict[int, bytes], kind: int, layout: str) -> tuple[int, int] | None:
+    return struct.unpack(layout, attrs[kind]) if kind in attrs else None
 
 
 def _decode_cidr(family: Family, body: bytes, prefix: int) -> Cidr:

@@ -22,6 +22,7 @@ from meshnet.rules.match import (
     nft_negation,
 )
 from meshnet.rules.parsing import (
+    BIT_OPERATORS,
     Option,
     UnknownSyntax,
     parse_masked,
@@ -122,8 +123,6 @@ def format_nft_mark_update(field: str, number: int, mask: int) -> str:
 
 def parse_nft_mark_match(tokens: NftTokens) -> tuple[tuple[int, ...], int, bool]:
     """Parse a mark comparison such as ``& 0xff != 0x1`` into ``(numbers, mask, negated)``."""
-    from meshnet.rules.nftables.nft_tokens import BIT_OPERATORS
-
     mask = FULL_MASK
     if BIT_OPERATORS.get(tokens.peek()) == "&":
         tokens.next()  # skip the "&"
@@ -164,8 +163,6 @@ def parse_nft_mark_update(tokens: NftTokens) -> tuple[str, int, int]:
     The new mark is ``(source mark & keep_mask) ^ xor_bits``. ``source`` is "meta" for the packet mark, "ct" for the
     connection mark, or "" for a constant.
     """
-    from meshnet.rules.nftables.nft_tokens import BIT_OPERATORS
-
     keep_mask = 0
     xor_bits = 0
     source = ""

@@ -11,7 +11,6 @@ from meshnet.rules.parsing import MAX_OWNER_ID, SERVICES, UnknownSyntax, parse_i
 
 ADDRESS_FAMILIES: dict[str, Family] = {"ipv4_addr": 4, "ipv6_addr": 6}
 OPERATOR_TOKENS = frozenset(("map", "vmap", *".:,(){}&|^<>", "<<", ">>", "<=", ">="))
-BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
 
 
 class NftTokens:

@@ -12,8 +12,10 @@ from meshnet.diagnosis.mesh import describe_setup, detect_mesh
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.subject import merge_loaded_rules, rules_from_text
-from meshnet.model.host import RoutingRule
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+)
 from meshnet.model.value import replace
 from tests import conformance
 from tests.netns.golden import restore_inputs
@@ -42,7 +44,7 @@ def test_ambient_mode_with_and_without_its_policy_rule() -> None:
     assert [finding.kind for finding in lost] == ["no-policy-rule"]
     subject = pod_with(AMBIENT).loaded_rules
     assert subject.network is not None
-    host = replace(subject.network, policy_rules=(RoutingRule(4, 32764, 100, Mark(0x111, 0xFFF)),))
+    host = replace(subject.network, policy_rules=(PolicyRule(4, Mark(0x111, 0xFFF), 100, priority=32764),))
     assert not diagnose_pod(ObservedPod(replace(subject, network=host), sockets), PodSettings(), {}).findings
 
 

@@ -8,7 +8,10 @@ from meshnet.diagnosis.packet import DEFAULT_CLIENT, DEFAULT_POD, DEFAULT_SERVER
 from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
+from meshnet.model.routing import (
+    unicast_route,
+)
 
 ETH0 = Link("eth0", (Address(4, 0x0A000005, 24), Address(6, 0xFD << 120 | 5, 64)))
 HOST = NetworkConfig((LOOPBACK_LINK, ETH0, Link("net1", (Address(4, 0x0B000005, 24),))))
@@ -86,7 +89,7 @@ def test_interface_without_address_uses_default() -> None:
 
 
 def test_output_interface_follows_route() -> None:
-    routed = NetworkConfig((*HOST.links,), (Route(parse_cidr("0.0.0.0/0"), "net1"),))
+    routed = NetworkConfig((*HOST.links,), (unicast_route(parse_cidr("0.0.0.0/0"), "net1"),))
     assert Packet("out").flow(routed).interface == "net1"
     assert Packet("out", dst="10.0.0.5").flow(routed).interface == "lo"
     assert Packet("out", dst="127.0.0.1").flow(routed).interface == "lo"

@@ -6,8 +6,13 @@ import random
 from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import parse_address, parse_cidr
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address as AddressMatch
 from meshnet.rules.extensions.nat import Translate
@@ -41,9 +46,9 @@ def goldens() -> list[tuple[str, RuleSet]]:
 
 def host(**settings: bool) -> NetworkConfig:
     pod = tuple(Address(family, parse_address(text)[1], 24) for family, text in ((4, "192.0.2.2"), (6, "2001:db8::2")))
-    routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
-    routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
-    policy_rules = tuple(RoutingRule(family, 109, 133, Mark(MARK)) for family in (4, 6))
+    routes = [unicast_route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
+    routes += [Route(parse_cidr(cidr), 133) for cidr in ("0.0.0.0/0", "::/0")]
+    policy_rules = tuple(PolicyRule(family, Mark(MARK), 133) for family in (4, 6))
     return NetworkConfig(
         (LOOPBACK_LINK, Link("eth0", pod, **settings)), tuple(routes), policy_rules, forwarding_families=(4, 6)
     )

@@ -6,8 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.simulate.walk import Pod
@@ -35,11 +40,11 @@ def link(name: str = "eth0", *addresses: str, **settings: Any) -> Link:
 
 def host(*links: Link, policy: bool = True, **overrides: Any) -> NetworkConfig:
     interfaces = links or (link(),)
-    routes = [Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
+    routes = [unicast_route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0")]
     policy_rules = []
     if policy:
-        routes += [Route(parse_cidr(cidr), "lo", 133, "local") for cidr in ("0.0.0.0/0", "::/0")]
-        policy_rules = [RoutingRule(family, 109, 133, Mark(0x539)) for family in (4, 6)]
+        routes += [Route(parse_cidr(cidr), 133) for cidr in ("0.0.0.0/0", "::/0")]
+        policy_rules = [PolicyRule(family, Mark(0x539), 133) for family in (4, 6)]
     return NetworkConfig((LOOPBACK_LINK, *interfaces), tuple(routes), tuple(policy_rules), **overrides)
 
 

@@ -16,7 +16,10 @@ from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
-from meshnet.model.host import Route, RoutingRule
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+)
 from meshnet.model.value import replace
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render import nftables
@@ -71,8 +74,8 @@ def render_nftables(program: Program, family: Family) -> RuleSet:
 def host_for(program: Program) -> NetworkConfig:
     """Return a host with the policy routes that the program needs."""
     base = host()
-    routes = tuple(Route(route.destination, "lo", route.table, "local") for route in program.local_routes)
-    policy_rules = tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules)
+    routes = tuple(Route(route.destination, route.table) for route in program.local_routes)
+    policy_rules = tuple(PolicyRule(rule.family, rule.mark, rule.table) for rule in program.policy_rules)
     return replace(base, routes=(*base.routes[:2], *routes), policy_rules=policy_rules)
 
 

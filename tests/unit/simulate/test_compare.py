@@ -7,7 +7,11 @@ import random
 import pytest
 
 from meshnet.model.flow import Flow
-from meshnet.model.host import IpSet, Route, SetMember
+from meshnet.model.host import IpSet, SetMember
+from meshnet.model.routing import (
+    MAIN_TABLE,
+    Route,
+)
 from meshnet.model.value import replace
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.ruleset import RuleSet
@@ -255,7 +259,7 @@ def test_a_real_rule_set_equals_itself() -> None:
 
 def test_extra_route_is_detected_on_either_side() -> None:
     plain = side(rules(table("mangle", "-A OUTPUT -j ACCEPT")))
-    blackhole = Route(make_cidr("10.9.0.0/16"), "", kind="blackhole")
+    blackhole = Route(make_cidr("10.9.0.0/16"), MAIN_TABLE, kind="blackhole", device="")
     with_route = Side(plain.rules, replace(host(), routes=(*host().routes, blackhole)))
     assert not compare(plain, with_route).equal
     assert not compare(with_route, plain).equal

@@ -16,7 +16,12 @@ from meshnet.compiler.pipeline import compile_spec, resolve
 from meshnet.model.cidr import ADDRESS_BITS, parse_address, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.probe.flows import generate_probes
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
@@ -68,10 +73,10 @@ def build_pod(program: Program, spec: Spec, links: list[Link], **overrides: Any)
     host = NetworkConfig(
         (replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, *loopback)), *links),
         (
-            *(Route(parse_cidr(cidr), links[0].name) for cidr in ("0.0.0.0/0", "::/0")),
-            *(Route(route.destination, "lo", route.table, "local") for route in program.local_routes),
+            *(unicast_route(parse_cidr(cidr), links[0].name) for cidr in ("0.0.0.0/0", "::/0")),
+            *(Route(route.destination, route.table) for route in program.local_routes),
         ),
-        tuple(RoutingRule(rule.family, 109, rule.table, rule.mark) for rule in program.policy_rules),
+        tuple(PolicyRule(rule.family, rule.mark, rule.table) for rule in program.policy_rules),
         forwarding_families=(4, 6),
         **overrides,
     )

@@ -3,13 +3,18 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.cidr import parse_cidr
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, Route, RoutingRule
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 from meshnet.model.marks import Mark
+from meshnet.model.routing import (
+    PolicyRule,
+    Route,
+    unicast_route,
+)
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import POD, POD6, link, number
 
 REMOTE, REMOTE6 = number("203.0.113.9"), number("2001:db8::9")
-DEFAULT_ROUTES = tuple(Route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
+DEFAULT_ROUTES = tuple(unicast_route(parse_cidr(cidr), "eth0") for cidr in ("0.0.0.0/0", "::/0"))
 
 
 def routing(family=4, *links, routes=DEFAULT_ROUTES, policy_rules=(), **overrides):
@@ -38,7 +43,11 @@ def test_broadcast_route_needs_a_large_enough_subnet():
 
 
 def test_longest_prefix_wins_then_first_added():
-    routes = (*DEFAULT_ROUTES, Route(parse_cidr("203.0.113.0/24"), "net1"), Route(parse_cidr("203.0.113.0/24"), "net2"))
+    routes = (
+        *DEFAULT_ROUTES,
+        unicast_route(parse_cidr("203.0.113.0/24"), "net1"),
+        unicast_route(parse_cidr("203.0.113.0/24"), "net2"),
+    )
     assert look_up(routing(routes=routes), REMOTE) == ("unicast", "net1")
 
 
@@ -47,8 +56,8 @@ def test_policy_rule_matches_the_mark(family):
     default_cidr = parse_cidr("0.0.0.0/0" if family == 4 else "::/0")
     router = routing(
         family,
-        routes=(*DEFAULT_ROUTES, Route(default_cidr, "lo", 133, "local")),
-        policy_rules=(RoutingRule(family, 109, 133, Mark(0x539, 0xFFF)),),
+        routes=(*DEFAULT_ROUTES, Route(default_cidr, 133)),
+        policy_rules=(PolicyRule(family, Mark(0x539, 0xFFF), 133),),
     )
     remote = REMOTE if family == 4 else REMOTE6
     assert look_up(router, remote, 0x1539) == ("local", "lo")
@@ -57,8 +66,8 @@ def test_policy_rule_matches_the_mark(family):
 
 
 def test_policy_rules_run_in_priority_order():
-    first = (RoutingRule(4, 0, 77), RoutingRule(4, 5, 133))
-    routes = (Route(parse_cidr(f"{POD}/32"), "x", 133), Route(parse_cidr("203.0.113.9/32"), "x", 133))
+    first = (PolicyRule(4, None, 77, priority=0), PolicyRule(4, None, 133, priority=5))
+    routes = (unicast_route(parse_cidr(f"{POD}/32"), "x", 133), unicast_route(parse_cidr("203.0.113.9/32"), "x", 133))
     router = routing(routes=routes, policy_rules=first)
     assert look_up(router, number(POD)) == ("local", "eth0")
     assert look_up(router, REMOTE) == ("unicast", "x")
@@ -67,28 +76,30 @@ def test_policy_rules_run_in_priority_order():
 @pytest.mark.parametrize(
     ("policy_rule", "matches"),
     [
-        (RoutingRule(4, 5, 133), True),
-        (RoutingRule(6, 5, 133), False),
-        (RoutingRule(4, 5, 133, in_interface="eth0"), False),
-        (RoutingRule(4, 5, 133, in_interface="lo"), True),
-        (RoutingRule(4, 5, 133, uids=(0, 5)), True),
-        (RoutingRule(4, 5, 133, uids=(1, 5)), False),
-        (RoutingRule(4, 5, 133, uids=(1, 5), negated=True), True),
-        (RoutingRule(4, 5, 133, destination=parse_cidr("203.0.113.0/24")), True),
-        (RoutingRule(4, 5, 133, source=parse_cidr("10.0.0.0/8")), False),
+        (PolicyRule(4, None, 133, priority=5), True),
+        (PolicyRule(6, None, 133, priority=5), False),
+        (PolicyRule(4, None, 133, priority=5, incoming="eth0"), False),
+        (PolicyRule(4, None, 133, priority=5, incoming="lo"), True),
+        (PolicyRule(4, None, 133, priority=5, uids=(0, 5)), True),
+        (PolicyRule(4, None, 133, priority=5, uids=(1, 5)), False),
+        (PolicyRule(4, None, 133, priority=5, uids=(1, 5), inverted=True), True),
+        (PolicyRule(4, None, 133, priority=5, destination=parse_cidr("203.0.113.0/24")), True),
+        (PolicyRule(4, None, 133, priority=5, source=parse_cidr("10.0.0.0/8")), False),
     ],
 )
 def test_policy_rule_selectors(policy_rule, matches):
-    router = routing(routes=(*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "x", 133)), policy_rules=(policy_rule,))
+    router = routing(
+        routes=(*DEFAULT_ROUTES, unicast_route(parse_cidr("0.0.0.0/0"), "x", 133)), policy_rules=(policy_rule,)
+    )
     assert (look_up(router, REMOTE) == ("unicast", "x")) is matches
 
 
 def test_prohibit_rule_and_throw_route():
-    router = routing(policy_rules=(RoutingRule(4, 5, 0, Mark(1), kind="prohibit"),))
+    router = routing(policy_rules=(PolicyRule(4, Mark(1), 0, priority=5, action="prohibit"),))
     assert (look_up(router, REMOTE, 1), look_up(router, REMOTE)) == (("prohibit", ""), ("unicast", "eth0"))
     with_throw_route = routing(
-        routes=(*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "", 133, "throw")),
-        policy_rules=(RoutingRule(4, 5, 133),),
+        routes=(*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), 133, kind="throw", device="")),
+        policy_rules=(PolicyRule(4, None, 133, priority=5),),
     )
     assert look_up(with_throw_route, REMOTE) == ("unicast", "eth0")
 
@@ -161,8 +172,8 @@ def test_missing_reverse_route_matters_only_with_rp_filter():
 
 def test_src_valid_mark_uses_the_mark_for_the_reverse_path():
     """src_valid_mark with TPROXY's mark makes every client a martian."""
-    routes = (*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), "lo", 133, "local"))
+    routes = (*DEFAULT_ROUTES, Route(parse_cidr("0.0.0.0/0"), 133))
     for enabled, error in ((False, ""), (True, "martian source")):
         eth0 = link("eth0", f"{POD}/24", src_valid_mark=enabled)
-        router = routing(4, eth0, routes=routes, policy_rules=(RoutingRule(4, 109, 133, Mark(0x539)),))
+        router = routing(4, eth0, routes=routes, policy_rules=(PolicyRule(4, Mark(0x539), 133),))
         assert router.reverse_path_error(REMOTE, number(POD), 0x539, eth0)[: len(error) or None] == error

@@ -6,7 +6,11 @@ import pytest
 
 from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
 from meshnet.model.errors import RulesError
-from meshnet.model.host import IpSet, Listener, Route, RoutingRule, SetMember
+from meshnet.model.host import IpSet, Listener, SetMember
+from meshnet.model.routing import (
+    PolicyRule,
+    unicast_route,
+)
 from meshnet.model.value import replace
 from meshnet.simulate.routing import Routing
 from tests.unit.simulate.pods import (
@@ -431,13 +435,13 @@ def test_reject_target() -> None:
 
 
 def test_policy_rule_selectors() -> None:
-    extra = Route(parse_cidr("0.0.0.0/0"), "eth1", 7)
+    extra = unicast_route(parse_cidr("0.0.0.0/0"), "eth1", 7)
     links = (link(), link("eth1", "10.2.0.2/24"))
     for policy_rule, interface_by_uid in (
-        (RoutingRule(4, 50, 7, uids=(5, 9)), {5: "eth1", 4: "eth0"}),
-        (RoutingRule(4, 50, 7, source=parse_cidr(f"{POD}/32")), {5: "eth1"}),
-        (RoutingRule(4, 50, 7, destination=parse_cidr("198.51.100.0/24"), negated=True), {5: "eth1"}),
-        (RoutingRule(4, 50, 0, kind="prohibit"), {5: ""}),
+        (PolicyRule(4, None, 7, priority=50, uids=(5, 9)), {5: "eth1", 4: "eth0"}),
+        (PolicyRule(4, None, 7, priority=50, source=parse_cidr(f"{POD}/32")), {5: "eth1"}),
+        (PolicyRule(4, None, 7, priority=50, destination=parse_cidr("198.51.100.0/24"), inverted=True), {5: "eth1"}),
+        (PolicyRule(4, None, 0, priority=50, action="prohibit"), {5: ""}),
     ):
         pod_host = replace(host(*links), routes=(*host().routes, extra), policy_rules=(policy_rule,))
         for uid, expected in interface_by_uid.items():
