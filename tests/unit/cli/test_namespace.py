@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from meshnet.api import changes as api
+from meshnet.cli import namespace as commands
 from meshnet.kernel.netns import CURRENT_NAMESPACE, namespace_ref
 from meshnet.model.errors import BusyError, NamespaceError, ToolError
 from meshnet.model.plan import ChangeSet, Receipt, Step
-from meshnet.reconciler import drain as drain_module
-from meshnet.reconciler import session as session_module
 from meshnet.reconciler.changes import Changes, Difference
 from tests.unit.cli.commands import HEAD, parse_json
 
@@ -74,7 +74,8 @@ class FakeSession:
 
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> type[FakeSession]:
-    monkeypatch.setattr(session_module, "Session", FakeSession)
+    for module in (api, commands):
+        monkeypatch.setattr(module, "Session", FakeSession)
     for name in ("change_set", "error", "backend"):
         monkeypatch.setattr(FakeSession, name, getattr(FakeSession, name))
     return FakeSession
@@ -182,7 +183,7 @@ def fake_drain(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
                 str(ref), "iptables-nft", "requested explicitly", differences, steps, ("a notice",), **overrides
             )
 
-        monkeypatch.setattr(drain_module, "drain", drain)
+        monkeypatch.setattr(api, "drain_namespace", drain)
         return calls
 
     return install

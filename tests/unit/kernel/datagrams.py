@@ -63,7 +63,7 @@ class FakeSocket:
 def fake_netlink(monkeypatch: pytest.MonkeyPatch, *replies: Reply, flags: int = 0) -> FakeSocket:
     """Replace netlink sockets with a fake that returns these replies."""
     sock = FakeSocket(*replies, flags=flags)
-    monkeypatch.setattr(netlink, "Socket", sock)
+    monkeypatch.setattr(netlink, "socket", sock)
     return sock
 
 

@@ -155,7 +155,7 @@ def test_failure_to_open_the_socket_is_an_error(monkeypatch):
     def refuse(*_):
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
-    monkeypatch.setattr(netlink, "Socket", refuse)
+    monkeypatch.setattr(netlink, "socket", refuse)
     for read in (rtnetlink.read_routing, rtnetlink.addresses):
         with pytest.raises(ToolError, match=r"cannot read IPv4 .*: Address family not supported"):
             read(4)

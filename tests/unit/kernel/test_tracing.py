@@ -133,7 +133,7 @@ class FakeKernel:
         self.nft, self.codes, self.texts, self.closed, self.queue = 0, [0, 0], [], 0, []
         self.logger = tmp_path / "nf_log"
         self.logger.write_text("NONE\n")
-        monkeypatch.setattr(tracing, "Socket", lambda *_: self)
+        monkeypatch.setattr(tracing, "socket", lambda *_: self)
         monkeypatch.setattr(tracing, "run", self.run)
         monkeypatch.setattr(tracing, "find_program", lambda name: "/sbin/nft")
         monkeypatch.setattr(Tracer, "_read_rule_numbers", lambda _: {("nat", "OUTPUT", 7): 1})

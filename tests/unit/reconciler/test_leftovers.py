@@ -152,7 +152,7 @@ def test_foreign_policy_rules_are_ignored(rule: PolicyRule) -> None:
     [
         replace(ROUTE, protocol=109),
         replace(ROUTE, table=134),
-        replace(ROUTE, kind=1),
+        replace(ROUTE, kind="unicast"),
         replace(ROUTE, device="eth0"),
         replace(ROUTE, gateway="10.0.0.1"),
         replace(ROUTE, destination=parse_cidr("10.0.0.0/8")),

@@ -30,7 +30,7 @@ def test_address_with_two_marker_routes_is_listed_once():
 
 
 def test_subnet_route_is_not_a_marker():
-    for route in (replace(MARKER_ROUTE, destination=parse_cidr("::/0")), replace(MARKER_ROUTE, kind=1)):
+    for route in (replace(MARKER_ROUTE, destination=parse_cidr("::/0")), replace(MARKER_ROUTE, kind="unicast")):
         assert "addr" not in [
             entry.ip_object for entry in routing(routes=[route], addresses=["::6/128"]).managed.routing
         ]
