@@ -81,7 +81,7 @@ def test_entry_is_not_restored_if_it_is_also_being_deleted(monkeypatch):
     uid_range = struct.pack("=HHII", 12, 20, 5, 6)
     intended, other = bytes.fromhex(RULE_MESSAGE), bytes.fromhex(RULE_MESSAGE) + uid_range
     fake_netlink(monkeypatch, reply(NEW_RULE, other), ack(), reply(NEW_RULE, intended), ack())
-    other_rule = PolicyRule(4, Mark(0x539, 0xFFF), 133, message=other)
+    other_rule = routes.parse_rule(4, other)
     routes.apply_changes([RoutingChange("del", RULE), RoutingChange("del", other_rule)])
 
 
@@ -96,4 +96,4 @@ def test_deletion_gives_up_after_too_many_restores(monkeypatch):
 def test_the_socket_is_closed(monkeypatch):
     sock = fake_netlink(monkeypatch, ack())
     routes.apply_changes([RoutingChange("add", RULE)])
-    assert sock.closed and netlink.Socket is sock
+    assert sock.closed and netlink.socket is sock

@@ -106,7 +106,7 @@ def test_complex_entries_keep_their_raw_message(monkeypatch):
     fake_routing(monkeypatch, [marked, with_uid_range, EVERYTHING4], [DEFAULT4, VIA4])
     routing = rtnetlink.read_routing(4)
     plain, selective, everything = routing.rules
-    assert (plain.message, str(plain)) == (b"", str(selective))
+    assert (plain.message, plain.uids, selective.uids) == (b"", None, (5, 6))
     assert plain != selective and selective.message.hex() == with_uid_range
     assert everything.message.hex() == EVERYTHING4
     assert [bool(route.message) for route in routing.routes] == [False, True]
