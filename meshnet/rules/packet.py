@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from meshnet.model.cidr import Family
-from meshnet.rules.ruleset import Rule
 
 FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
 
@@ -152,11 +151,15 @@ class Packet:
         self.tproxy_socket: Sock | None = None
         self.redirected = False  # redirected by DNAT, REDIRECT or TPROXY
         self.route: Any = None
-        self.hops: list[tuple[str, str, str, int, Rule | None, str, int]] = []  # the fields of trace.Hop
+        self.hops: list[tuple[str, str, str, int, Any, str, int]] = []  # the fields of trace.Hop
 
     @property
     def has_ports(self) -> bool:
         return self.protocol in PROTOCOLS_WITH_PORTS
+
+    def transport_key(self) -> tuple[int, int, int]:
+        """Return the protocol, source port and destination port that policy rules see."""
+        return (self.protocol, self.source_port, self.port) if self.has_ports else (self.protocol, 0, 0)
 
     def five_tuple(self) -> FiveTuple:
         return self.protocol, self.source, self.source_port, self.destination, self.port

@@ -106,7 +106,7 @@ def test_complex_entries_keep_their_raw_message(monkeypatch):
     fake_routing(monkeypatch, [marked, with_uid_range, EVERYTHING4], [DEFAULT4, VIA4])
     routing = rtnetlink.read_routing(4)
     plain, selective, everything = routing.rules
-    assert (plain.message, str(plain)) == (b"", str(selective))
+    assert (plain.message, plain.uids, selective.uids) == (b"", None, (5, 6))
     assert plain != selective and selective.message.hex() == with_uid_range
     assert everything.message.hex() == EVERYTHING4
     assert [bool(route.message) for route in routing.routes] == [False, True]
@@ -155,7 +155,7 @@ def test_failure_to_open_the_socket_is_an_error(monkeypatch):
     def refuse(*_):
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
-    monkeypatch.setattr(netlink, "Socket", refuse)
+    monkeypatch.setattr(netlink, "socket", refuse)
     for read in (rtnetlink.read_routing, rtnetlink.addresses):
         with pytest.raises(ToolError, match=r"cannot read IPv4 .*: Address family not supported"):
             read(4)
