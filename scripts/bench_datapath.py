@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from meshnet.kernel import links, netns  # noqa: E402
 from meshnet.kernel.netns import NamespaceRef  # noqa: E402
 from meshnet.model.cidr import Cidr, parse_cidr  # noqa: E402
 from meshnet.model.ports import PortRange  # noqa: E402
 from meshnet.model.spec import Inbound, Marks, Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
+from meshnet.testbed.network import Network  # noqa: E402
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -68,8 +68,11 @@ Results = dict[tuple[str, str, int], float]
 def run_benchmark(load_binary: str) -> Results:
     """Run all rounds and return the median rates, keyed by (metric, rule set, list length)."""
     samples: dict[tuple[str, str, int], list[float]] = {}
-    with netns.create_anonymous() as client, netns.create_anonymous() as pod:
-        connect_namespaces(client, pod)
+    with Network((4,)) as network:
+        client, pod = network.add_host(), network.add_host()
+        network.connect("eth0", (client, {4: CLIENT}), (pod, {4: POD}))
+        network.route(pod, via={4: CLIENT})
+        network.assign(client, "lo", {4: REMOTE})
         with running_server(load_binary, client), running_server(load_binary, pod):
             for number in range(ROUNDS):
                 pairs = list(product(LENGTHS, RULE_SETS))
@@ -97,18 +100,6 @@ def pin_to_cpu(cpu: int) -> None:
     os.sched_setaffinity(0, {cpu})
     with contextlib.suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(10))
-
-
-def connect_namespaces(client: Namespace, pod: Namespace) -> None:
-    """Connect the client and the pod with a veth pair. The client also hosts the REMOTE address."""
-    for namespace in (client, pod):
-        links.disable_ipv6_autoconf(namespace)
-    links.add_veth(client, "eth0", pod, "eth0")
-    for namespace, address in ((client, CLIENT), (pod, POD)):
-        links.add_address(namespace, "eth0", f"{address}/24")
-        links.bring_up(namespace, "lo", "eth0")
-    links.add_address(client, "lo", f"{REMOTE}/32")
-    links.add_route(pod, "default", via=CLIENT)
 
 
 @contextlib.contextmanager

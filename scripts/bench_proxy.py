@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from meshnet.kernel import links, netns  # noqa: E402
 from meshnet.kernel.netns import NamespaceRef  # noqa: E402
 from meshnet.model.spec import Outbound, Spec  # noqa: E402
 from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
 from meshnet.sidecar.config import settings_from_spec  # noqa: E402
 from meshnet.sidecar.envoy import EnvoyOptions  # noqa: E402
+from meshnet.testbed.network import Network  # noqa: E402
 from meshnet.testbed.process import start  # noqa: E402
 from meshnet.testbed.servers import ADMIN_SOCKET, start_proxy  # noqa: E402
 
@@ -48,15 +48,13 @@ TOTAL_CONNECTIONS, OPEN_CONNECTIONS = 100_000, 10_000
 
 def main() -> None:
     endurance = sys.argv[1:] == ["--endurance"]
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        netns.create_anonymous() as client,
-        netns.create_anonymous() as pod,
-    ):
+    with tempfile.TemporaryDirectory() as directory, Network((4,)) as network:
         load_binary = f"{directory}/load"
         source = ROOT / "scripts" / "datapath" / "load.c"
         subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", load_binary, str(source)), check=True)
-        connect(client, pod)
+        client, pod = network.add_host(), network.add_host()
+        network.connect("eth0", (client, {4: CLIENT}), (pod, {4: POD}))
+        network.route(pod, via={4: CLIENT})
         spec = Spec(families=(4,), outbound=Outbound(mode="none"))
         with Session(NamespaceRef("path", f"/proc/self/fd/{pod.fd}")) as session:
             session.apply(spec)
@@ -67,15 +65,6 @@ def main() -> None:
                 report_memory(load_binary, client, pod, options)
             else:
                 print(format_table(measure(load_binary, client, pod, options)))
-
-
-def connect(client: Namespace, pod: Namespace) -> None:
-    """Connect the client and the pod with a veth pair."""
-    links.add_veth(client, "eth0", pod, "eth0")
-    for namespace, address in ((client, CLIENT), (pod, POD)):
-        links.add_address(namespace, "eth0", f"{address}/24")
-        links.bring_up(namespace, "lo", "eth0")
-    links.add_route(pod, "default", via=CLIENT)
 
 
 def measure(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyOptions) -> dict[str, dict[str, float]]:

@@ -13,10 +13,9 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import choose_sidecar, output_option, sidecar_option, spec_argument
-from meshnet.kernel.netns import namespace_ref, open_namespace, require_capabilities
+from meshnet.kernel import netns
 from meshnet.lab import catalog, keeper, runner
 from meshnet.lab.catalog import list_scenarios
-from meshnet.lab.keeper import stop_lab
 from meshnet.lab.report import files as reports
 from meshnet.lab.scenario import ApplicationKind, LabBackend
 from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE
@@ -70,7 +69,7 @@ def run(
         )
     scenarios, skipped = catalog.select_scenarios(names)
     output.print_notes(f"skipping {name}: {reason}" for name, reason in skipped.items())
-    require_capabilities(REQUIRED_CAPABILITIES, "the lab")
+    netns.require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     directory = _create_report_directory(report) if report is not None else None
     with _Progress(sum(len(scenario.runs) for scenario in scenarios)) as progress:
         results = runner.run_scenarios(scenarios, progress.run_finished, workers=at_once, directory=directory)
@@ -176,7 +175,7 @@ def up(
 
     This replaces any running lab with the same prefix. Use `lab shell` to enter the lab and `lab down` to stop it.
     """
-    require_capabilities(REQUIRED_CAPABILITIES, "the lab")
+    netns.require_capabilities(REQUIRED_CAPABILITIES, "the lab")
     output.print_result(
         keeper.start_lab(meshnet.load(spec), choose_sidecar(sidecar), application, backend, prefix), output_format
     )
@@ -187,7 +186,7 @@ def up(
 @output_option
 def down(prefix: str, output_format: str) -> None:
     """Stop the lab that `lab up` started, or clean up after one that was killed."""
-    stopped, leftovers = stop_lab(prefix)
+    stopped, leftovers = keeper.stop_lab(prefix)
     text = "no lab is running" if not stopped and not leftovers else "lab stopped"
     output.print_result({"keepers": stopped, "leftovers": leftovers}, output_format, text)
 
@@ -206,7 +205,7 @@ def shell(host: str, command: tuple[str, ...], prefix: str) -> None:
     """
     argv = list(command) or [os.environ.get("SHELL") or "/bin/sh"]
     try:
-        opened = open_namespace(namespace_ref(f"{prefix}{host}"))
+        opened = netns.open_namespace(netns.namespace_ref(f"{prefix}{host}"))
     except meshnet.NamespaceError as error:
         option = "" if prefix == DEFAULT_PREFIX else f" --prefix {prefix}"
         raise meshnet.NamespaceError(error.message, hint=f"start a lab with: meshnet lab up SPEC{option}") from error

@@ -6,70 +6,82 @@ ToolError if the kernel rejects a request.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
-from types import TracebackType
+import threading
+from collections.abc import Iterator
 from typing import Any
 
 from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
-from meshnet.kernel.netns import Namespace, NamespaceSwitch
+from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import ToolError
 
+LOCAL_TABLE = 255
+LAST_RULE_PRIORITY = 32765  # just before the main table, where `ip rule add` puts its first rule
 IFA_F_NODAD = 0x02
 """From linux/if_addr.h. Without it, a new IPv6 address is tentative for a second and cannot be bound."""
 
 
-class _Netlink:
-    """A context manager that enters a namespace and yields a pyroute2 socket.
+_thread = threading.local()  # a pyroute2 handle belongs to the thread that opened it
 
-    Netlink errors become a ToolError of the form "cannot <action> in <namespace>: <reason>".
+
+@contextlib.contextmanager
+def shared_handles() -> Iterator[dict[Namespace, Any]]:
+    """Make the calls in a block or decorated function use one netlink handle per namespace.
+
+    The handles are closed at its end, because they would keep their namespaces alive.
     """
+    if hasattr(_thread, "handles"):
+        yield _thread.handles
+        return
+    _thread.handles = {}
+    try:
+        yield _thread.handles
+    finally:
+        for handle in vars(_thread).pop("handles").values():
+            handle.close()
 
-    __slots__ = ("_error_prefix", "_namespace_switch", "_socket")
 
-    def __init__(self, namespace: Namespace, action: str) -> None:
-        self._namespace_switch = NamespaceSwitch(namespace)
-        self._error_prefix = f"cannot {action} in {namespace.ref}"
-        self._socket: Any = None
+@contextlib.contextmanager
+def _netlink(namespace: Namespace, action: str) -> Iterator[Any]:
+    from pyroute2 import IPRoute, NetlinkError  # slow, and commands that only read sysctls don't need it
 
-    def __enter__(self) -> Any:
-        from pyroute2 import IPRoute
-
-        self._namespace_switch.__enter__()
+    with namespace.entered(), shared_handles() as handles:
+        if namespace not in handles:
+            handles[namespace] = IPRoute(groups=0)
         try:
-            self._socket = IPRoute()
-        except BaseException:
-            self._namespace_switch.__exit__(None, None, None)
-            raise
-        return self._socket
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        try:
-            self._socket.close()
-        finally:
-            self._namespace_switch.__exit__(kind, error, trace)
-        code = getattr(error, "code", None)  # the errno of a pyroute2 NetlinkError
-        if isinstance(error, Exception) and isinstance(code, int) and not isinstance(error, ToolError):
-            raise ToolError(f"{self._error_prefix}: {os.strerror(code)}") from error
+            yield handles[namespace]
+        except NetlinkError as error:
+            raise ToolError(f"cannot {action} in {namespace.ref}: {os.strerror(error.code)}") from error
 
 
 def add_veth(namespace: Namespace, name: str, peer_namespace: Namespace, peer: str) -> None:
     """Create a veth pair between two namespaces. Both interfaces start down and without addresses."""
-    with _Netlink(namespace, f"create the veth pair {name} and {peer}") as netlink:
+    with _netlink(namespace, f"create the veth pair {name} and {peer}") as netlink:
         netlink.link("add", ifname=name, kind="veth", peer={"ifname": peer, "net_ns_fd": peer_namespace.fd})
 
 
+def add_bridge(namespace: Namespace, name: str) -> None:
+    """Create a bridge that forwards at once, including neighbour discovery."""
+    with _netlink(namespace, f"create the bridge {name}") as netlink:
+        netlink.link("add", ifname=name, kind="bridge", br_forward_delay=0, br_mcast_snooping=0)
+
+
+def join_bridge(namespace: Namespace, interface: str, bridge: str) -> None:
+    with _netlink(namespace, f"add {interface} to {bridge}") as netlink:
+        netlink.link("set", index=_interface_index(interface), master=_interface_index(bridge), state="up")
+
+
 def delete_link(namespace: Namespace, interface: str) -> None:
-    with _Netlink(namespace, f"delete interface {interface}") as netlink:
+    with _netlink(namespace, f"delete interface {interface}") as netlink:
         netlink.link("del", index=_interface_index(interface))
 
 
 def bring_up(namespace: Namespace, *interfaces: str) -> None:
     """Bring the interfaces up."""
-    with _Netlink(namespace, f"bring up {', '.join(interfaces)}") as netlink:
+    with _netlink(namespace, f"bring up {', '.join(interfaces)}") as netlink:
         for interface in interfaces:
             netlink.link("set", index=_interface_index(interface), state="up")
 
@@ -77,7 +89,7 @@ def bring_up(namespace: Namespace, *interfaces: str) -> None:
 def add_address(namespace: Namespace, interface: str, cidr: str) -> None:
     """Add an address such as ``10.0.0.1/24``. An IPv6 address is usable at once (no duplicate address detection)."""
     family, host, prefix = _split_cidr(cidr)
-    with _Netlink(namespace, f"add address {cidr} to {interface}") as netlink:
+    with _netlink(namespace, f"add address {cidr} to {interface}") as netlink:
         flags = {"flags": IFA_F_NODAD} if family == socket.AF_INET6 else {}
         netlink.addr("add", index=_interface_index(interface), address=host, prefixlen=prefix, family=family, **flags)
 
@@ -87,7 +99,7 @@ def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str
     family = socket.AF_INET6 if ":" in destination + via or destination == "default6" else socket.AF_INET
     default_cidr = "::/0" if family == socket.AF_INET6 else "0.0.0.0/0"
     cidr = default_cidr if destination in ("", "default", "default6") else destination
-    with _Netlink(namespace, f"add a route to {destination}") as netlink:
+    with _netlink(namespace, f"add a route to {destination}") as netlink:
         options: dict[str, Any] = {"family": family, "dst": cidr}
         if via:
             options["gateway"] = via
@@ -96,21 +108,32 @@ def add_route(namespace: Namespace, destination: str, *, via: str = "", dev: str
         netlink.route("add", **options)
 
 
+def add_local_route(namespace: Namespace, cidr: str, *, table: int = LOCAL_TABLE, mark: int | None = None) -> None:
+    """Deliver a whole network locally. With ``mark``, also add the policy rule that selects ``table``."""
+    family, _, _ = _split_cidr(cidr)
+    with _netlink(namespace, f"add a local route to {cidr}") as netlink:
+        netlink.route(
+            "add", family=family, dst=cidr, type="local", scope="host", oif=_interface_index("lo"), table=table
+        )
+        if mark is not None:
+            netlink.rule("add", family=family, fwmark=mark, table=table, priority=LAST_RULE_PRIORITY)
+
+
 def add_neighbour(namespace: Namespace, interface: str, address: str, mac: str) -> None:
     """Add a permanent neighbour entry, so that the first packet needs no ARP or neighbour discovery."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with _Netlink(namespace, f"add neighbour {address} on {interface}") as netlink:
+    with _netlink(namespace, f"add neighbour {address} on {interface}") as netlink:
         index = _interface_index(interface)
         netlink.neigh("replace", dst=address, lladdr=mac, ifindex=index, family=family, state="permanent")
 
 
 def interface_names(namespace: Namespace) -> tuple[str, ...]:
-    with _Netlink(namespace, "list interfaces") as netlink:
+    with _netlink(namespace, "list interfaces") as netlink:
         return tuple(interface.get("ifname") for interface in netlink.link("dump"))
 
 
 def mac_address(namespace: Namespace, interface: str) -> str:
-    with _Netlink(namespace, f"inspect interface {interface}") as netlink:
+    with _netlink(namespace, f"inspect interface {interface}") as netlink:
         replies = netlink.link("get", index=_interface_index(interface))
         return str(replies[0].get("address"))
 

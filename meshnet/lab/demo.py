@@ -5,35 +5,28 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 
 from meshnet.compiler.pipeline import resolve
 from meshnet.lab.predict import simulate_step
 from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
-from meshnet.model.cidr import format_address
+from meshnet.model.cidr import Family, format_address
 from meshnet.model.layout import table
 from meshnet.model.spec import Inbound, Sidecar, Spec
+from meshnet.probe.craft import has_scapy
 from meshnet.probe.verify import ProbeResult, verify
 from meshnet.reconciler.session import BackendOption, Session
 from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.testbed import servers
-from meshnet.testbed.access import can_switch_users
+from meshnet.testbed.access import can_switch_users, missing_kernel_support
 from meshnet.testbed.client import Endpoints, HttpConnection
+from meshnet.testbed.network import kernel_families
 from meshnet.testbed.process import start_application
 from meshnet.testbed.servers import ProxyKind
 from meshnet.testbed.topology import ADDRESSES, FAMILIES, Layout, Topology
 
 CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
-TABLE_HEADER = (
-    "rules in the pod",
-    "app sees (IPv4)",
-    "app sees (IPv6)",
-    "requests proxied",
-    "test packets OK",
-    "as expected",
-)
 MARKED_SIDECAR = Sidecar(uids=(), gids=(), mark=0x700)
 """Identifies the proxy if it has to share its uid with the application."""
 
@@ -64,7 +57,7 @@ class SetupResult:
 
     @property
     def ok(self) -> bool:
-        expected_requests = 0 if self.name == WITHOUT_RULES else len(FAMILIES)
+        expected_requests = 0 if self.name == WITHOUT_RULES else len(self.expected)
         return (
             self.measured == self.expected
             and self.proxied_requests == expected_requests
@@ -90,15 +83,19 @@ class DemoResult:
             (
                 row.name,
                 *row.measured.values(),
-                f"{row.proxied_requests} of {len(FAMILIES)}" if row.name != WITHOUT_RULES else "",
+                f"{row.proxied_requests} of {len(row.expected)}" if row.name != WITHOUT_RULES else "",
                 f"{row.probes_ok} of {row.probes}" if row.probes else "",
                 "yes" if row.ok else "NO",
             )
             for row in self.rows
         ]
         proxy = "Envoy" if self.sidecar == "envoy" else "meshnet's embedded proxy"
-        intro = f"The client's addresses are {' and '.join(CLIENT_ADDRESSES.values())}. The proxy is {proxy}."
-        return f"{intro}\n\n{table(TABLE_HEADER, lines)}\n\nFor more, see: meshnet lab list"
+        client = self.rows[0].expected if self.rows else CLIENT_ADDRESSES
+        columns = (f"app sees ({family.replace('ip', 'IP')})" for family in client)
+        header = ("rules in the pod", *columns, "requests proxied", "test packets OK", "as expected")
+        subject = "addresses are" if len(client) > 1 else "address is"
+        intro = f"The client's {subject} {' and '.join(client.values())}. The proxy is {proxy}."
+        return f"{intro}\n\n{table(header, lines)}\n\nFor more, see: meshnet lab list"
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,17 +159,26 @@ def predict(missing: tuple[str, ...]) -> DemoPrediction:
     return DemoPrediction(tuple(rows), missing)
 
 
-def _spec(inbound: Inbound | None, sidecar: Sidecar) -> Spec | None:
-    return None if inbound is None else Spec(name="demo", families=FAMILIES, sidecar=sidecar, inbound=inbound)
+def _spec(inbound: Inbound | None, sidecar: Sidecar, families: tuple[Family, ...] = FAMILIES) -> Spec | None:
+    return None if inbound is None else Spec(name="demo", families=families, sidecar=sidecar, inbound=inbound)
 
 
-def _expected_addresses(inbound: Inbound | None) -> dict[str, str]:
-    return CLIENT_ADDRESSES if inbound is None or inbound.original_source else PASSTHROUGH_ADDRESSES
+def _expected_addresses(inbound: Inbound | None, families: tuple[Family, ...] = FAMILIES) -> dict[str, str]:
+    addresses = CLIENT_ADDRESSES if inbound is None or inbound.original_source else PASSTHROUGH_ADDRESSES
+    return {f"ipv{family}": addresses[f"ipv{family}"] for family in families}
 
 
 def can_probe() -> bool:
-    """Return whether scapy, which the probes need, is installed."""
-    return find_spec("scapy") is not None
+    return has_scapy()
+
+
+def missing_support(backend: BackendOption) -> tuple[str, ...]:
+    """Return what the kernel lacks for ``run``."""
+    return missing_kernel_support(backend, filter(None, (_live_spec(inbound) for _, inbound in SETUPS)))
+
+
+def _live_spec(inbound: Inbound | None) -> Spec | None:
+    return _spec(inbound, Sidecar() if can_switch_users() else MARKED_SIDECAR, kernel_families())
 
 
 def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str], None] = lambda _: None) -> DemoResult:
@@ -186,8 +192,7 @@ def run(backend: BackendOption, proxy_kind: ProxyKind, progress: Callable[[str],
     with Topology(Layout()) as topology:
         for name, inbound in SETUPS:
             progress(name)
-            spec = _spec(inbound, Sidecar() if can_switch_users() else MARKED_SIDECAR)
-            rows.append(_measure_setup(name, spec, topology, backend, proxy_kind))
+            rows.append(_measure_setup(name, _live_spec(inbound), topology, backend, proxy_kind))
     return DemoResult(proxy_kind, tuple(rows))
 
 
@@ -205,23 +210,23 @@ def _measure_setup(
             if can_probe() and uid is not None:
                 probes = verify(session.namespace, resolved_spec, families, peer=topology.client).probes
     with contextlib.ExitStack() as stack:
-        stack.enter_context(start_application(pod, uid=uid, gid=uid))
+        stack.enter_context(start_application(pod, uid=uid, gid=uid, families=topology.families))
         if spec is None:
-            return SetupResult(name, expected=CLIENT_ADDRESSES, measured=_fetch_client_addresses(topology))
+            return SetupResult(name, _expected_addresses(None, topology.families), _fetch_client_addresses(topology))
         config = EnvoyOptions(settings_from_spec(spec), admin=servers.ADMIN_SOCKET)
         sidecar = stack.enter_context(servers.start_proxy(proxy_kind, config, pod))
         addresses = _fetch_client_addresses(topology)
         proxied_requests = sidecar.counts().inbound
     with Session(pod.fd_ref, backend) as session:
         session.remove()
-    expected = _expected_addresses(spec.inbound)
+    expected = _expected_addresses(spec.inbound, topology.families)
     return SetupResult(name, expected, addresses, proxied_requests, len(probes), sum(probe.ok for probe in probes))
 
 
 def _fetch_client_addresses(topology: Topology) -> dict[str, str]:
     """Return, per family, the client address that the application sees or a failure such as ``reset``."""
     addresses = {}
-    for family in FAMILIES:
+    for family in topology.families:
         with HttpConnection(Endpoints(topology.client, family, ADDRESSES["pod"][family], 80)) as connection:
             failure = connection.connect()
             addresses[f"ipv{family}"] = failure or connection.request(close=True)

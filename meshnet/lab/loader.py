@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
@@ -9,7 +10,6 @@ from meshnet.lab import old_format, scenario
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.ports import parse_decimal
-from meshnet.model.value import replace
 from meshnet.sidecar.envoy import ClientHeader, DeclaredPort, Protocol
 from meshnet.spec.decode import Decoder
 from meshnet.spec.fields import (

@@ -1,4 +1,4 @@
-"""Parse the TCP and UDP headers of captured Ethernet frames, and build raw TCP packets."""
+"""Captured segments as the lab shows them, and raw TCP packets that need no scapy."""
 
 from __future__ import annotations
 
@@ -6,16 +6,13 @@ import socket
 import struct
 from dataclasses import dataclass
 
-from meshnet.model.cidr import Family
+from meshnet.model.cidr import Family, format_address
+from meshnet.probe import frames
 from meshnet.testbed.capture import Frame
 
-IP_OFFSET, IPV4, IPV6, TCP, UDP = 14, 0x0800, 0x86DD, 6, 17
+TCP, UDP = frames.TCP, frames.UDP
 SYN, RST, PSH, ACK, FIN = 0x02, 0x04, 0x08, 0x10, 0x01
-OPTION_END, OPTION_NOP, OPTION_MSS = 0, 1, 2
-"""RFC 9293 section 3.2; linux/if_ether.h."""
-
-IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, TCP_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 20, 8
-ETHERTYPE_OFFSET, TCP_CHECKSUM_OFFSET = 12, 16
+IPV4_HEADER_BYTES, TCP_CHECKSUM_OFFSET = 20, 16
 IPV4_VERSION_AND_IHL, IPV6_VERSION_WORD, TCP_DATA_OFFSET = 0x45, 6 << 28, 5 << 4
 TTL, TCP_WINDOW = 64, 512
 
@@ -64,66 +61,13 @@ class Segment:
 
 def parse_frame(frame: Frame) -> Segment | None:
     """Parse a TCP or UDP frame. Return None for anything else, such as ARP or ICMP."""
-    data = frame.data
-    ethertype = int.from_bytes(data[ETHERTYPE_OFFSET:IP_OFFSET])
-    if ethertype == IPV4 and len(data) >= IP_OFFSET + IPV4_HEADER_BYTES:
-        version_and_ihl, total_length, protocol, *raw_addresses = struct.unpack_from("!BxH5xB2x4s4s", data, IP_OFFSET)
-        header_length = (version_and_ihl & 0x0F) * 4
-        addresses = [socket.inet_ntop(socket.AF_INET, raw) for raw in raw_addresses]
-        return _parse_transport(frame, 4, protocol, addresses, IP_OFFSET + header_length, total_length - header_length)
-    if ethertype == IPV6 and len(data) >= IP_OFFSET + IPV6_HEADER_BYTES:
-        payload_length, protocol, *raw_addresses = struct.unpack_from("!4xHBx16s16s", data, IP_OFFSET)
-        addresses = [socket.inet_ntop(socket.AF_INET6, raw) for raw in raw_addresses]
-        return _parse_transport(frame, 6, protocol, addresses, IP_OFFSET + IPV6_HEADER_BYTES, payload_length)
-    return None
-
-
-def _parse_transport(
-    frame: Frame, family: Family, protocol: int, addresses: list[str], offset: int, length: int
-) -> Segment | None:
-    """Parse the TCP or UDP header at ``offset``. Return None for other protocols or a truncated header.
-
-    ``addresses`` is [source, destination], and ``length`` is the size of the IP payload.
-    """
-    data = frame.data
-    source, destination = addresses
-    if protocol == UDP and len(data) >= offset + UDP_HEADER_BYTES:
-        source_port, destination_port = struct.unpack_from("!2H", data, offset)
-        return Segment(
-            frame,
-            family,
-            protocol,
-            source,
-            source_port,
-            destination,
-            destination_port,
-            length=length - UDP_HEADER_BYTES,
-        )
-    if protocol != TCP or len(data) < offset + TCP_HEADER_BYTES:
+    parsed = frames.parse_frame(frame.data)
+    if parsed is None or parsed.transport == "icmp":
         return None
-    source_port, destination_port, sequence, acknowledged, data_offset, flags = struct.unpack_from(
-        "!2H2I2B", data, offset
-    )
-    header_length = (data_offset >> 4) * 4
-    mss = _parse_mss(data[offset + TCP_HEADER_BYTES : offset + header_length]) if flags & SYN else 0
-    endpoints = (source, source_port, destination, destination_port)
-    return Segment(frame, family, protocol, *endpoints, flags, sequence, acknowledged, length - header_length, mss)
-
-
-def _parse_mss(options: bytes) -> int:
-    """Return the MSS in a TCP header's options, or 0 if it is missing or the options are malformed."""
-    offset = 0
-    while offset < len(options) and options[offset] != OPTION_END:
-        if options[offset] == OPTION_NOP:
-            offset += 1
-            continue
-        option_length = options[offset + 1] if offset + 1 < len(options) else 0
-        if option_length < 2:  # the length includes the type and length bytes
-            return 0
-        if options[offset] == OPTION_MSS and offset + 4 <= len(options):
-            return int.from_bytes(options[offset + 2 : offset + 4])
-        offset += option_length
-    return 0
+    source, destination = (format_address(parsed.family, host) for host in (parsed.source, parsed.destination))
+    flow = (source, parsed.source_port, destination, parsed.port)
+    numbers = (parsed.flag_bits, parsed.sequence, parsed.acknowledged, len(parsed.payload), parsed.mss)
+    return Segment(frame, parsed.family, TCP if parsed.transport == "tcp" else UDP, *flow, *numbers)
 
 
 def tcp_packet(source: str, destination: str, ports: tuple[int, int], seq_ack: tuple[int, int], data: bytes) -> bytes:

@@ -16,13 +16,14 @@ from meshnet.lab.steps import run_step
 from meshnet.lab.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
 from meshnet.lab.zookeeper import is_inbound_election_handshake
 from meshnet.model.errors import EXIT_FAILED, MeshnetError
-from meshnet.testbed.capture import write_pcap
+from meshnet.probe import craft
+from meshnet.testbed.capture import Frame, write_pcap
 from meshnet.testbed.servers import Counts
 
 RUN_TIMEOUT_SECONDS = 150
 """The slowest run starts three JVMs and waits for a quorum, which takes up to 90 seconds on a busy machine."""
 
-MAX_LOG_CHARS = 4000
+MAX_LOG_CHARS, MAX_DECODED_FRAMES = 4000, 40
 
 
 def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
@@ -93,12 +94,20 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
         },
         "packets": len(testbed.frames),
         "arrows": [arrow.data for arrow in arrows],
+        "decoded": _decode(frames),
         "omitted": omitted,
         "sockets": snapshot.sockets if snapshot else (),
         "conntrack": snapshot.conntrack if snapshot else (),
         "counters": rule_counters,
         "logs": {} if ok else {name: text[-MAX_LOG_CHARS:] for name, text in testbed.logs().items() if text.strip()},
     }
+
+
+def _decode(frames: list[Frame]) -> list[str]:
+    """Describe the first frames, including what the diagram leaves out, such as ARP and ICMP errors."""
+    if not craft.has_scapy():
+        return []
+    return [f"{frame.interface:<5} {craft.describe_frame(frame.data)}" for frame in frames[:MAX_DECODED_FRAMES]]
 
 
 def _raise_timeout(*_: object) -> None:

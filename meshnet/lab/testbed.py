@@ -24,7 +24,7 @@ from meshnet.testbed.capture import Capture, Frame
 from meshnet.testbed.client import HttpConnection
 from meshnet.testbed.process import Child, start, start_application
 from meshnet.testbed.servers import Counts
-from meshnet.testbed.topology import ADDRESSES, FAMILIES, Topology, address, run_ip_batch
+from meshnet.testbed.topology import ADDRESSES, Topology, address
 
 SEGMENT_SIZES = (1386, 1387)
 """The MSS of the sidecar's inbound and outbound listeners, which identifies them in a captured SYN-ACK."""
@@ -184,8 +184,7 @@ class Testbed:
         if rules is not None:
             links.write_sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
             if rules.policy_routing:
-                lines = ["rule add fwmark 1337 lookup 133", "route add local 0.0.0.0/0 dev lo table 133"]
-                run_ip_batch(pod, lines)
+                links.add_local_route(pod, "0.0.0.0/0", table=133, mark=1337)
         for key, number in self.variant.sysctls:
             links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
@@ -193,7 +192,7 @@ class Testbed:
 
     def _add_service(self) -> None:
         """Imitate kube-proxy on the node: DNAT the service address to the pod, and masquerade hairpin traffic."""
-        for family in FAMILIES:
+        for family in self.topology.families:
             pod, service = address("pod", family), address("service", family)
             target = f"{pod}:80" if family == 4 else f"[{pod}]:80"
             text = (
@@ -280,4 +279,4 @@ def sidecar_settings(run: Run) -> Settings:
         settings = replace(
             settings, connect_to=sidecar.connect_to, loopback_ports=ports if sidecar.connect_to == "loopback" else ()
         )
-    return replace(settings, original_source=keeps_source, **identity, **SIDECAR_OVERRIDES)
+    return replace(settings, original_source=keeps_source, **(SIDECAR_OVERRIDES | identity))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import socket
 import struct
 from collections.abc import Sequence
 
+from meshnet.kernel import libc
 from meshnet.model.cidr import LOOPBACK, format_address
 from meshnet.model.errors import PermissionMissing
 from meshnet.model.flow import Flow
@@ -101,10 +101,8 @@ def _create_socket_as_owner(flow: Flow) -> socket.socket:
 def _set_filesystem_id(kind: str, number: int | None) -> None:
     if number is None:
         return
-    set_id = getattr(ctypes.CDLL(None), f"setfs{kind}")
-    set_id.argtypes, set_id.restype = [ctypes.c_uint32], ctypes.c_uint32
-    set_id(number)
-    if set_id(number) != number:  # the call reports no error, only the previous id
+    libc.call(f"setfs{kind}", number)
+    if libc.call(f"setfs{kind}", number) & 0xFFFFFFFF != number:  # the call reports no error, only the previous id
         raise PermissionMissing(
             f"sending a packet as {kind} {number} needs CAP_SET{kind.upper()}",
             hint="run meshnet as root, outside a user namespace",

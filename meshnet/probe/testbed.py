@@ -83,6 +83,7 @@ class ProbeTestbed:
         self.veths: list[VethPair] = []
         self._policy_rules: set[tuple[Family, int, int, int, bytes]] = set()
 
+    @links.shared_handles()
     def __enter__(self) -> ProbeTestbed:
         try:
             if self._existing_peer is None and 6 in self.families:

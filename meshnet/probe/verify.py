@@ -20,8 +20,8 @@ from meshnet.model.ports import Transport
 from meshnet.model.spec import Spec
 from meshnet.probe import craft
 from meshnet.probe.client import ProbeClient
-from meshnet.probe.craft import Segment
 from meshnet.probe.flows import Probe, generate_probes, matches_interface
+from meshnet.probe.frames import Segment, parse_frame
 from meshnet.probe.listen import LISTENER_BY_MSS, Listeners, listener_configs
 from meshnet.probe.testbed import ProbeTestbed, VethPair
 
@@ -301,18 +301,17 @@ class ProbeRun:
 
     def _on_frame(self, raw_socket: socket.socket) -> None:
         """Read all pending frames from a raw socket, ignoring those that the peer itself sent."""
-        probe_ports = {port for _, _, port in self._index_by_port}
         for _ in range(MAX_FRAMES_PER_POLL):  # a real peer's link may never be idle
             try:
                 frame, (_, _, packet_type, *_) = raw_socket.recvfrom(65535)
             except BlockingIOError:
                 return
-            if packet_type != socket.PACKET_OUTGOING and probe_ports & craft.possible_ports(frame):
+            if packet_type != socket.PACKET_OUTGOING:
                 self._handle_frame(frame, raw_socket)
 
     def _handle_frame(self, frame: bytes, raw_socket: socket.socket) -> None:
         """Dispatch a frame from the pod: either a reply to an inbound probe, or an outbound probe that left the pod."""
-        segment = craft.parse_frame(frame)
+        segment = parse_frame(frame)
         if segment is None:
             return
         veth = self._veth_by_socket[raw_socket]

@@ -6,21 +6,32 @@ This is decided before the demo starts, so that a failure of the demo itself is 
 from __future__ import annotations
 
 import os
+import re
 import signal
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NoReturn
 
-from meshnet.kernel import netns
+from meshnet.kernel import links, netns
 from meshnet.kernel.process import userns
 from meshnet.kernel.process.run import find_program, install_hint, start_fork
-from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE, PermissionMissing, ToolError
+from meshnet.model.errors import EXIT_OK, EXIT_UNAVAILABLE, PermissionMissing, ToolError, UnsupportedError
 from meshnet.model.names import SIDECAR_ID
+from meshnet.model.spec import Spec
+from meshnet.reconciler.session import BackendOption, Session
+from meshnet.testbed.network import Network
 from meshnet.testbed.topology import APPLICATION_UID
 
 CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
 SOCKET_CAPABILITIES = ("CAP_NET_RAW", "CAP_NET_BIND_SERVICE")
 RULE_LOADERS = ("iptables-restore", "iptables-nft-restore", "iptables-legacy-restore", "nft")
 TRIAL_SECONDS = 30.0
+KERNEL_LACKS = re.compile(
+    r"not supported|kernel module|insmod|unable to initialize table|Couldn't load (match|target)"
+    r"|No chain/target/match by that name|(Could not process rule: |failed \()No such file",
+    re.IGNORECASE,
+)
+"""How netlink, iptables and nft report a missing module."""
 
 
 def can_switch_users() -> bool:
@@ -45,14 +56,28 @@ def obtain_access() -> tuple[str, ...]:
 
 
 def _missing_software() -> list[str]:
-    missing = []
-    if not find_program("ip"):
-        missing.append(f"the iproute2 package ({install_hint('ip')})")
-    if not any(map(find_program, RULE_LOADERS)):
-        missing.append(f"the iptables or nftables package ({install_hint('iptables')})")
-    if not Path("/proc/sys/net/ipv6").exists():
-        missing.append("a kernel with IPv6")
-    return missing
+    if any(map(find_program, RULE_LOADERS)):
+        return []
+    return [f"the iptables or nftables package ({install_hint('iptables')})"]
+
+
+def missing_kernel_support(backend: BackendOption, specs: Iterable[Spec]) -> tuple[str, ...]:
+    """Try a veth pair and the specs' rules in a throwaway namespace. Errors that don't blame the kernel are raised."""
+    with Network() as network:
+        host = network.add_host()
+        feature = "veth"
+        try:
+            links.add_veth(host, "eth0", host, "eth1")
+            for spec in specs:
+                feature = f"netfilter and {spec.inbound.mode.upper()}"
+                with Session(host.fd_ref, backend) as session:
+                    session.apply(spec)
+        except (ToolError, UnsupportedError) as error:
+            reason = next(filter(KERNEL_LACKS.search, (*error.problems, *error.detail.splitlines())), None)
+            if reason is None:
+                raise
+            return (f"a kernel with {feature}; root may have to load the modules ({reason.strip()})",)
+    return ()
 
 
 def _try_namespaces(*, in_user_namespace: bool) -> str:

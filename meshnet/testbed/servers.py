@@ -31,6 +31,7 @@ from meshnet.sidecar.privilege import CAP_NET_ADMIN, CAP_NET_BIND_SERVICE
 from meshnet.testbed.access import can_switch_users
 from meshnet.testbed.certificate import require_mutual_tls
 from meshnet.testbed.installed import envoy_binary, nginx_binary
+from meshnet.testbed.network import kernel_families
 from meshnet.testbed.process import Child, Enterable, start, start_sidecar, stderr_excerpt
 
 ProxyKind = Literal["envoy", "embedded"]
@@ -179,7 +180,8 @@ def detect_sidecar() -> tuple[ProxyKind, str]:
 
     This needs permission to create a network namespace.
     """
-    settings = Settings() if can_switch_users() else Settings(uid=None, gid=None)
+    families = kernel_families()
+    settings = Settings(families=families) if can_switch_users() else Settings(families=families, uid=None, gid=None)
     if settings.uid and netns.missing_capabilities(("CAP_SYS_PTRACE",)):
         return "embedded", "reading Envoy's counters needs CAP_SYS_PTRACE"
     try:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from meshnet.kernel import links, netns
 from meshnet.kernel.netns import Namespace
 from meshnet.lab.scenario import LabBackend
+from meshnet.testbed.network import Network
 from meshnet.testbed.servers import Sidecar
 from meshnet.testing.pod import Pod
 
@@ -43,15 +43,8 @@ def meshnet_backend(request: pytest.FixtureRequest) -> LabBackend:
 @pytest.fixture
 def make_namespace() -> Iterator[Callable[[], Namespace]]:
     """Provide a function that creates network namespaces with ``lo`` up. They are deleted after the test."""
-    with contextlib.ExitStack() as stack:
-
-        def make() -> Namespace:
-            namespace = stack.enter_context(netns.create_anonymous())
-            links.disable_ipv6_autoconf(namespace)
-            links.bring_up(namespace, "lo")
-            return namespace
-
-        yield make
+    with Network() as network:
+        yield network.add_host
 
 
 @pytest.fixture

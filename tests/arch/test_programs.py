@@ -41,7 +41,7 @@ MODULES_THAT_START_PROGRAMS = {
     "meshnet run, which starts the user's command": {
         f"sandbox/{name}.py" for name in ("python_api", "launch/supervisor", "launch/transparent")
     },
-    "the lab": {f"testbed/{name}.py" for name in ("certificate", "launch", "process", "topology")}
+    "the lab": {f"testbed/{name}.py" for name in ("certificate", "launch", "process")}
     | {"lab/evidence.py", "lab/steps.py", "kernel/netns.py"},
     "the shared process runner": {"kernel/process/run.py"},
 }

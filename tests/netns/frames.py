@@ -5,6 +5,8 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
+from meshnet.probe import frames
+
 TCP, UDP, ICMP, ICMP6 = 6, 17, 1, 58
 ETHERTYPE = {4: 0x0800, 6: 0x86DD}
 ADDRESS_BYTES = {4: 4, 6: 16}
@@ -60,23 +62,10 @@ def _body(packet: Headers) -> bytes:
 
 def parse_frame(data: bytes) -> Headers | None:
     """Parse a frame. Return None unless it carries TCP, UDP or ICMP."""
-    (ethertype,) = struct.unpack_from("!H", data, 12)
-    if ethertype == 0x0800:
-        header_length, protocol = (data[14] & 15) * 4, data[23]
-        source, destination = data[26:30], data[30:34]
-    elif ethertype == 0x86DD:
-        header_length, protocol = 40, data[20]
-        source, destination = data[22:38], data[38:54]
-    else:
+    parsed = frames.parse_frame(data)
+    if parsed is None:
         return None
-    body = data[14 + header_length :]
-    addresses = int.from_bytes(source), int.from_bytes(destination)
-    family = 4 if ethertype == 0x0800 else 6
-    if protocol in (TCP, UDP):
-        source_port, port = struct.unpack_from("!HH", body)
-        return Headers(
-            family, protocol, addresses[0], source_port, addresses[1], port, body[13] if protocol == TCP else 0
-        )
-    if protocol in (ICMP, ICMP6):
-        return Headers(family, protocol, addresses[0], struct.unpack_from("!H", body, 4)[0], addresses[1], body[0], 0)
-    return None
+    protocol = {"tcp": TCP, "udp": UDP, "icmp": ICMP if parsed.family == 4 else ICMP6}[parsed.transport]
+    return Headers(
+        parsed.family, protocol, parsed.source, parsed.source_port, parsed.destination, parsed.port, parsed.flag_bits
+    )

@@ -92,7 +92,7 @@ class FuzzNetwork:
     def __init__(self, family: int, backend: str) -> None:
         self.family = family
         self.tool = f"{'ip6tables' if family == 6 else 'iptables'}-{backend}"
-        self.scratch = Scratch()
+        self.scratch = Scratch((family,))
         self.client, self.pod = self.scratch(), self.scratch()
         self.listeners: list[tuple[Listener, socket.socket]] = []
         self.capture_sockets: dict[str, socket.socket] = {}
@@ -114,11 +114,10 @@ class FuzzNetwork:
 
     def _add_veth(self, link: str, index: int) -> None:
         """Connect the client and the pod with a veth pair, and capture packets on the client's end."""
-        family, length = self.family, 24 if self.family == 4 else 64
-        links.add_veth(self.client, link, self.pod, link)
-        for namespace, addresses in ((self.client, CLIENT), (self.pod, POD)):
-            links.bring_up(namespace, link)
-            links.add_address(namespace, link, f"{addresses[family][index]}/{length}")
+        family = self.family
+        self.scratch.connect(
+            link, (self.client, {family: CLIENT[family][index]}), (self.pod, {family: POD[family][index]})
+        )
         client_mac, pod_mac = links.mac_address(self.client, link), links.mac_address(self.pod, link)
         links.add_neighbour(self.pod, link, CLIENT[family][index], client_mac)
         self.macs[link] = (bytes.fromhex(client_mac.replace(":", "")), bytes.fromhex(pod_mac.replace(":", "")))
@@ -132,7 +131,7 @@ class FuzzNetwork:
         """Set up routes and ipsets, and stop both namespaces from replying to packets."""
         links.add_route(self.pod, "default" if self.family == 4 else "default6", via=CLIENT[self.family][0])
         default_cidr = "0.0.0.0/0" if self.family == 4 else "::/0"
-        run(self.pod, "ip", f"-{self.family}", "route", "add", "local", default_cidr, "dev", "lo", "table", "133")
+        links.add_local_route(self.pod, default_cidr, table=133)
         restore = "ip6tables-legacy-restore" if self.family == 6 else "iptables-legacy-restore"
         run(self.client, restore, "-w", "5", text="*raw\n:PREROUTING DROP [0:0]\n:OUTPUT DROP [0:0]\nCOMMIT\n")
         links.write_sysctl(self.pod, "net.ipv4.icmp_echo_ignore_all", 1)

@@ -7,7 +7,6 @@ reaches no listener is reported as ``refused`` or ``timeout``.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import selectors
@@ -16,6 +15,7 @@ import struct
 import threading
 from typing import TYPE_CHECKING
 
+from meshnet.kernel import libc
 from tests.netns import pods
 
 if TYPE_CHECKING:
@@ -44,20 +44,19 @@ ADDRESSES = {
     "loopback": pods.LOOPBACK,
     "passthrough": pods.PASSTHROUGH,
 }
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @contextlib.contextmanager
 def socket_owner(uid: int, gid: int) -> Iterator[None]:
     """Make new sockets of this thread belong to ``uid`` and ``gid``. The owner match uses the creator's fsuid."""
-    _libc.setfsgid(gid)
-    _libc.setfsuid(uid)
+    libc.call("setfsgid", gid)
+    libc.call("setfsuid", uid)
     try:
-        assert (_libc.setfsuid(-1), _libc.setfsgid(-1)) == (uid, gid)
+        assert (libc.call("setfsuid", -1), libc.call("setfsgid", -1)) == (uid, gid)
         yield
     finally:
-        _libc.setfsuid(os.geteuid())
-        _libc.setfsgid(os.getegid())
+        libc.call("setfsuid", os.geteuid())
+        libc.call("setfsgid", os.getegid())
 
 
 def make_transparent(sock: socket.socket) -> None:

@@ -11,8 +11,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshnet.kernel import links, netns
-from tests.netns.snapshot import run
+from meshnet.kernel import links
+from meshnet.testbed.network import PREFIX_LENGTH as PREFIX_LENGTH
+from meshnet.testbed.network import Network
 from tests.sweep import fresh_name
 
 if TYPE_CHECKING:
@@ -30,44 +31,29 @@ RESOLVER = {4: "203.0.113.53", 6: "2001:db8:1::53"}
 LOOPBACK = {4: "127.0.0.1", 6: "::1"}
 PASSTHROUGH = {4: "127.0.0.6", 6: "::6"}
 NETWORKS = ("203.0.113.0/24", "198.51.100.0/24", "2001:db8:1::/64", "2001:db8:2::/64")
-PREFIX_LENGTH = {4: 24, 6: 64}
 INET = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
-class Scratch:
-    """Creates a namespace on each call. ``clean`` deletes them all."""
-
-    def __init__(self) -> None:
-        self._open: list[Namespace] = []
+class Scratch(Network):
+    """Creates a named namespace on each call. ``clean`` deletes them all."""
 
     def __call__(self) -> Namespace:
-        name = fresh_name()
-        netns.create(name)
-        namespace = netns.open_namespace(netns.namespace_ref(name))
-        self._open.append(namespace)
-        links.disable_ipv6_autoconf(namespace)
-        links.bring_up(namespace, "lo")
-        return namespace
+        return self.add_host(fresh_name())
 
-    def clean(self) -> None:
-        for namespace in self._open:
-            namespace.close()
-            netns.delete(namespace.ref.text)
+    clean = Network.close
 
 
 class Pod:
     """``client`` and ``pod`` are open namespaces, joined by ``eth0`` on both sides."""
 
+    @links.shared_handles()
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
         self.client, self.pod = scratch(), scratch()
         self.add_veth("eth0", CLIENT, POD)
-        lines = "".join(f"route add local {cidr} dev lo\n" for cidr in NETWORKS if ":" not in cidr)
-        run(self.client, "ip", "-batch", "-", text=lines)
-        lines = "".join(f"route add local {cidr} dev lo\n" for cidr in NETWORKS if ":" in cidr)
-        run(self.client, "ip", "-6", "-batch", "-", text=lines)
-        links.add_route(self.pod, "default", via=CLIENT[4])
-        links.add_route(self.pod, "default6", via=CLIENT[6])
+        for cidr in NETWORKS:
+            links.add_local_route(self.client, cidr)
+        scratch.route(self.pod, via=CLIENT)
 
     @property
     def name(self) -> str:
@@ -78,11 +64,7 @@ class Pod:
     ) -> None:
         """Connect the client (or ``peer``) to the pod with a veth pair named ``link`` on both ends."""
         peer = peer or self.client
-        links.add_veth(peer, link, self.pod, link)
-        for namespace, addresses in ((peer, peer_addresses), (self.pod, pod_addresses)):
-            links.bring_up(namespace, link)
-            for family in (4, 6):
-                links.add_address(namespace, link, f"{addresses[family]}/{PREFIX_LENGTH[family]}")
+        self._scratch.connect(link, (peer, peer_addresses), (self.pod, pod_addresses))
         for namespace in (peer, self.pod):
             _wait_for_link_local(namespace, link)
 
@@ -94,12 +76,9 @@ class Pod:
         """Create a namespace that acts as a VM behind the pod's vm0 interface, and enable forwarding for it."""
         guest = self._scratch()
         self.add_veth("vm0", GUEST, GUEST_POD, peer=guest)
-        links.write_sysctl(self.pod, "net.ipv4.ip_forward", 1)
-        links.write_sysctl(self.pod, "net.ipv6.conf.all.forwarding", 1)
-        links.add_route(guest, "default", via=GUEST_POD[4])
-        links.add_route(guest, "default6", via=GUEST_POD[6])
-        links.add_route(self.client, "10.79.0.0/24", via=POD[4])
-        links.add_route(self.client, "fd79::/64", via=POD[6])
+        self._scratch.forward(self.pod)
+        self._scratch.route(guest, via=GUEST_POD)
+        self._scratch.route(self.client, {4: "10.79.0.0/24", 6: "fd79::/64"}, via=POD)
         return guest
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import socket
 import subprocess
 import time
@@ -12,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from meshnet.kernel import links
+from meshnet.testbed.network import EVERYWHERE, Network
 from tests.sweep import fresh_name
 
 if TYPE_CHECKING:
@@ -22,23 +22,13 @@ if TYPE_CHECKING:
 CLIENT = {4: "10.244.9.20", 6: "fd00:9::20"}
 POD = {4: "10.244.9.10", 6: "fd00:9::10"}
 OUTSIDE = {4: "10.99.0.1", 6: "fd00:99::1"}
-CLONE_NEWNET = 0x40000000
-LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Namespace:
-    def __init__(self) -> None:
+    def __init__(self, network: Network) -> None:
         self.name = fresh_name()
-        subprocess.run(["ip", "netns", "add", self.name], check=True)
-
-    @contextlib.contextmanager
-    def entered(self) -> Iterator[None]:
-        with open("/proc/thread-self/ns/net") as original, open(f"/run/netns/{self.name}") as target:
-            assert LIBC.setns(target.fileno(), CLONE_NEWNET) == 0
-            try:
-                yield
-            finally:
-                assert LIBC.setns(original.fileno(), CLONE_NEWNET) == 0
+        self.host = network.add_host(self.name)
+        self.entered = self.host.entered
 
     def run(self, *command: str, text: str = "") -> str:
         with self.entered():
@@ -46,39 +36,26 @@ class Namespace:
         assert result.returncode == 0, f"{command}: {result.stderr}"
         return result.stdout
 
-    def batch(self, text: str) -> None:
-        """Run ``ip`` commands, one per line. A line that contains a colon is treated as IPv6."""
-        for family in (4, 6):
-            lines = [line for line in text.splitlines() if (":" in line) == (family == 6)]
-            self.run("ip", f"-{family}", "-batch", "-", text="\n".join(lines) + "\n")
-
     def socket(self, family: int) -> socket.socket:
         with self.entered():
             sock = socket.socket(socket.AF_INET if family == 4 else socket.AF_INET6)
         sock.settimeout(8)
         return sock
 
-    def remove(self) -> None:
-        subprocess.run(["ip", "netns", "del", self.name], check=True)
-
 
 class Pod:
     """A dual-stack client and pod. The client is the pod's default gateway and also has the OUTSIDE addresses."""
 
-    def __init__(self, client: Namespace, pod: Namespace, lock: Path) -> None:
-        self.client, self.pod, self.lock = client, pod, lock
-        pod.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", client.name)
-        for namespace, addresses in ((client, CLIENT), (pod, POD)):
-            namespace.run("ip", "link", "set", "lo", "up")
-            namespace.run("ip", "link", "set", "eth0", "up")
-            namespace.batch(f"addr add {addresses[4]}/24 dev eth0\naddr add {addresses[6]}/64 dev eth0 nodad\n")
-        client.batch(f"addr add {OUTSIDE[4]}/32 dev lo\naddr add {OUTSIDE[6]}/128 dev lo nodad\n")
-        pod.batch(
-            f"route add default via {CLIENT[4]}\nroute add default via {CLIENT[6]}\naddr add ::6/128 dev lo nodad\n"
-        )
-        pod.batch("route add local 0.0.0.0/0 dev lo table 133\nroute add local ::/0 dev lo table 133\n")
-        for family in ("-4", "-6"):
-            pod.run("ip", family, "rule", "add", "fwmark", "1337", "lookup", "133")
+    @links.shared_handles()
+    def __init__(self, network: Network, lock: Path) -> None:
+        self.client, self.pod, self.lock = Namespace(network), Namespace(network), lock
+        client, pod = self.client.host, self.pod.host
+        network.connect("eth0", (client, CLIENT), (pod, POD))
+        network.assign(client, "lo", OUTSIDE)
+        network.route(pod, via=CLIENT)
+        links.add_address(pod, "lo", "::6")
+        for cidr in EVERYWHERE.values():
+            links.add_local_route(pod, cidr, table=133, mark=1337)
 
     def load(self, family: int, text: str) -> None:
         tool = "iptables-legacy-restore" if family == 4 else "ip6tables-legacy-restore"
@@ -116,11 +93,8 @@ def read_all(sock: socket.socket) -> bytes:
 
 @pytest.fixture
 def pod(tmp_path: Path) -> Iterator[Pod]:
-    with contextlib.ExitStack() as stack:
-        client, inside = Namespace(), Namespace()
-        for namespace in (client, inside):
-            stack.callback(namespace.remove)
-        yield Pod(client, inside, tmp_path / "lock")
+    with Network() as network:
+        yield Pod(network, tmp_path / "lock")
 
 
 def rules(family: int, mode: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshnet.cli.main import run_command_line
+from meshnet.kernel import links
 from meshnet.lab import demo
 from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, run
 
@@ -97,10 +99,41 @@ def test_prediction_if_user_namespaces_are_forbidden():
     assert "CAP_NET_ADMIN and CAP_SYS_ADMIN" in report["missing"][0]
 
 
-def test_a_failing_tool_is_not_hidden_by_a_prediction(tmp_path, monkeypatch):
-    (tmp_path / "ip").symlink_to("/bin/false")
+def test_prediction_if_the_kernel_lacks_veth(monkeypatch, capsys):
+    def add_unknown_kind(namespace, *_):
+        with links._netlink(namespace, "create a link") as netlink:
+            netlink.link("add", ifname="eth0", kind="absent")
+
+    monkeypatch.setattr(links, "add_veth", add_unknown_kind)
+    assert run_command_line(["demo"]) == 0
+    output = capsys.readouterr().out
+    assert output.startswith("PREDICTION") and "a kernel with veth" in output
+
+
+def test_prediction_if_the_kernel_refuses_tproxy(tmp_path, monkeypatch):
+    """The real kernel answers a tproxy rule in the wrong hook with EOPNOTSUPP."""
+    (tmp_path / "nft").write_text(
+        f'#!/bin/sh\nsed "s/filter hook prerouting/filter hook forward/" | {shutil.which("nft")} "$@"\n'
+    )
+    (tmp_path / "nft").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    result = run_under(WITHOUT_ADMIN, "demo", "--sidecar", "embedded")
+    result = run_under((), "demo", "--backend", "nftables")
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith("PREDICTION") and "a kernel with netfilter and TPROXY" in result.stdout
+
+
+def test_ipv4_only(monkeypatch):
+    for module in ("testbed.network", "lab.demo"):
+        monkeypatch.setattr(f"meshnet.{module}.kernel_families", lambda: (4,))
+    report = run("auto", "embedded")
+    assert report.ok and report.rows[-1].measured == {"ipv4": CLIENT_ADDRESSES["ipv4"]}
+    assert "IPv6" not in str(report)
+
+
+def test_a_failing_tool_is_not_hidden_by_a_prediction(tmp_path, monkeypatch):
+    (tmp_path / "nft").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    result = run_under(WITHOUT_ADMIN, "demo", "--sidecar", "embedded", "--backend", "nftables")
     assert (result.returncode, result.stdout) == (3, "")
 
 

@@ -11,12 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.compat import with_old_keys
-from meshnet.lab.arrows import STEP
+from meshnet.lab.report.evidence import format_evidence
+from meshnet.lab.report.outcomes import NO_PREDICTION
+from meshnet.lab.report.page import render_page
 from meshnet.lab.runner import ScenarioResult
 from meshnet.model.layout import table
-
-NO_PREDICTION = "-"
-MAX_LOG_LINES = 20
 
 
 def report_data(results: Sequence[ScenarioResult]) -> dict[str, Any]:
@@ -76,37 +75,8 @@ def format_summary(results: Sequence[ScenarioResult]) -> str:
     return "\n\n".join([*parts, f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"])
 
 
-def format_evidence(record: dict[str, Any]) -> list[str]:
-    """Return one run's packets, counters, sockets, conntrack entries and logs as lines of text."""
-    lines: list[str] = []
-    if record["arrows"]:
-        lines.append(f"packets ({record['packets']} captured):")
-        for arrow in record["arrows"]:
-            if arrow["kind"] == STEP:
-                lines.append(f"  {arrow['text']}:")
-                continue
-            problem = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
-            lanes = f"{arrow['from']} > {arrow['to']}"
-            timestamp = f"{arrow['time_ms']:9.3f} ms"
-            lines.append(f"  {timestamp}  {arrow['interface']:<5} {lanes:<24} {arrow['text']}{problem}")
-        if record["omitted"]:
-            lines.append(f"  ({record['omitted']} packets omitted from the middle)")
-    sidecar = record["sidecar"]
-    if sidecar["kind"] != "none":
-        counts = ", ".join(f"{key} {sidecar[key]}" for key in ("inbound", "outbound", "refused", "failed"))
-        lines.append(f"sidecar connections: {counts}")
-    for key, title in (("sockets", "sockets"), ("conntrack", "connection tracking"), ("counters", "matched rules")):
-        if record[key]:
-            lines += [f"{title}:", *(f"  {line}" for line in record[key])]
-    for name, text in record["logs"].items():
-        lines += [f"{name} log:", *(f"  {line}" for line in text.splitlines()[-MAX_LOG_LINES:])]
-    return lines
-
-
 def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
     """Write ``index.html``, ``report.json`` and ``report.txt`` to ``directory``."""
-    from meshnet.lab.report.page import render_page
-
     data = report_data(results)
     directory.mkdir(parents=True, exist_ok=True)
     directory.joinpath("index.html").write_text(render_page(results), encoding="utf-8")

@@ -13,6 +13,7 @@ from meshnet.lab.scenario import LOOP, Run, Step, Variant
 from meshnet.testbed.topology import ADDRESSES, address_name
 
 Rating = Literal["good", "bad", "neutral"]
+NO_PREDICTION = "-"
 NOT_MEASURED = "not measured"
 FAILURES = (LOOP, "reset", "refused", "timeout", "unreachable", "garbage", "no quorum", NOT_MEASURED)
 
@@ -36,6 +37,11 @@ class VariantResult:
     def checked_steps(self) -> list[Step]:
         """The steps that have an expected outcome. The other steps only prepare the pod."""
         return [step for step in self.variant.steps if step.expect]
+
+    @property
+    def shown_run(self) -> tuple[Run, dict[str, Any]]:
+        """The first run with an unexpected result, or else the first run."""
+        return next(((run, record) for run, record in self.runs if not record["ok"]), self.runs[0])
 
     def outcomes(self, step: Step) -> tuple[str, ...]:
         """Return the distinct outcomes of a step across all backends and address families."""

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from meshnet.cli import demo as command
 from meshnet.lab import demo
 from meshnet.lab.demo import CLIENT_ADDRESSES, PASSTHROUGH_ADDRESSES, DemoResult, SetupResult
 from meshnet.model.spec import Inbound
@@ -41,9 +42,10 @@ def fake_demo(monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Any]]:
                 progress(row.name)
             return replace(result, sidecar=kind)
 
-        monkeypatch.setattr(demo, "run", run)
-        monkeypatch.setattr(access, "obtain_access", tuple)
-        monkeypatch.setattr(access, "can_switch_users", lambda: True)
+        monkeypatch.setattr(command, "run", run)
+        monkeypatch.setattr(command, "missing_support", lambda _: ())
+        monkeypatch.setattr(command, "obtain_access", tuple)
+        monkeypatch.setattr(command, "can_switch_users", lambda: True)
         monkeypatch.setattr(servers, "detect_sidecar", lambda: ("embedded", "envoy was killed by SIGILL"))
         return arguments
 
@@ -79,7 +81,7 @@ def test_missing_probes_are_explained(
     run_cli: Any, fake_demo: Callable[..., list[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_demo(demo_result())
-    monkeypatch.setattr(demo, "can_probe", lambda: False)
+    monkeypatch.setattr(command, "can_probe", lambda: False)
     code, _, err = run_cli("demo", "--sidecar", "envoy")
     assert code == 0
     assert (
@@ -115,16 +117,15 @@ def test_json_output(run_cli: Any, fake_demo: Callable[..., list[Any]]) -> None:
     assert (second["probes"], second["probes_ok"], second["proxied_requests"]) == (2, 1, 2)
 
 
-@pytest.mark.parametrize(("installed", "package"), [({"ip"}, "iptables or nftables"), ({"nft"}, "iproute2")])
-def test_prediction_names_the_missing_package(run_cli, monkeypatch, installed, package):
-    monkeypatch.setattr(access, "find_program", installed.__contains__)
+def test_prediction_names_the_missing_package(run_cli, monkeypatch):
+    monkeypatch.setattr(access, "find_program", {"ip"}.__contains__)
     code, out, _ = run_cli("demo")
     assert code == 0
-    assert out.startswith("PREDICTION") and f"the {package} package" in out
+    assert out.startswith("PREDICTION") and "the iptables or nftables package" in out
 
 
 def test_prediction_follows_the_rules(run_cli, monkeypatch):
-    monkeypatch.setattr(access, "obtain_access", lambda: ("CAP_NET_ADMIN",))
+    monkeypatch.setattr(command, "obtain_access", lambda: ("CAP_NET_ADMIN",))
     monkeypatch.setattr(demo, "SETUPS", (("no ports", Inbound(ports=(), original_source=False)),))
     code, out, _ = run_cli("demo", "-o", "json")
     (row,) = parse_json(out)["rows"]

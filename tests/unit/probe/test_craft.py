@@ -42,6 +42,19 @@ def test_a_reset_goes_back_to_the_sender(family: int) -> None:
     assert (reset.source, reset.destination) == (syn.destination, syn.source)
 
 
+@pytest.mark.parametrize("family", [4, 6])
+def test_truncated_frames_and_padding(family):
+    frame = craft.first_packet(flow(family, "udp"), 61000, MACS)
+    assert not any(craft.parse_frame(frame[:size]) for size in range(len(frame) - len(craft.DNS_QUERY)))
+    assert craft.parse_frame(frame + bytes(9)).payload == craft.DNS_QUERY
+
+
+def test_describe_frame():
+    text = craft.describe_frame(craft.first_packet(flow(4, "tcp"), 61000, MACS))
+    assert "192.0.2.1:61000 > 192.0.2.2:" in text and "seq=1000" in text
+    assert "ARP" in craft.describe_frame(bytes(12) + b"\x08\x06" + bytes(28))
+
+
 def test_other_frames_are_ignored() -> None:
     assert craft.parse_frame(bytes(12) + b"\x08\x06" + bytes(28)) is None
 

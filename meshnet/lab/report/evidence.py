@@ -1,0 +1,36 @@
+"""The evidence of one run, for the text report and the page."""
+
+from typing import Any
+
+from meshnet.lab.arrows import STEP
+
+MAX_LOG_LINES = 20
+
+
+def format_evidence(record: dict[str, Any]) -> list[str]:
+    """Return one run's packets, counters, sockets, conntrack entries and logs as lines of text."""
+    lines: list[str] = []
+    if record["arrows"]:
+        lines.append(f"packets ({record['packets']} captured):")
+        for arrow in record["arrows"]:
+            if arrow["kind"] == STEP:
+                lines.append(f"  {arrow['text']}:")
+                continue
+            problem = f"   <-- {arrow['problem']}" if arrow["problem"] else ""
+            lanes = f"{arrow['from']} > {arrow['to']}"
+            timestamp = f"{arrow['time_ms']:9.3f} ms"
+            lines.append(f"  {timestamp}  {arrow['interface']:<5} {lanes:<24} {arrow['text']}{problem}")
+        if record["omitted"]:
+            lines.append(f"  ({record['omitted']} packets omitted from the middle)")
+    if decoded := record.get("decoded"):
+        lines += [f"first {len(decoded)} frames, decoded by scapy:", *(f"  {line}" for line in decoded)]
+    sidecar = record["sidecar"]
+    if sidecar["kind"] != "none":
+        counts = ", ".join(f"{key} {sidecar[key]}" for key in ("inbound", "outbound", "refused", "failed"))
+        lines.append(f"sidecar connections: {counts}")
+    for key, title in (("sockets", "sockets"), ("conntrack", "connection tracking"), ("counters", "matched rules")):
+        if record[key]:
+            lines += [f"{title}:", *(f"  {line}" for line in record[key])]
+    for name, text in record["logs"].items():
+        lines += [f"{name} log:", *(f"  {line}" for line in text.splitlines()[-MAX_LOG_LINES:])]
+    return lines
