@@ -12,7 +12,7 @@ from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.layout import table
 from meshnet.model.spec import Inbound, Sidecar, Spec
-from meshnet.probe.craft import has_scapy
+from meshnet.probe.craft import can_probe as can_probe
 from meshnet.probe.verify import ProbeResult, verify
 from meshnet.reconciler.session import BackendOption, Session
 from meshnet.sidecar.config import settings_from_spec
@@ -166,10 +166,6 @@ def _spec(inbound: Inbound | None, sidecar: Sidecar, families: tuple[Family, ...
 def _expected_addresses(inbound: Inbound | None, families: tuple[Family, ...] = FAMILIES) -> dict[str, str]:
     addresses = CLIENT_ADDRESSES if inbound is None or inbound.original_source else PASSTHROUGH_ADDRESSES
     return {f"ipv{family}": addresses[f"ipv{family}"] for family in families}
-
-
-def can_probe() -> bool:
-    return has_scapy()
 
 
 def missing_support(backend: BackendOption) -> tuple[str, ...]:

@@ -105,9 +105,8 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
 
 def _decode(frames: list[Frame]) -> list[str]:
     """Describe the first frames, including what the diagram leaves out, such as ARP and ICMP errors."""
-    if not craft.has_scapy():
-        return []
-    return [f"{frame.interface:<5} {craft.describe_frame(frame.data)}" for frame in frames[:MAX_DECODED_FRAMES]]
+    shown = frames[:MAX_DECODED_FRAMES] if craft.can_probe() else []
+    return [f"{frame.interface:<5} {craft.describe_frame(frame.data)}" for frame in shown]
 
 
 def _raise_timeout(*_: object) -> None:

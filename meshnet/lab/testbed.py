@@ -279,4 +279,4 @@ def sidecar_settings(run: Run) -> Settings:
         settings = replace(
             settings, connect_to=sidecar.connect_to, loopback_ports=ports if sidecar.connect_to == "loopback" else ()
         )
-    return replace(settings, original_source=keeps_source, **(SIDECAR_OVERRIDES | identity))
+    return replace(settings, original_source=keeps_source, **identity, **SIDECAR_OVERRIDES)

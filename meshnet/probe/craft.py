@@ -34,7 +34,7 @@ def _import_scapy() -> Any:
     return inet, inet6, l2
 
 
-def has_scapy() -> bool:
+def can_probe() -> bool:
     return find_spec("scapy") is not None
 
 

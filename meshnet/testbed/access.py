@@ -72,8 +72,9 @@ def missing_kernel_support(backend: BackendOption, specs: Iterable[Spec]) -> tup
                 feature = f"netfilter and {spec.inbound.mode.upper()}"
                 with Session(host.fd_ref, backend) as session:
                     session.apply(spec)
-        except (ToolError, UnsupportedError) as error:
-            reason = next(filter(KERNEL_LACKS.search, (*error.problems, *error.detail.splitlines())), None)
+        except (OSError, ToolError, UnsupportedError) as error:
+            lines = [str(error)] if isinstance(error, OSError) else [*error.problems, *error.detail.splitlines()]
+            reason = next(filter(KERNEL_LACKS.search, lines), None)
             if reason is None:
                 raise
             return (f"a kernel with {feature}; root may have to load the modules ({reason.strip()})",)
