@@ -122,7 +122,8 @@ MODULES = {
     ("rules", "rules.iptables"): "iptables_rule listing saved",
     ("rules", "rules.nftables"): "nft_rule nft_ruleset nft_tokens",
     ("lab", "testbed"): "application capture certificate client installed launch process resolver servers topology",
-    ("sandbox", "wire"): "dns_message hostname",
+    ("sandbox", "wire"): "dns_message hostname tls",
+    ("sidecar", "wire"): "forwarded_for proxy_header",
 }
 
 

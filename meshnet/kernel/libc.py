@@ -1,4 +1,4 @@
-"""Calls into the C library, for what some builds of Python leave out.
+"""Calls into the C library, for what Python or some of its builds leave out.
 
 Python has only the calls that the C library of its build machine had. conda-forge builds against a very old one.
 """
@@ -24,6 +24,14 @@ def call(name: str, *arguments: object) -> int:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return result
+
+
+def call_described(description: str, name: str, *arguments: object) -> int:
+    """Like ``call``, but the error's message starts with ``description``."""
+    try:
+        return call(name, *arguments)
+    except OSError as error:
+        raise OSError(error.errno, f"{description}: {error.strerror}") from None
 
 
 def memfd_create(name: str) -> int:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 
 from meshnet.model.text import printable
-from meshnet.model.value import replace
 from meshnet.sidecar.record import ConnectionRecord, RecordWriter
 
 SHUTDOWN_ERROR = "the proxy shut down"

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 import pwd
 import resource
+import shlex
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 
 from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.text import printable
-from meshnet.model.value import replace
 from meshnet.sandbox.gateway.proxy_address import ProxyAddress, parse_proxy_url
-from meshnet.sandbox.gateway.service import serve
 from meshnet.sandbox.journal import Journal, print_notice
 from meshnet.sandbox.launch import trust
 from meshnet.sandbox.launch.enter import Sandbox
@@ -199,10 +198,8 @@ def _split_command(command: str) -> tuple[str, ...]:
             "option --with has an empty value",
             hint="pass the command that starts the proxy, such as 'mitmdump --mode transparent'",
         )
-    from shlex import split
-
     try:
-        program, *arguments = split(command)
+        program, *arguments = shlex.split(command)
         return os.path.expanduser(program), *arguments
     except ValueError as error:
         raise UsageError(f"cannot parse the --with command `{printable(command)}`: {str(error).lower()}") from error
@@ -216,6 +213,8 @@ def _load_proxy(
     behind_transparent_proxy: bool,
 ) -> Serve:
     """Import meshnet's built-in proxy, which is slow to load, and return a function that runs it."""
+    from meshnet.sandbox.gateway.service import serve
+
     if upstream_proxy is not None and upstream_proxy.scheme != "socks5":
         import_module("meshnet.sandbox.gateway.plain_http")  # nothing may be imported once the command runs
     return lambda sockets: serve(

@@ -12,10 +12,10 @@ import json
 import resource
 import signal
 import sys
+from dataclasses import replace
 
 from meshnet.compat import with_old_keys
 from meshnet.model.errors import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, InvalidValue
-from meshnet.model.value import replace
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener, close_all, open_listeners
 from meshnet.sidecar.privilege import (

@@ -17,10 +17,10 @@ from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
 from meshnet.model.errors import NotAllowed
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.connections import Connection
-from meshnet.sidecar.forwarded_for import MAX_HEAD_BYTES, parse_entry, parse_forwarded_for
 from meshnet.sidecar.ledger import Ledger
 from meshnet.sidecar.origin import Endpoint
-from meshnet.sidecar.proxy_header import could_be_header, has_signature, parse_header
+from meshnet.wire.forwarded_for import MAX_HEAD_BYTES, parse_entry, parse_forwarded_for
+from meshnet.wire.proxy_header import could_be_header, has_signature, parse_header
 
 Result = TypeVar("Result")
 

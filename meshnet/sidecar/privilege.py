@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
+import struct
 from collections.abc import Iterable
+
+from meshnet.kernel import libc
 
 CAP_DAC_OVERRIDE, CAP_KILL, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_SYS_PTRACE = 1, 5, 10, 12, 19
 """From linux/capability.h. SO_MARK and IP_TRANSPARENT both require CAP_NET_ADMIN."""
@@ -13,16 +15,6 @@ CAP_DAC_OVERRIDE, CAP_KILL, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_SYS_PTRACE 
 CAPABILITY_VERSION_3 = 0x20080522
 PR_SET_PDEATHSIG, PR_SET_KEEPCAPS, PR_SET_CHILD_SUBREAPER = 1, 8, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 47, 2
-
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-class _CapHeader(ctypes.Structure):
-    _fields_ = [("version", ctypes.c_uint32), ("pid", ctypes.c_int)]
-
-
-class _CapData(ctypes.Structure):
-    _fields_ = [("effective", ctypes.c_uint32), ("permitted", ctypes.c_uint32), ("inheritable", ctypes.c_uint32)]
 
 
 def drop_privileges(uid: int | None, gid: int | None, capabilities: Iterable[int]) -> None:
@@ -81,13 +73,9 @@ def _capset(capabilities: tuple[int, ...], *, inheritable: tuple[int, ...] = ())
     bits = sum(1 << capability for capability in set(capabilities))
     inheritable_bits = sum(1 << capability for capability in set(inheritable))
     # The kernel takes two structs: one for capabilities 0 to 31, and one for the higher ones, which are never needed.
-    sets = (_CapData * 2)(_CapData(effective=bits, permitted=bits, inheritable=inheritable_bits), _CapData())
-    if _libc.capset(ctypes.byref(_CapHeader(version=CAPABILITY_VERSION_3)), sets):
-        code = ctypes.get_errno()
-        raise OSError(code, f"capset: {os.strerror(code)}")
+    sets = struct.pack("6I", bits, bits, inheritable_bits, 0, 0, 0)
+    libc.call_described("capset", "capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), sets)
 
 
 def _prctl(option: int, argument: int, second_argument: int = 0) -> None:
-    if _libc.prctl(option, ctypes.c_ulong(argument), ctypes.c_ulong(second_argument), 0, 0):
-        code = ctypes.get_errno()
-        raise OSError(code, f"prctl: {os.strerror(code)}")
+    libc.call_described("prctl", "prctl", option, argument, second_argument, 0, 0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,6 @@ from meshnet.compiler.pipeline import resolve_families
 from meshnet.kernel import facts, netns
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.spec import Spec
-from meshnet.model.value import replace
 from meshnet.sidecar.config import settings_from_spec
 
 

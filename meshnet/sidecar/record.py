@@ -8,9 +8,12 @@ import select
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import TYPE_CHECKING
 
-from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.ledger import Direction
+
+if TYPE_CHECKING:  # it imports asyncio, which ``meshnet run`` loads only after forking
+    from meshnet.sidecar.connections import Connection
 
 STDERR_FD = 2
 

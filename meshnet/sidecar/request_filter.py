@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 from meshnet.model.errors import NotAllowed
-from meshnet.sidecar.forwarded_for import HTTP_VERSIONS, MAX_HEAD_BYTES, parse_forwarded_for
 from meshnet.sidecar.origin import Endpoint
 from meshnet.sidecar.stream_filter import StreamFilter
+from meshnet.wire.forwarded_for import HTTP_VERSIONS, MAX_HEAD_BYTES, parse_forwarded_for
 from meshnet.wire.http import RequestBody, ResponseTracker
 
 

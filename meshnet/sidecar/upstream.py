@@ -6,9 +6,8 @@ import errno
 import os
 import socket
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from meshnet.model.value import replace
 from meshnet.sidecar import tcp
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.connections import Connection

@@ -7,7 +7,6 @@ Network failures are returned instead of raised, as a *failure outcome*: ``refus
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import select
@@ -19,8 +18,10 @@ from dataclasses import dataclass
 from http.client import HTTPException, HTTPResponse
 from ssl import SSLContext, SSLError
 
+from meshnet.kernel import libc
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
+from meshnet.wire import dns_message
 
 TIMEOUT_SECONDS = 4.0
 """How long to wait for a reply. This is well above the sidecar's connect timeout of one second."""
@@ -29,9 +30,6 @@ STALL_SECONDS = 0.4
 """After this long without a reply, the lab takes a snapshot of the sockets and conntrack entries."""
 
 INET: dict[Family, socket.AddressFamily] = {4: socket.AF_INET, 6: socket.AF_INET6}
-DNS_ID, TYPE_TXT, CLASS_IN, RECURSION_DESIRED = 0x6D6E, 16, 1, 0x0100
-RECORD_HEADER_BYTES = 12
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,13 +167,13 @@ def socket_owner(uid: int | None) -> Iterator[None]:
     if uid is None:
         yield
         return
-    _libc.setfsgid(uid)
-    _libc.setfsuid(uid)
+    libc.call("setfsgid", uid)
+    libc.call("setfsuid", uid)
     try:
         yield
     finally:
-        _libc.setfsuid(os.geteuid())
-        _libc.setfsgid(os.getegid())
+        libc.call("setfsuid", os.geteuid())
+        libc.call("setfsgid", os.getegid())
 
 
 def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIMEOUT_SECONDS) -> str:
@@ -202,19 +200,13 @@ def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIM
 
 
 def build_dns_query() -> bytes:
-    """Return a DNS query for the TXT record of ``who.lab.`` (RFC 1035 section 4)."""
-    record_counts = (1, 0, 0, 0)  # one question, and no answer, authority or additional records
-    header = struct.pack("!6H", DNS_ID, RECURSION_DESIRED, *record_counts)
-    return header + b"\x03who\x03lab\x00" + struct.pack("!2H", TYPE_TXT, CLASS_IN)
+    return dns_message.build_query("who.lab", dns_message.TXT)
 
 
 def parse_txt_record(reply: bytes) -> str:
     """Return the TXT string in a reply to the lab's DNS query, or the string "garbage" if the reply is too short."""
-    start = len(build_dns_query()) + RECORD_HEADER_BYTES  # the reply repeats the query
-    if len(reply) <= start:
-        return "garbage"
-    length = reply[start]
-    return reply[start + 1 : start + 1 + length].decode("ascii", "replace")
+    text = dns_message.parse_txt_reply(reply)
+    return "garbage" if text is None else text
 
 
 def wait_until(condition: Callable[[], bool], seconds: float) -> bool:

@@ -14,10 +14,10 @@ import sys
 
 from meshnet.model.errors import EXIT_FAILED
 from meshnet.sidecar.privilege import CAP_NET_BIND_SERVICE, die_with_parent, drop_privileges
+from meshnet.wire import dns_message
 
 CLIENT_TIMEOUT_SECONDS = 2.0
-HEADER_BYTES, MAX_QUERY_BYTES, LENGTH_PREFIX_BYTES = 12, 512, 2
-REPLY_FLAGS, QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN = 0x8180, 0xC00C, 16, 1
+MAX_QUERY_BYTES, LENGTH_PREFIX_BYTES = 512, 2
 
 
 def main(arguments: list[str]) -> int:
@@ -38,14 +38,12 @@ def main(arguments: list[str]) -> int:
 
 
 def build_reply(query: bytes, name: str) -> bytes:
-    """Return a reply to a single-question query, with ``name`` as its TXT record (RFC 1035 sections 4.1, 3.3.14)."""
-    text = name.encode()
-    query_id = query[:2]
-    ttl = 0
-    record_counts = (1, 1, 0, 0)  # one question, one answer, and no authority or additional records
-    header = query_id + struct.pack("!5H", REPLY_FLAGS, *record_counts)
-    record_header = struct.pack("!3HIH", QUESTION_NAME_POINTER, TYPE_TXT, CLASS_IN, ttl, len(text) + 1)
-    return header + query[HEADER_BYTES:] + record_header + bytes((len(text),)) + text
+    """Return a reply that has ``name`` as its TXT record, or b"" if the message is not a query."""
+    parsed = dns_message.parse_query(query)
+    if parsed is None:
+        return b""
+    records = [dns_message.txt_record(name)] if parsed.record_type == dns_message.TXT else []
+    return dns_message.build_reply(parsed, records, ttl=0)
 
 
 def _bind_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
@@ -74,7 +72,8 @@ def _serve(sockets: list[socket.socket], server_name: str) -> None:
 
 def _reply_over_udp(sock: socket.socket, name: str) -> None:
     query, client = sock.recvfrom(MAX_QUERY_BYTES)
-    sock.sendto(build_reply(query, name), client)
+    if reply := build_reply(query, name):
+        sock.sendto(reply, client)
 
 
 def _reply_over_tcp(sock: socket.socket, name: str) -> None:
@@ -82,8 +81,7 @@ def _reply_over_tcp(sock: socket.socket, name: str) -> None:
     with accepted:
         accepted.settimeout(CLIENT_TIMEOUT_SECONDS)
         query = accepted.recv(LENGTH_PREFIX_BYTES + MAX_QUERY_BYTES)[LENGTH_PREFIX_BYTES:]
-        if len(query) > HEADER_BYTES:
-            reply = build_reply(query, name)
+        if reply := build_reply(query, name):
             accepted.sendall(struct.pack("!H", len(reply)) + reply)
 
 

@@ -1,4 +1,4 @@
-"""Parse DNS queries and build replies in wire format (RFC 1035 section 4, RFC 6891)."""
+"""Build and parse DNS messages (RFC 1035 section 4, RFC 6891)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.wire.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH, normalise_host_name
 
-A, PTR, AAAA, OPT = 1, 12, 28, 41
+A, PTR, TXT, AAAA, OPT = 1, 12, 16, 28, 41
 UNSUPPORTED_TYPE = 0
 CLASS_IN = 1
 
@@ -30,6 +30,7 @@ TTL_SECONDS = 60
 QUESTION_FIELDS = struct.Struct("!2H")
 """The type and class, which follow the name."""
 
+ANSWER_FIELDS = struct.Struct("!3HIH")  # name pointer, type, class, TTL, size of the RDATA
 POINTER_TO_QUESTION_NAME = 0xC000 | HEADER.size
 
 MAX_ADDRESSES = 8
@@ -55,6 +56,11 @@ class Query:
     name: str | None = None
     record_type: int = 0
     has_edns: bool = False
+
+
+def build_query(name: str, record_type: int, query_id: int = 0x6D6E) -> bytes:
+    header = HEADER.pack(query_id, RECURSION_DESIRED, 1, 0, 0, 0)
+    return header + ptr_record(name) + QUESTION_FIELDS.pack(record_type, CLASS_IN)
 
 
 def parse_query(message: bytes) -> Query | None:
@@ -83,7 +89,7 @@ def parse_query(message: bytes) -> Query | None:
     )
 
 
-def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR) -> bytes:
+def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR, ttl: int = TTL_SECONDS) -> bytes:
     """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type."""
     copied_flags = query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
     flags = RESPONSE | RECURSION_AVAILABLE | copied_flags | query.error_rcode | rcode
@@ -92,7 +98,7 @@ def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERR
     additional_count = 1 if query.has_edns else 0
     header = HEADER.pack(query.id, flags, question_count, len(records), authority_count, additional_count)
     answers = [
-        struct.pack("!3HIH", POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, TTL_SECONDS, len(record)) + record
+        ANSWER_FIELDS.pack(POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, ttl, len(record)) + record
         for record in records
     ]
     return b"".join((header, query.question, *answers, OPT_RECORD if query.has_edns else b""))
@@ -109,7 +115,19 @@ def address_records(record_type: int, addresses: Iterable[str]) -> list[bytes]:
 
 def ptr_record(name: str) -> bytes:
     """Return the RDATA of a PTR record for ``name``."""
-    return b"".join(bytes((len(label),)) + label.encode() for label in name.split(".")) + b"\0"
+    return b"".join(map(txt_record, name.split("."))) + b"\0"
+
+
+def txt_record(text: str) -> bytes:
+    content = text.encode()
+    return bytes((len(content),)) + content
+
+
+def parse_txt_reply(reply: bytes) -> str | None:
+    """Return the text of the first answer in a reply from ``build_reply``, or None if it has no answer."""
+    _, name_end = _parse_labels(reply)
+    record = reply[name_end + QUESTION_FIELDS.size + ANSWER_FIELDS.size :]
+    return record[1 : 1 + record[0]].decode("ascii", "replace") if record else None
 
 
 def parse_reverse_name(name: str) -> str | None:

@@ -34,5 +34,10 @@ def normalise_host_name(text: str) -> str | None:
     return name if has_valid_labels else None
 
 
+def join_host_port(host: str, port: int) -> str:
+    """Return ``host:port``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def _is_number(label: str) -> bool:
     return label.isdigit() or (label.startswith("0x") and not label[2:].strip("0123456789abcdef"))

@@ -24,9 +24,9 @@ from tests.netns.proxied import CLIENT, OUTSIDE, POD, rules
 from tests.netns.proxied import pod as pod
 from tests.netns.sandboxed import PYTHON, SandboxHost, public_install
 from tests.netns.test_run import TRANSPARENT
-from tests.unit.sandbox.test_tls import openssl_hello
 from tests.unit.sandbox.test_tls_tunnel import certificate as certificate
 from tests.unit.sandbox.test_tls_tunnel import server_context as server_context
+from tests.unit.wire.test_tls import openssl_hello
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 7))]
 PROXY_PORT = 3128

@@ -12,11 +12,11 @@ from meshnet.kernel.netlink.client import Netlink
 from meshnet.kernel.netlink.sockets import BY_FAMILY, SOCK_DIAG
 from meshnet.model.errors import MeshnetError
 from meshnet.sandbox.gateway import bridge
-from meshnet.sandbox.gateway.proxy_address import join_host_port
 from meshnet.sandbox.journal import UNDELIVERED_ERROR, format_size, print_notice
 from meshnet.sidecar import tcp
 from meshnet.sidecar.connections import Connection
 from meshnet.sidecar.proxy import Proxy
+from meshnet.wire.hostname import join_host_port
 
 STALL_SECONDS = 30.0
 CONNECT_SECONDS = 5.0

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from meshnet.model.cidr import ADDRESS_BITS, Cidr, format_address, parse_address
-
-SYNTHETIC_CIDRS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
+from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
+from meshnet.sandbox.policy.access import SYNTHETIC_CIDRS
 
 UNASSIGNED_ADDRESS = "this IP address is reserved for the sandbox's DNS server (connect by host name instead)"
 

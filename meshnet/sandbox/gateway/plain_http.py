@@ -10,8 +10,9 @@ import socket
 
 from meshnet.sandbox.gateway.bridge import CHUNK_BYTES, open_bridge
 from meshnet.sandbox.gateway.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
-from meshnet.sandbox.gateway.proxy_address import ProxyAddress, join_host_port
+from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sidecar import tcp
+from meshnet.wire.hostname import join_host_port
 from meshnet.wire.http import RequestBody
 
 TOKEN_CHARS = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")

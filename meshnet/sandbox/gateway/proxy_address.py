@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal
+from urllib.parse import unquote
 
 from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import MAX_PORT, parse_decimal
-from meshnet.wire.hostname import normalise_host_name
+from meshnet.wire.hostname import join_host_port, normalise_host_name
 
 Scheme = Literal["http", "https", "socks5"]
 
@@ -73,11 +74,6 @@ def parse_proxy_url(text: str) -> ProxyAddress:
     return ProxyAddress(scheme, valid_host, port, user, password)
 
 
-def join_host_port(host: str, port: int) -> str:
-    """Return ``host:port``, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def _split_host_port(address: str) -> tuple[str, str]:
     """Split ``host[:port]`` or ``[IPv6][:port]``. The port is "" if absent. Returns ("", "") for invalid brackets."""
     if address.startswith("["):
@@ -91,8 +87,4 @@ def _split_host_port(address: str) -> tuple[str, str]:
 def _parse_credentials(credentials: str) -> tuple[str, str]:
     """Split ``user:password`` and percent-decode both parts."""
     user, _, password = credentials.partition(":")
-    if "%" not in credentials:
-        return user, password
-    from urllib.parse import unquote  # slow to import
-
     return unquote(user), unquote(password)

@@ -98,9 +98,8 @@ async def _connect_through_proxy(proxy: ProxyAddress, host: str, port: int) -> s
         tunnel.close()
         if not isinstance(error, TunnelForbidden) or port != HTTP_PORT:
             raise
-    from meshnet.sandbox.gateway.plain_http import (
-        forward_request,  # slow, so ``run`` preloads it only for an HTTP proxy
-    )
+    # h11 is slow to import, so ``run`` preloads this only for an HTTP proxy.
+    from meshnet.sandbox.gateway.plain_http import forward_request
 
     return forward_request(await _connect_to_proxy(proxy), proxy, host, port)
 

@@ -15,7 +15,7 @@ from meshnet.model.errors import MeshnetError, PermissionMissing
 from meshnet.model.spec import Spec
 from meshnet.sandbox.launch import isolation, java_store, transparent, trust
 from meshnet.sandbox.launch.interface import create_interface_to_proxy, create_isolated_interface
-from meshnet.sandbox.launch.rules import DNS_PORT, TCP_PORT, UDP_PORT, apply_rules, choose_backend, sandbox_spec
+from meshnet.sandbox.launch.rules import DNS_PORT, TCP_PORT, UDP_PORT, sandbox_spec
 from meshnet.sandbox.launch.seccomp import restrict_system_calls
 from meshnet.sidecar.listener import LOOPBACK, create_listener
 from meshnet.sidecar.privilege import CAP_NET_ADMIN, limit_capabilities, set_ambient_capabilities
@@ -64,7 +64,6 @@ class SandboxNetwork:
 
     def __init__(self, sandbox: Sandbox) -> None:
         self._sandbox = sandbox
-        self._backend = choose_backend()
         self._proxy_namespace = netns.create_anonymous() if sandbox.transparent_proxy else None
         self.sockets: list[tuple[str, socket.socket]] = []
         self.proxy_pid = 0
@@ -73,14 +72,14 @@ class SandboxNetwork:
         """Create the interface, load the rules and open the sockets in the current, new network namespace."""
         if self._proxy_namespace is None:
             self._families = create_isolated_interface()
-            apply_rules(self._spec, self._backend)
+            _apply_rules(self._spec)
         else:
             self._families = create_interface_to_proxy(self._proxy_namespace)
             # Only DNS needs a redirect here. Connections reach the third-party proxy by ordinary routing.
             dns_only_spec = transparent.command_spec(self._spec)
-            apply_rules(dns_only_spec, self._backend)
+            _apply_rules(dns_only_spec)
             with self._proxy_namespace.entered():
-                apply_rules(self._spec, self._backend)
+                _apply_rules(self._spec)
                 self._open_egress_sockets()
         self._open_command_sockets()
 
@@ -100,7 +99,7 @@ class SandboxNetwork:
             program = self._sandbox.transparent_proxy[0]
             port = transparent.wait_for_listener(self.proxy_pid, self._proxy_namespace, program)
             with self._proxy_namespace.entered():
-                apply_rules(transparent.proxy_spec(self._spec, port), self._backend)
+                _apply_rules(transparent.proxy_spec(self._spec, port))
 
     @property
     def _spec(self) -> Spec:
@@ -140,9 +139,8 @@ def enter_sandbox(sandbox: Sandbox, channel: socket.socket, parent_pid: int) -> 
 
     Raises MeshnetError or OSError if the sandbox cannot be created.
     """
-    isolation.unshare_namespaces()
     try:
-        _map_ids(sandbox, channel)
+        _enter_namespaces(sandbox, channel)
         # Make CAP_NET_ADMIN ambient, so that the nft subprocess inherits it even as a non-root user.
         set_ambient_capabilities((CAP_NET_ADMIN,), keep_until_exec=ALL_CAPABILITIES)
         network = SandboxNetwork(sandbox)
@@ -175,18 +173,28 @@ def finish_setup(sandbox: Sandbox, network: SandboxNetwork, parent_pid: int) -> 
     transparent.exit_with_parent(parent_pid)
 
 
-def _map_ids(sandbox: Sandbox, channel: socket.socket) -> None:
-    """Map user and group ids into the new user namespace.
+def _enter_namespaces(sandbox: Sandbox, channel: socket.socket) -> None:
+    """Enter new namespaces, and map user and group ids into them.
 
     An unprivileged user can map only their own ids. If meshnet runs as root, the parent maps all ids, so that commands
     such as package installers can create files owned by other users.
     """
+    lacks_setfcap = isolation.lacks_setfcap()  # in the new namespace, this process has every capability
+    isolation.unshare_namespaces()
     if not sandbox.privileged:
-        isolation.map_own_ids(sandbox.uid, sandbox.gid)
+        with isolation.explain_mapping_failure(lacks_setfcap=lacks_setfcap and sandbox.uid == 0):
+            isolation.map_own_ids(sandbox.uid, sandbox.gid)
         return
     channel.send(MSG_MAP_IDS)
     if channel.recv(1) != MSG_CONTINUE:
         raise MeshnetError("cannot create the sandbox: failed to set up the uid and gid maps of its user namespace")
+
+
+def _apply_rules(spec: Spec) -> None:
+    # Only the child imports the compiler, while the parent imports the gateway.
+    from meshnet.sandbox.launch.load_rules import apply_rules, choose_backend
+
+    apply_rules(spec, choose_backend())
 
 
 def _dns_sockets(family: Family) -> list[tuple[str, socket.socket]]:

@@ -26,7 +26,7 @@ INTERFACE_NAME, UNUSED_PEER_NAME = "eth0", "unused"
 
 SANDBOX_ADDRESSES: dict[Family, str] = {4: "198.18.0.1", 6: "2001:2::1"}
 PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
-"""From the first 256 addresses of ``names.SYNTHETIC_CIDRS``, which are never assigned to names."""
+"""From the first 256 addresses of ``access.SYNTHETIC_CIDRS``, which are never assigned to names."""
 
 PREFIX_LENGTHS: dict[Family, int] = {4: 24, 6: 120}
 

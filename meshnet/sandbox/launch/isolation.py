@@ -6,12 +6,11 @@ This works for both root and unprivileged users. Failed system calls raise OSErr
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
+from meshnet.kernel import libc
 from meshnet.kernel.netns import CLONE_NEWNET, missing_capabilities, unshare
 from meshnet.kernel.process.userns import CLONE_NEWUSER
 from meshnet.model.errors import MeshnetError, PermissionMissing, UnsupportedError
@@ -80,6 +79,23 @@ def namespace_error(error: OSError | MeshnetError) -> UnsupportedError:
     )
 
 
+def lacks_setfcap() -> bool:
+    return bool(missing_capabilities(("CAP_SETFCAP",)))
+
+
+@contextlib.contextmanager
+def explain_mapping_failure(*, lacks_setfcap: bool) -> Iterator[None]:
+    try:
+        yield
+    except PermissionError as error:
+        if not lacks_setfcap:  # which Linux requires since 5.12
+            raise namespace_error(error) from error
+        raise UnsupportedError(
+            "cannot create the sandbox: mapping root into a user namespace needs CAP_SETFCAP",
+            hint="add that capability (in Docker: --cap-add SETFCAP), or run meshnet as an ordinary user",
+        ) from error
+
+
 def map_own_ids(uid: int, gid: int) -> None:
     """Map ``uid`` and ``gid`` to themselves in the user namespace that this process has just entered."""
     _write("/proc/self/setgroups", "deny")
@@ -91,7 +107,10 @@ def map_all_ids(pid: int) -> None:
     """Map every uid and gid of the current user namespace, unchanged, into the namespace of child process ``pid``."""
     for name in ("uid_map", "gid_map"):
         id_ranges = [line.split() for line in _read(f"/proc/self/{name}").splitlines()]
-        _write(f"/proc/{pid}/{name}", "".join(f"{first_id} {first_id} {count}\n" for first_id, _, count in id_ranges))
+        with explain_mapping_failure(lacks_setfcap=lacks_setfcap()):
+            _write(
+                f"/proc/{pid}/{name}", "".join(f"{first_id} {first_id} {count}\n" for first_id, _, count in id_ranges)
+            )
 
 
 def hide_resolvers() -> None:
@@ -141,7 +160,7 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
             _write(f"{SCRATCH_DIR}/file", content)
             _mount(f"{SCRATCH_DIR}/file", f"/proc/self/fd/{target_fd}", flags=MS_BIND)
         finally:
-            _check_result(_libc.umount2(SCRATCH_DIR.encode(), MNT_DETACH), f"umount {SCRATCH_DIR}")
+            _call(f"umount {SCRATCH_DIR}", "umount2", SCRATCH_DIR.encode(), MNT_DETACH)
     finally:
         os.close(target_fd)
 
@@ -149,12 +168,12 @@ def replace_file(path: str, content: str | bytes, tmpfs_dirs: Iterable[str] = ()
 def drop_bounding_capabilities() -> None:
     """Shrink the capability bounding set, so that sandboxed programs cannot change netfilter rules or mounts."""
     for capability in DROPPED_CAPABILITIES:
-        _check_result(_libc.prctl(PR_CAPBSET_DROP, ctypes.c_ulong(capability), 0, 0, 0), "prctl")
+        _call("prctl", "prctl", PR_CAPBSET_DROP, capability, 0, 0, 0)
 
 
 def set_no_new_privs() -> None:
     """Set no_new_privs, so that the command cannot escape the sandbox with a setuid program such as sudo."""
-    _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, ctypes.c_ulong(1), 0, 0, 0), "prctl")
+    _call("prctl", "prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
 
 
 def close_host_sockets_on_exec() -> None:
@@ -168,9 +187,6 @@ def close_host_sockets_on_exec() -> None:
             if fd > 2 and inherited.family != socket.AF_UNIX:
                 os.set_inheritable(fd, False)
             inherited.detach()
-
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _read(path: str) -> str:
@@ -187,14 +203,11 @@ def _mount(source: str, target: str, fs_type: str = "", flags: int = 0, options:
     source_arg, target_arg, type_arg, options_arg = (
         os.fsencode(text) if text else None for text in (source, target, fs_type, options)
     )
-    result = _libc.mount(source_arg, target_arg, type_arg, ctypes.c_ulong(flags), options_arg)
-    _check_result(result, f"mount on {target}")
+    _call(f"mount on {target}", "mount", source_arg, target_arg, type_arg, flags, options_arg)
 
 
-def _check_result(result: int, operation: str) -> None:
-    """Raise an error based on errno if a libc call returned a non-zero ``result``."""
-    if result:
-        error_number = ctypes.get_errno()
-        if error_number in (errno.EPERM, errno.EACCES):  # typically AppArmor or SELinux
-            raise PermissionMissing(f"{operation} failed: {os.strerror(error_number)}")
-        raise OSError(error_number, f"{operation} failed: {os.strerror(error_number)}")
+def _call(operation: str, name: str, *arguments: object) -> None:
+    try:
+        libc.call_described(f"{operation} failed", name, *arguments)
+    except PermissionError as error:  # typically AppArmor or SELinux
+        raise PermissionMissing(str(error.strerror)) from error

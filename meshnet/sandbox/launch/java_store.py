@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import struct
 from binascii import a2b_base64
+from hashlib import sha1
 
 from meshnet.sandbox.launch.trust import PEM_BEGIN
 
@@ -19,8 +20,6 @@ PASSWORD, SALT = "changeit", b"Mighty Aphrodite"
 
 def build_keystore(pem_text: str) -> bytes:
     """Return a JKS keystore that contains the certificates in ``pem_text``."""
-    from hashlib import sha1
-
     certificates = []
     for part in pem_text.split(PEM_BEGIN)[1:]:
         with contextlib.suppress(ValueError):  # skip invalid base64, as OpenSSL does

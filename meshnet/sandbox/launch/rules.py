@@ -2,23 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from meshnet.compiler.pipeline import compile_spec
-from meshnet.kernel.netfilter import nft
-from meshnet.kernel.netfilter.xtables import Xtables
-from meshnet.kernel.process.run import find_program, install_hint
-from meshnet.kernel.process.tasks import run_task
 from meshnet.model.cidr import Family, parse_cidr
-from meshnet.model.errors import MissingToolError, ToolError
-from meshnet.model.facts import Facts
 from meshnet.model.spec import Dns, Inbound, Outbound, Sidecar, Spec
-from meshnet.reconciler.host import KernelAccess
-from meshnet.reconciler.reconcile import reconcile
-from meshnet.render.plan import render
 
-if TYPE_CHECKING:
-    from meshnet.kernel.netfilter.detect import Backend
 TCP_PORT, UDP_PORT, DNS_PORT = 15001, 15002, 15053
 RESERVED_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
 
@@ -39,32 +25,3 @@ def sandbox_spec(families: tuple[Family, ...], *, udp: bool = False) -> Spec:
         outbound=outbound,
         dns=Dns(capture="all", port=DNS_PORT),
     )
-
-
-def choose_backend() -> Backend:
-    """Return nftables if ``nft`` is installed, otherwise iptables-nft. Raises MissingToolError if neither is.
-
-    iptables-legacy is not an option, because only root can load its kernel modules.
-    """
-    if find_program("nft"):
-        return "nftables"
-    if find_program("iptables-nft-restore"):
-        return "iptables-nft"
-    raise MissingToolError("neither nft nor iptables-nft is installed", hint=install_hint("nft"))
-
-
-def apply_rules(spec: Spec, backend: Backend) -> None:
-    """Load a spec's rules into the current network namespace. Raises MeshnetError on failure.
-
-    Changes are not rolled back on failure, because the sandbox's namespace is then discarded.
-    """
-    assert spec.families != "auto"
-    plan = render(compile_spec(spec, Facts()), backend)
-    iptables_families = () if backend == "nftables" else spec.families
-    host = KernelAccess({(backend, family): Xtables("nft") for family in iptables_families})
-    try:
-        host.run_steps(reconcile(plan, host.observe(plan)).steps)
-    except ToolError:
-        if backend == "nftables":
-            run_task(nft.begin_version_check)  # raises a clearer error if nft is too old
-        raise

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import struct
+from array import array
 from typing import NamedTuple
+
+from meshnet.kernel import libc
 
 
 class Syscalls(NamedTuple):
@@ -70,13 +72,12 @@ EPERM, EAFNOSUPPORT = 1, 97
 
 def restrict_system_calls() -> None:
     """Install the filter for this process and its children. Do nothing on an unsupported architecture."""
-    program = build_filter(MACHINES.get(os.uname().machine, ()))
-    buffer = ctypes.create_string_buffer(program, len(program))
-    sock_fprog = struct.pack("HP", len(program) // SOCK_FILTER.size, ctypes.addressof(buffer))
-    libc = ctypes.CDLL(None, use_errno=True)
-    if program and libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, sock_fprog, 0, 0):
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, f"cannot install the seccomp filter: {os.strerror(error_number)}")
+    if program := array("B", build_filter(MACHINES.get(os.uname().machine, ()))):
+        address, size = program.buffer_info()
+        sock_fprog = struct.pack("HP", size // SOCK_FILTER.size, address)
+        libc.call_described(
+            "cannot install the seccomp filter", "prctl", PR_SET_SECCOMP, SECCOMP_MODE_FILTER, sock_fprog, 0, 0
+        )
 
 
 def build_filter(architectures: tuple[Syscalls, ...]) -> bytes:

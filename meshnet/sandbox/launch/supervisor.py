@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import json
@@ -221,6 +220,7 @@ def _forward_signals(pid: int) -> None:
 
 def _serve_until_exit(pid: int, sockets: Sockets, serve: Serve) -> int:
     """Run the proxy until process ``pid`` exits. Return its exit code, or -N if signal N killed it."""
+    import asyncio  # ``load_proxy`` has loaded it while the child was busy
 
     async def serve_and_wait() -> None:
         loop = asyncio.get_running_loop()

@@ -13,6 +13,9 @@ from meshnet.model.ranges import merge_ranges
 from meshnet.model.text import printable
 from meshnet.wire.hostname import normalise_host_name
 
+SYNTHETIC_CIDRS = (Cidr(4, 198 << 24 | 18 << 16, 15), Cidr(6, 0x20010002 << 96, 48))
+"""The addresses that stand for host names inside a sandbox."""
+
 MAX_RULES = 10_000
 
 EXAMPLES = "such as example.org, *.example.org:443, 10.0.0.0/8 or [2001:db8::/32]:443"

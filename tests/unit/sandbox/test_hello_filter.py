@@ -2,7 +2,7 @@ import pytest
 
 from meshnet.model.errors import NotAllowed
 from meshnet.sandbox.gateway.hello_filter import HelloFilter
-from tests.unit.sandbox.test_tls import HELLO
+from tests.unit.wire.test_tls import HELLO
 
 
 def refuse(name):

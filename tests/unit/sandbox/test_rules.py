@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import MissingToolError
-from meshnet.sandbox.launch import rules
+from meshnet.sandbox.launch import load_rules, rules
 from meshnet.spec.dump import to_yaml
 from meshnet.spec.load import load_text
 
@@ -18,11 +18,11 @@ def test_the_rules_are_a_valid_spec(udp: bool) -> None:
     ("tools", "backend"), [(("nft", "iptables-nft-restore"), "nftables"), (("iptables-nft-restore",), "iptables-nft")]
 )
 def test_nft_is_preferred(monkeypatch: pytest.MonkeyPatch, tools: tuple[str, ...], backend: str) -> None:
-    monkeypatch.setattr(rules, "find_program", lambda name: name if name in tools else None)
-    assert rules.choose_backend() == backend
+    monkeypatch.setattr(load_rules, "find_program", lambda name: name if name in tools else None)
+    assert load_rules.choose_backend() == backend
 
 
 def test_error_names_the_missing_tools(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules, "find_program", lambda name: None)
+    monkeypatch.setattr(load_rules, "find_program", lambda name: None)
     with pytest.raises(MissingToolError, match="neither nft nor iptables-nft"):
-        rules.choose_backend()
+        load_rules.choose_backend()

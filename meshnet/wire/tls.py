@@ -6,12 +6,10 @@ servers could parse in different ways therefore raises AmbiguousHello.
 
 from __future__ import annotations
 
-import socket
 import struct
 
 from meshnet.model.cidr import format_address, parse_address
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
-from meshnet.sandbox.gateway.receive import wait_readable
 from meshnet.wire.hostname import normalise_host_name
 
 RECORD_TYPES, HANDSHAKE = range(20, 25), 22
@@ -28,8 +26,6 @@ MAX_RECORD_BYTES = 1 << 14
 MAX_HELLO_BYTES = 1 << 16
 MAX_RECORDS = 64
 """Most clients send one record. The limit stops a stream of one-byte records from taking quadratic time."""
-
-CHUNK_BYTES = 1 << 16
 
 
 def parse_server_name(data: bytes) -> str | None:
@@ -49,34 +45,6 @@ def parse_server_name(data: bytes) -> str | None:
     if not name or len(names) > 1:
         raise AmbiguousHello("the ClientHello must contain exactly one valid server name")
     return name
-
-
-async def receive_first_bytes(client: socket.socket, server: socket.socket) -> bytes:
-    """Read the client's first bytes: a complete ClientHello for TLS, otherwise the first chunk of data.
-
-    Returns early, possibly with no data, if the client disconnects or the server sends data first.
-    """
-    data = b""
-    bytes_needed = 1  # grows once the data turns out to be an incomplete ClientHello
-    while len(data) < bytes_needed:
-        ready = await wait_readable(client, server)
-        try:
-            part = client.recv(CHUNK_BYTES)
-        except BlockingIOError:
-            if ready is server:
-                break
-            continue
-        if not part:
-            break
-        data += part
-        if len(data) >= bytes_needed:
-            try:
-                parse_server_name(data)
-            except IncompleteHello as error:
-                bytes_needed = error.needed
-            except AmbiguousHello:
-                break
-    return data
 
 
 def _could_be_tls(data: bytes) -> bool:

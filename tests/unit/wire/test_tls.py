@@ -1,16 +1,13 @@
 from __future__ import annotations
 
-import asyncio
-import socket
 import ssl
-from collections.abc import Iterator
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshnet.model.errors import AmbiguousHello, IncompleteHello
-from meshnet.sandbox.tls import MAX_HELLO_BYTES, MAX_RECORD_BYTES, parse_server_name, receive_first_bytes
+from meshnet.wire.tls import MAX_HELLO_BYTES, MAX_RECORD_BYTES, parse_server_name
 
 
 def prefixed(content: bytes, width: int = 2) -> bytes:
@@ -133,54 +130,3 @@ def test_arbitrary_bytes_raise_only_expected_errors(data: bytes, extensions: byt
             pass
         except IncompleteHello as error:
             assert len(first_bytes) < error.needed < MAX_HELLO_BYTES
-
-
-@pytest.fixture
-def connections() -> Iterator[tuple[socket.socket, ...]]:
-    """The client, the proxy's two sockets, and the server."""
-    pairs = []
-    for _ in range(2):
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            pairs += [socket.create_connection(listener.getsockname()), listener.accept()[0]]
-    client, accepted, upstream, server = pairs
-    for sock in (accepted, upstream):
-        sock.setblocking(False)
-    yield client, accepted, upstream, server
-    for sock in pairs:
-        sock.close()
-
-
-def test_fragmented_hello_is_read_completely(connections: tuple[socket.socket, ...]) -> None:
-    """The urgent byte is left out: a normal read never returns it, so the server does not get it either."""
-    client, accepted, upstream, _ = connections
-    hello = records(client_hello(*[KEY_SHARE] * 50, sni(b"a.example")))
-
-    async def run() -> None:
-        receive_task = asyncio.create_task(receive_first_bytes(accepted, upstream))
-        for start in range(0, len(hello), 500):
-            client.sendall(hello[start : start + 500])
-            if start == 1000:
-                client.send(b"!", socket.MSG_OOB)
-            await asyncio.sleep(0.001)
-        assert await receive_task == hello
-
-    asyncio.run(run())
-
-
-def test_first_bytes_without_a_complete_hello(connections: tuple[socket.socket, ...]) -> None:
-    client, accepted, upstream, server = connections
-
-    async def run() -> None:
-        client.sendall(b"GET /")
-        assert await receive_first_bytes(accepted, upstream) == b"GET /"
-        client.sendall(b"\x16\3\1\0\0more")
-        assert await receive_first_bytes(accepted, upstream) == b"\x16\3\1\0\0more"
-        server.sendall(b"220 mail.example")
-        assert await receive_first_bytes(accepted, upstream) == b""
-        client.sendall(HELLO[:20])
-        assert await receive_first_bytes(accepted, upstream) == HELLO[:20]
-        upstream.recv(100)
-        client.shutdown(socket.SHUT_WR)
-        assert await receive_first_bytes(accepted, upstream) == b""
-
-    asyncio.run(run())
