@@ -1,4 +1,4 @@
-"""Real traffic inside ``unshare -Urnm``, so that an ordinary user can run these tests too."""
+"""Real traffic inside a user namespace, so that an ordinary user can run these tests too."""
 
 import hashlib
 import os
@@ -37,6 +37,7 @@ nsenter --net=/run/netns/neighbour sh -ec 'ip address add 10.99.1.1/24 dev eth0;
 SERVER = """
 import hashlib, select, socket
 udp = socket.socket(type=socket.SOCK_DGRAM)
+udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
 udp.bind(("", 8125))
 listeners = [socket.create_server(("", port)) for port in (80, 15001)]
 print("ready")
@@ -67,7 +68,8 @@ class Host:
 
 @pytest.fixture
 def host():
-    argv = ("unshare", "-Urnm", "sh", "-ec", SETUP, "sh", *PYTHON, SERVER)
+    # Two steps: /proc/net/ip_tables_names is readable only if root was mapped before the network namespace was made.
+    argv = ("unshare", "-Ur", "unshare", "-nm", "sh", "-ec", SETUP, "sh", *PYTHON, SERVER)
     with subprocess.Popen(argv, stdout=subprocess.PIPE, bufsize=0) as server:
         try:
             host = Host(server)
@@ -107,7 +109,7 @@ import os, socket
 address = socket.gethostbyname({name!r})
 print(os.getpid())
 input()
-sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(100)]
+sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(400)]
 for number, sock in enumerate(sockets):
     sock.sendto(b"%d" % number, (address, 8125))
 """
@@ -123,7 +125,7 @@ for number, sock in enumerate(sockets):
             assert meshnet.wait(60) == 0
         finally:
             meshnet.kill()
-    assert sorted(int(host.received()) for _ in range(100)) == list(range(100))
+    assert sorted(int(host.received()) for _ in range(400)) == list(range(400))
 
 
 @pytest.mark.parametrize("dropped", ["-all", "-setfcap"])
