@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable
 
 from meshnet.kernel.netlink.client import ROUTE, Netlink
-from meshnet.kernel.netlink.rtnetlink import MAIN, UNICAST, addresses, read_routing, source_address_for
+from meshnet.kernel.netlink.rtnetlink import MAIN, addresses, read_routing, source_address_for
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.facts import NODE_VARIABLE, Facts
@@ -94,7 +94,7 @@ def _default_gateways() -> Iterable[Cidr]:
     """Yield the current namespace's default gateways. Skip link-local ones, because nodes never connect from those."""
     for family in FAMILIES:
         for route in read_routing(family).routes:
-            if route.gateway and route.destination.covers_all and (route.kind, route.table) == (UNICAST, MAIN):
+            if route.gateway and route.destination.covers_all and (route.kind, route.table) == ("unicast", MAIN):
                 gateway = parse_cidr(route.gateway)
                 if not any(cidr.covers(gateway) for cidr in LINK_LOCAL):
                     yield gateway

@@ -16,9 +16,9 @@ from meshnet.model.flow import Flow
 from meshnet.model.text import printable
 from meshnet.probe.frames import Segment
 from meshnet.probe.frames import parse_frame as parse_frame
+from meshnet.wire import dns_message
 
-DNS_QUERY = bytes.fromhex("6d6e01000001000000000000") + b"\x05probe\x07meshnet\x00" + bytes.fromhex("00010001")
-"""An A query for probe.meshnet (RFC 1035 section 4)."""
+DNS_QUERY = dns_message.build_query("probe.meshnet", dns_message.A)
 
 INITIAL_SEQUENCE = 1000
 MAX_DESCRIPTION_LENGTH = 300
