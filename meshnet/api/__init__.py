@@ -12,7 +12,8 @@ from typing import Any
 _EXPORTS_BY_MODULE = {
     "api.specs": "load",
     "api.changes": "apply compile diff remove",
-    "api.diagnose": "compare doctor explain",
+    "api.diagnose": "compare explain",
+    "api.checkup": "doctor",
     "api.probes": "trace verify watch",
     "api.inputs": "BACKENDS",
     "observe.files": "File MAX_FILE_BYTES read_text",

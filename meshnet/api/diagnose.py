@@ -5,9 +5,7 @@ from __future__ import annotations
 from meshnet.api.inputs import BACKENDS, as_namespace_ref
 from meshnet.diagnosis import comparison, explanation
 from meshnet.diagnosis.comparison import Comparison
-from meshnet.diagnosis.examine import diagnose, diagnose_pod
 from meshnet.diagnosis.explanation import Explanation
-from meshnet.diagnosis.finding import Diagnosis
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.kernel.netlink.sockets import listening_sockets
@@ -17,7 +15,7 @@ from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import UsageError
 from meshnet.model.value import replace
 from meshnet.observe.files import File, reject_double_stdin
-from meshnet.observe.namespace import observe_pod, read_namespace
+from meshnet.observe.namespace import read_namespace
 from meshnet.observe.processes import find_listeners
 from meshnet.observe.rule_files import Rules, load_rules
 from meshnet.reconciler.session import BackendOption as Backend
@@ -62,46 +60,6 @@ def explain(
         return result
     note = f"nothing listens on port {first_step.port} in this namespace, so the connection fails (see meshnet doctor)"
     return replace(result, notes=(*result.notes, note))
-
-
-def doctor(
-    rules: Rules | None = None,
-    *,
-    netns: File | None = None,
-    pid: int | None = None,
-    backend: Backend = "auto",
-    pod: PodSettings | None = None,
-    envoy_config: File | None = None,
-    thorough: bool = False,
-) -> Diagnosis:
-    """Check a pod or a set of rules for problems, and return the findings.
-
-    Without ``rules``, inspect the namespace's rules, routes, listening sockets and proxy. Nothing is changed.
-    ``envoy_config`` is a file with Envoy's ``/config_dump``, which is otherwise fetched from Envoy's admin port.
-    ``pod`` overrides assumptions about the pod, such as the sidecar's uid. With ``thorough``, also search for
-    unreachable rules.
-
-        for finding in meshnet.doctor(netns="pod"):
-            print(finding.summary, finding.fix)
-    """
-    pod = arguments.as_instance("pod", pod, PodSettings)
-    arguments.check_choice("backend", backend, BACKENDS)
-    arguments.check_flags(thorough=thorough)
-    if envoy_config is not None:
-        arguments.as_path("envoy_config", envoy_config)
-    if rules is not None:
-        _require_no_namespace(netns, pid)
-        return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
-    with _open_for_inspection("doctor", netns, pid, pod) as namespace:
-        loaded_rules, active_rules = read_namespace(namespace)
-        observed = observe_pod(namespace, loaded_rules, active_rules, envoy_config)
-    return diagnose_pod(
-        observed,
-        pod,
-        active_rules.interception_counts,
-        thorough=thorough,
-        prefix=as_namespace_ref(netns, pid).command_prefix,
-    )
 
 
 def compare(

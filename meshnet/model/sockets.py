@@ -18,6 +18,7 @@ class Process:
     gid: int
     groups: tuple[int, ...] = ()
     net_admin: bool = False
+    net_raw: bool = False  # CAP_NET_RAW also allows transparent sockets, and marks since Linux 5.17
 
     def __str__(self) -> str:
         return f"{self.name} (pid {self.pid}, uid {self.uid})"
@@ -48,3 +49,25 @@ class ListeningSocket:
     def __str__(self) -> str:
         address = "*" if self.address is None else format_address(self.family, self.address)
         return f"[{address}]:{self.port}" if ":" in address else f"{address}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Connection:
+    """A connected TCP or UDP socket. An IPv4-mapped address counts as IPv4.
+
+    ``outgoing`` is whether the owner dialled. The kernel doesn't record that, so it is inferred from the local port.
+    ``state`` is syn-sent, established or closing.
+    """
+
+    transport: Transport
+    family: Family
+    address: int
+    port: int
+    peer_address: int
+    peer_port: int
+    state: str = "established"
+    outgoing: bool = False
+    uid: int = 0
+    mark: int = 0
+    transparent: bool = False
+    process: Process | None = None

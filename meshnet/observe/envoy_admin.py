@@ -4,44 +4,56 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import time
-from collections.abc import Iterable
+import socket
+import threading
 
 from meshnet.kernel.netns import Namespace
 
 ADMIN_PORTS = (15000, 9901, 19000)
 """The admin ports used by Istio and Kuma, by Envoy's documentation, and by Consul."""
 
-CONNECT_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS = 0.5, 2.0
-MAX_RESPONSE_BYTES = 16 << 20
+CONNECT_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS = 0.5, 10.0
+MAX_RESPONSE_BYTES = 64 << 20
 
 
-def fetch_config_dump(namespace: Namespace, ports: Iterable[int]) -> str:
-    """Return the ``/config_dump`` response from the first port that serves one, or "" if none does.
+def fetch_config_dump(namespace: Namespace, address: str, port: int) -> str:
+    """Return the ``/config_dump`` response, or raise OSError with the reason.
 
     The pod is untrusted, so the response is limited in both time and size.
     """
-    for port in ports:
-        with contextlib.suppress(OSError, http.client.HTTPException), namespace.entered():
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=CONNECT_TIMEOUT_SECONDS)
-            try:
-                if text := _request_dump(connection):
-                    return text
-            finally:
-                connection.close()
-    return ""
+    with contextlib.closing(http.client.HTTPConnection(address, port, timeout=CONNECT_TIMEOUT_SECONDS)) as connection:
+        with namespace.entered():
+            connection.connect()
+        sock = connection.sock
+        sock.settimeout(None)  # it would restart with each byte, so a timer ends the request instead
+        expired = threading.Event()
+
+        def expire() -> None:
+            expired.set()
+            with contextlib.suppress(OSError):  # closed meanwhile
+                sock.shutdown(socket.SHUT_RDWR)
+
+        timer = threading.Timer(READ_TIMEOUT_SECONDS, expire)
+        timer.start()
+        try:
+            return _request_dump(connection)
+        except http.client.HTTPException as error:
+            raise OSError("invalid HTTP response") from error
+        finally:
+            timer.cancel()
+            timer.join()
+            if expired.is_set():
+                raise TimeoutError(f"no complete response within {READ_TIMEOUT_SECONDS:g} s")
 
 
 def _request_dump(connection: http.client.HTTPConnection) -> str:
-    """Request ``/config_dump`` and return the body, or "" if the response is an error, too large or too slow."""
-    deadline = time.monotonic() + READ_TIMEOUT_SECONDS
     connection.request("GET", "/config_dump")
-    response = connection.getresponse()
-    chunks: list[bytes] = []
-    size = 0
-    while response.status == 200 and (chunk := response.read1(1 << 16)):
-        size += len(chunk)
-        if size > MAX_RESPONSE_BYTES or time.monotonic() > deadline:
-            return ""
-        chunks.append(chunk)
-    return b"".join(chunks).decode("utf-8", "replace")
+    body = bytearray()
+    with connection.getresponse() as response:
+        if response.status != 200:
+            raise OSError(f"HTTP status {response.status}")
+        while chunk := response.read1(1 << 16):
+            body += chunk
+            if len(body) > MAX_RESPONSE_BYTES:
+                raise OSError(f"the response is larger than {MAX_RESPONSE_BYTES >> 20} MiB")
+    return body.decode("utf-8", "replace")

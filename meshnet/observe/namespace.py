@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.kernel.netlink.sockets import listening_sockets
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import UnsupportedError
 from meshnet.observe.active_rules import ActiveRules, read_active_rules
 from meshnet.observe.files import File
 from meshnet.observe.host import conntrack_usage, read_network_config
-from meshnet.observe.processes import read_envoy_listeners
+from meshnet.observe.processes import add_envoy, add_envoy_file, add_sockets
 
 
 def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[LoadedRules, ActiveRules]:
@@ -38,10 +37,16 @@ def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[
     return loaded_rules, active_rules
 
 
-def observe_pod(
-    namespace: Namespace, loaded_rules: LoadedRules, active_rules: ActiveRules, envoy_config: File | None
-) -> ObservedPod:
-    """Collect the pod state that ``doctor`` checks: rules, listening sockets, Envoy's config and conntrack usage."""
-    sockets = listening_sockets(namespace)
-    envoy_listeners = read_envoy_listeners(namespace, sockets, envoy_config)
-    return ObservedPod(loaded_rules, sockets, envoy_listeners, conntrack_usage(namespace), active_rules.foreign_tables)
+def take_snapshot(namespace: Namespace, envoy_config: File | None = None) -> Snapshot:
+    loaded_rules, active_rules = read_namespace(namespace)
+    remedy = "run doctor with nft and iptables at least as new as those that wrote the rules"
+    snapshot = Snapshot(
+        loaded_rules,
+        conntrack_usage=conntrack_usage(namespace),
+        interception_counts=active_rules.interception_counts,
+        unparsed_tables=active_rules.foreign_tables,
+        unseen=tuple(Unseen("rules", note, remedy) for note in active_rules.notes),
+        command_prefix=namespace.ref.command_prefix,
+    )
+    snapshot = add_sockets(snapshot, namespace)
+    return add_envoy(snapshot, namespace) if envoy_config is None else add_envoy_file(snapshot, envoy_config)

@@ -15,7 +15,7 @@ from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, parse_attrib
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
 from meshnet.model.ports import Transport
-from meshnet.model.sockets import ListeningSocket, Process
+from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.model.text import printable
 from meshnet.model.value import replace
 
@@ -39,7 +39,13 @@ ALL_STATES, NO_COOKIE = 0xFFFFFFFF, b"\xff" * 8
 TRANSPORTS: dict[Transport, tuple[int, int]] = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
 """(protocol number, state mask) of listening sockets: TCP_LISTEN for TCP, and TCP_CLOSE for unconnected UDP."""
 
-NET_ADMIN = 1 << 12
+PEER = struct.Struct("!xB4x H 16x16s")
+"""The state, peer port and peer address in an inet_diag_msg."""
+
+CONNECTION_STATES = {1: "established", 2: "syn-sent", 4: "closing", 5: "closing", 8: "closing"}
+"""The states in which a connection can have an owner (net/tcp_states.h)."""
+
+NET_ADMIN, NET_RAW = 1 << 12, 1 << 13
 SEARCH_TIMEOUT_SECONDS = 1.0
 """Time limit for finding the owners of listeners. A pod can have any number of processes and open files."""
 
@@ -61,19 +67,71 @@ def listening_sockets(namespace: Namespace) -> tuple[ListeningSocket, ...]:
 
     Identical sockets of one process are listed once. Raises OSError or ToolError if the dump fails.
     """
-    by_inode: dict[int, ListeningSocket] = {}
-    with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
-        families: tuple[Family, ...] = (4, 6)
-        for transport, (protocol, states) in TRANSPORTS.items():
-            for family in families:
-                request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states)  # inet_diag_req_v2
-                for body in netlink.dump(BY_FAMILY, request):
-                    inode, listener = _parse_socket(transport, family, body)
-                    by_inode[inode] = listener
+    by_inode = read_listeners(namespace)
     deadline = time.monotonic() + SEARCH_TIMEOUT_SECONDS
-    owners = _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), deadline)
+    return with_owners(by_inode, _find_owners(set(by_inode), os.fstat(namespace.fd), _all_pids(), deadline))
+
+
+def with_owners(by_inode: dict[int, ListeningSocket], owners: dict[int, Process]) -> tuple[ListeningSocket, ...]:
     sockets = dict.fromkeys(replace(listener, process=owners.get(inode)) for inode, listener in by_inode.items())
     return tuple(sorted(sockets, key=lambda sock: (sock.port, sock.transport, sock.family, sock.address or 0)))
+
+
+def _dump(namespace: Namespace, states: int | None = None) -> list[tuple[Transport, Family, bytes]]:
+    """Return the inet_diag_msg of each socket in one of ``states``, or by default of each listener."""
+    messages: list[tuple[Transport, Family, bytes]] = []
+    families: tuple[Family, ...] = (4, 6)
+    with namespace.entered(), Netlink(SOCK_DIAG, "sockets") as netlink:
+        for transport, (protocol, listening) in TRANSPORTS.items():
+            for family in families:
+                request = struct.pack("=BB2xI48x", PROTOCOL_FAMILY[family], protocol, states or listening)
+                messages += [(transport, family, body) for body in netlink.dump(BY_FAMILY, request)]
+    return messages
+
+
+def read_listeners(namespace: Namespace) -> dict[int, ListeningSocket]:
+    """Return the listeners by inode, without their owners."""
+    return dict(_parse_socket(*message) for message in _dump(namespace))
+
+
+def read_connections(namespace: Namespace, listeners: Iterable[ListeningSocket]) -> dict[int, Connection]:
+    """Return the connections by inode, without their owners."""
+    with namespace.entered(), open("/proc/sys/net/ipv4/ip_local_port_range", encoding="ascii") as file:
+        first_port, last_port = map(int, file.read().split())
+    served = {(listener.transport, listener.port) for listener in listeners}
+    connections = {}
+    for transport, family, body in _dump(namespace, sum(1 << state for state in CONNECTION_STATES)):
+        inode, local = _parse_socket(transport, family, body)
+        state_number, peer_port, padded_peer = PEER.unpack_from(body)
+        if not inode:  # closed by its owner, or not accepted yet
+            continue
+        state = CONNECTION_STATES.get(state_number, "closing")
+        is_ephemeral = first_port <= local.port <= last_port and (transport, local.port) not in served
+        connections[inode] = Connection(
+            transport,
+            local.family,
+            local.address or 0,
+            local.port,
+            _parse_address(family, padded_peer)[1],
+            peer_port,
+            state,
+            outgoing=state == "syn-sent" or is_ephemeral,
+            uid=local.uid,
+            mark=local.mark,
+            transparent=local.transparent,
+        )
+    return connections
+
+
+def find_all_owners(inodes: set[int], residents: Iterable[Process], seconds: float) -> dict[int, Process]:
+    """Map socket inodes to their owners. The result is incomplete if the time runs out.
+
+    ``residents`` are the namespace's processes. Others are searched next, because a node proxy stays outside.
+    """
+    deadline = time.monotonic() + seconds
+    # A root process that shares a socket with other users is a supervisor. Its workers make the connections.
+    pids = [process.pid for process in sorted(residents, key=lambda process: process.uid == 0)]
+    return _find_owners(inodes, None, dict.fromkeys((*pids, *_all_pids())), deadline)
 
 
 class ClientProcesses:
@@ -128,11 +186,17 @@ class ClientProcesses:
         return int(inode)
 
 
+def _parse_address(family: Family, padded: bytes) -> tuple[Family, int]:
+    """Return an address and the family of its packets. Java binds IPv4 addresses as ::ffff:a.b.c.d."""
+    address = int.from_bytes(padded[:4] if family == 4 else padded, "big")
+    return (4, address & 0xFFFFFFFF) if address >> 32 == 0xFFFF else (family, address)
+
+
 def _parse_socket(transport: Transport, family: Family, body: bytes) -> tuple[int, ListeningSocket]:
     """Parse an inet_diag_msg into (inode, socket)."""
     port, padded_address, uid, inode = MESSAGE.unpack_from(body)
     attrs = parse_attributes(body, MESSAGE.size)
-    address = int.from_bytes(padded_address[:4] if family == 4 else padded_address, "big")
+    family, address = _parse_address(family, padded_address)
     is_wildcard = address == 0
     is_v6_only = attrs.get(V6_ONLY) != b"\0"
     option_bits = attrs[OPTIONS][0] if OPTIONS in attrs else 0
@@ -174,9 +238,9 @@ def processes_in(namespace_stat: os.stat_result) -> list[Process]:
 
 
 def _find_owners(
-    inodes: set[int], netns_stat: os.stat_result, pids: Iterable[int], deadline: float
+    inodes: set[int], netns_stat: os.stat_result | None, pids: Iterable[int], deadline: float
 ) -> dict[int, Process]:
-    """Map socket inodes to the processes that own them. Searches ``pids``, skipping processes in other namespaces.
+    """Map socket inodes to the processes that own them. Searches ``pids``, skipping those outside ``netns_stat``.
 
     The result is incomplete if the deadline passes first.
     """
@@ -185,8 +249,7 @@ def _find_owners(
         if len(owners) == len(inodes) or time.monotonic() > deadline:
             break
         with contextlib.suppress(OSError):  # the process exited or belongs to another user
-            process_ns = os.stat(f"/proc/{pid}/ns/net")
-            if (process_ns.st_dev, process_ns.st_ino) != (netns_stat.st_dev, netns_stat.st_ino):
+            if netns_stat is not None and not os.path.samestat(os.stat(f"/proc/{pid}/ns/net"), netns_stat):
                 continue
             owned = {inode for inode in _socket_inodes(pid, deadline) if inode in inodes and inode not in owners}
             if owned:
@@ -207,11 +270,13 @@ def _socket_inodes(pid: int, deadline: float) -> Iterator[int]:
 
 
 def _read_process(pid: int) -> Process:
-    """Read a process's name, effective ids, groups and CAP_NET_ADMIN status from /proc."""
+    """Read a process's name, effective ids, groups and network capabilities from /proc."""
     with open(f"/proc/{pid}/status", encoding="utf-8", errors="replace") as file:
         lines = file.read(MAX_STATUS_CHARS).split("\n")
     fields = {name: text for name, _, text in (line.partition(":") for line in lines)}
     uid, gid = (int(fields[name].split()[1]) for name in ("Uid", "Gid"))  # the second column is the effective id
     groups = tuple(int(group) for group in fields["Groups"].split()[:MAX_GROUPS])
-    net_admin = bool(int(fields["CapEff"], 16) & NET_ADMIN)
-    return Process(pid, printable(fields["Name"].strip()), uid, gid, groups, net_admin)
+    # A long list of groups can push this line past the limit.
+    capabilities = int(fields.get("CapEff", "").strip() or "0", 16)
+    net_admin, net_raw = bool(capabilities & NET_ADMIN), bool(capabilities & NET_RAW)
+    return Process(pid, printable(fields["Name"].strip()), uid, gid, groups, net_admin, net_raw)

@@ -1,0 +1,55 @@
+"""``meshnet.doctor``."""
+
+from __future__ import annotations
+
+from meshnet.api.diagnose import _open_for_inspection, _require_no_namespace
+from meshnet.api.inputs import BACKENDS
+from meshnet.diagnosis.examine import diagnose, diagnose_pod
+from meshnet.diagnosis.finding import Diagnosis
+from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.pod import PodSettings
+from meshnet.model import arguments
+from meshnet.observe.files import File
+from meshnet.observe.namespace import take_snapshot
+from meshnet.observe.rule_files import Rules, load_rules
+from meshnet.reconciler.session import BackendOption as Backend
+
+
+def doctor(
+    rules: Rules | None = None,
+    *,
+    netns: File | None = None,
+    pid: int | None = None,
+    backend: Backend = "auto",
+    pod: PodSettings | None = None,
+    envoy_config: File | None = None,
+    thorough: bool = False,
+) -> Diagnosis:
+    """Check a pod or a set of rules for problems, and return the findings.
+
+    Without ``rules``, inspect the namespace's rules, routes, listening sockets and proxy. Nothing is changed.
+    ``envoy_config`` is a file with Envoy's ``/config_dump``, which is otherwise fetched from Envoy's admin port.
+    ``pod`` overrides assumptions about the pod, such as the sidecar's uid. With ``thorough``, also search for
+    unreachable rules.
+
+        for finding in meshnet.doctor(netns="pod"):
+            print(finding.summary, finding.fix)
+    """
+    pod = arguments.as_instance("pod", pod, PodSettings)
+    arguments.check_choice("backend", backend, BACKENDS)
+    arguments.check_flags(thorough=thorough)
+    if envoy_config is not None:
+        arguments.as_path("envoy_config", envoy_config)
+    if rules is not None:
+        _require_no_namespace(netns, pid)
+        return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
+    with _open_for_inspection("doctor", netns, pid, pod) as namespace:
+        snapshot = take_snapshot(namespace, envoy_config)
+    observed = ObservedPod(
+        snapshot.loaded_rules,
+        snapshot.sockets,
+        snapshot.envoy_listeners,
+        snapshot.conntrack_usage,
+        snapshot.unparsed_tables,
+    )
+    return diagnose_pod(observed, pod, snapshot.interception_counts, thorough=thorough, prefix=snapshot.command_prefix)

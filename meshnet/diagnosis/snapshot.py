@@ -1,0 +1,48 @@
+"""All that was observed in a live namespace, and a list of what couldn't be."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from meshnet.diagnosis.envoy import EnvoyListener
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import Family
+from meshnet.model.host import NetworkConfig
+from meshnet.model.sockets import Connection, ListeningSocket, Process
+
+
+@dataclass(frozen=True, slots=True)
+class Unseen:
+    """Something that could not be read. ``kind`` is rules, routes, sockets, connections, processes or envoy."""
+
+    kind: str
+    summary: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The input of a diagnosis.
+
+    ``processes``: those in the namespace, and those outside that own a socket in it.
+    ``conntrack_usage``: (current entries, maximum entries).
+    ``interception_counts``: the rules that intercept, by family and backend, or None if they could not be read.
+    ``command_prefix``: runs a command in the namespace, such as ``ip netns exec pod ``.
+    """
+
+    loaded_rules: LoadedRules
+    sockets: tuple[ListeningSocket, ...] = ()
+    connections: tuple[Connection, ...] = ()
+    processes: tuple[Process, ...] = ()
+    envoy_listeners: tuple[EnvoyListener, ...] = ()
+    conntrack_usage: tuple[int, int] = (0, 0)
+    interception_counts: Mapping[Family, Mapping[str, int | None]] = field(default_factory=dict)
+    unparsed_tables: tuple[str, ...] = ()
+    unseen: tuple[Unseen, ...] = ()
+    command_prefix: str = ""
+
+    @property
+    def network(self) -> NetworkConfig:
+        assert self.loaded_rules.network is not None
+        return self.loaded_rules.network
