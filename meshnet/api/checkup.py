@@ -24,6 +24,7 @@ def doctor(
     pod: PodSettings | None = None,
     envoy_config: File | None = None,
     thorough: bool = False,
+    save: File | None = None,
 ) -> Diagnosis:
     """Check a pod or a set of rules for problems, and return the findings.
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
 from meshnet.model.errors import UsageError
 from meshnet.model.text import printable
 
-MAX_LISTENERS = 1000
+MAX_LISTENERS, MAX_UPSTREAMS = 1000, 100
 ORIGINAL_DST, ORIGINAL_SRC = "envoy.filters.listener.original_dst", "envoy.filters.listener.original_src"
 
 
@@ -20,7 +22,8 @@ class EnvoyListener:
     """One listener in Envoy's configuration.
 
     With ``original_source``, Envoy connects to the application from the client's address and sets ``mark`` on the
-    packets.
+    packets. ``source_addresses`` are those that its clusters bind to. ``upstreams`` are their fixed (address, port)
+    endpoints, and ``passthrough`` is whether one of them connects to the original destination.
     """
 
     name: str
@@ -30,6 +33,9 @@ class EnvoyListener:
     original_destination: bool = False
     original_source: bool = False
     mark: int = 0
+    source_addresses: tuple[str, ...] = ()
+    upstreams: tuple[tuple[str, int], ...] = ()
+    passthrough: bool = False
 
 
 def parse_envoy_listeners(text: str, file_name: str) -> tuple[EnvoyListener, ...]:
@@ -58,11 +64,57 @@ def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
 
 def _parse_listeners(document: Any) -> Iterator[EnvoyListener]:
     """Yield a listener for each IP address. Internal listeners and those on Unix sockets have none."""
+    clusters = {config.get("name"): _parse_cluster(config) for config in _cluster_configs(document)}
     # Istio has an unbound listener for each Service, which must not push the bound ones past the limit.
     for config in sorted(_listener_configs(document), key=lambda config: config.get("bind_to_port") is False):
+        names = dict.fromkeys(name for name in _find(config, "cluster") if isinstance(name, str))
+        listener = _parse_listener(config, [clusters[name] for name in names if name in clusters])
         for entry in (config, *config.get("additional_addresses", ())):
             if address := entry.get("address", {}).get("socket_address"):
-                yield _parse_listener(config, address)
+                yield replace(listener, address=printable(str(address.get("address", ""))), port=_port(address))
+
+
+def _cluster_configs(document: Any) -> Iterator[dict[str, Any]]:
+    yield from document.get("static_resources", {}).get("clusters", ())
+    for section in document.get("configs", ()):
+        for entry in (*section.get("static_clusters", ()), *section.get("dynamic_active_clusters", ())):
+            yield entry["cluster"]
+
+
+@dataclass(frozen=True, slots=True)
+class _Cluster:
+    sources: list[tuple[str, int]]
+    endpoints: list[tuple[str, int]]
+    passthrough: bool
+
+
+def _parse_cluster(config: dict[str, Any]) -> _Cluster:
+    bind = config.get("upstream_bind_config", {})
+    sources = [bind.get("source_address", {}), *(extra["address"] for extra in bind.get("extra_source_addresses", ()))]
+    endpoints = list(_find(config.get("load_assignment"), "socket_address"))
+    return _Cluster(_ip_endpoints(sources), _ip_endpoints(endpoints), config.get("type") == "ORIGINAL_DST")
+
+
+def _ip_endpoints(addresses: list[dict[str, Any]]) -> list[tuple[str, int]]:
+    endpoints = []
+    for address in addresses[:MAX_UPSTREAMS]:
+        with contextlib.suppress(ValueError):  # a host name
+            text = address.get("address", "").partition("%")[0]
+            endpoints.append((str(ipaddress.ip_address(text)), _port(address)))
+    return endpoints
+
+
+def _port(address: dict[str, Any]) -> int:
+    return int(address.get("port_value", 0)) & 0xFFFF
+
+
+def _find(node: object, key: str) -> Iterator[Any]:
+    """Yield the values of ``key`` at any depth."""
+    if isinstance(node, dict) and key in node:
+        yield node[key]
+    elif isinstance(node, dict | list):
+        for child in node.values() if isinstance(node, dict) else node:
+            yield from _find(child, key)
 
 
 def _filter_name(entry: dict[str, Any]) -> object:
@@ -71,14 +123,19 @@ def _filter_name(entry: dict[str, Any]) -> object:
     return {"OriginalDst": ORIGINAL_DST, "OriginalSrc": ORIGINAL_SRC}.get(type_name, entry.get("name"))
 
 
-def _parse_listener(config: dict[str, Any], address: dict[str, Any]) -> EnvoyListener:
+def _parse_listener(config: dict[str, Any], clusters: list[_Cluster]) -> EnvoyListener:
+    sources = dict.fromkeys(address for cluster in clusters for address, _ in cluster.sources)
+    upstreams = dict.fromkeys(endpoint for cluster in clusters for endpoint in cluster.endpoints)
     filters = {_filter_name(entry): entry.get("typed_config", {}) for entry in config.get("listener_filters", ())}
     return EnvoyListener(
         name=printable(str(config.get("name", ""))),
-        address=printable(str(address.get("address", ""))),
-        port=int(address.get("port_value", 0)) & 0xFFFF,
+        address="",
+        port=0,
         transparent=bool(config.get("transparent")),
         original_destination=ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
         original_source=ORIGINAL_SRC in filters,
         mark=int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)) & 0xFFFFFFFF,
+        source_addresses=tuple(sources)[:MAX_UPSTREAMS],
+        upstreams=tuple(upstreams)[:MAX_UPSTREAMS],
+        passthrough=any(cluster.passthrough for cluster in clusters),
     )

@@ -1,0 +1,1 @@
+"""Break healthy setups at random, and compare doctor with real connections."""
