@@ -22,6 +22,7 @@ from meshnet.rules.nftables.parse import is_nft
 from meshnet.rules.program import Program
 from meshnet.rules.ruleset import Rule, RuleSet, merge_by_family
 from meshnet.rules.trace import ProxyPorts
+from meshnet.rules.unread import Unread
 from meshnet.simulate.chains import validate_rules
 
 NO_FACTS = Facts()
@@ -33,7 +34,7 @@ class LoadedRules:
     """The rules to analyse, with one rule set for each address family.
 
     ``spec`` and ``program`` are set if the rules were compiled from a spec. ``network`` is set if they were read from a
-    live namespace. ``sets`` are the ipsets that the rules refer to.
+    live namespace. ``sets`` are the ipsets that the rules refer to. ``unread`` lists what the rules are known to lack.
     """
 
     name: str
@@ -43,6 +44,7 @@ class LoadedRules:
     notes: tuple[str, ...] = ()
     network: NetworkConfig | None = None
     sets: tuple[IpSet, ...] = ()
+    unread: tuple[Unread, ...] = ()
 
     def ruleset(self, family: Family) -> RuleSet:
         """Return the rules of one address family, or an empty rule set if there are none."""

@@ -1,0 +1,1 @@
+"""Read rules as people copy them from terminals, logs, scripts and web pages."""
