@@ -56,11 +56,13 @@ record_firewalld() {
     firewall-cmd --zone=internal --add-interface=eth1
     firewall-cmd --zone=trusted --add-source=192.0.2.0/24
     firewall-cmd --zone=drop --add-source=203.0.113.7
-    firewall-cmd --add-service=http --add-port=60000-60010/udp --add-masquerade \
+    for option in --add-service=http --add-port=60000-60010/udp --add-masquerade \
         --add-forward-port=port=8080:proto=tcp:toport=80 \
         --add-forward-port=port=8443:proto=tcp:toport=443:toaddr=10.88.0.2 \
         --add-rich-rule='rule family=ipv4 source address=198.51.100.0/24 port port=5432 protocol=tcp log limit value=3/m accept' \
-        --add-rich-rule='rule family=ipv6 source address=2001:db8:5::/48 service name=ssh reject'
+        --add-rich-rule='rule family=ipv6 source address=2001:db8:5::/48 service name=ssh reject'; do
+        firewall-cmd "$option"
+    done
     nft list ruleset >"$output/firewalld.nft"
     nft -j list ruleset >"$output/firewalld.json"
 }
