@@ -47,6 +47,8 @@ class BaseChain:
     kind: Kind
     hook: str
     priority: int
+    rank: int | None = None  # orders chains of equal priority, lowest first, if the kernel's order is known
+    devices: tuple[str, ...] = ()  # the interfaces of an ingress or egress chain
 
     @property
     def stage(self) -> Stage:

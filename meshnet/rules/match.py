@@ -140,6 +140,10 @@ class Target:
     differs_by_family = False
     """Whether the iptables syntax differs between IPv4 and IPv6."""
 
+    def parts(self) -> Iterable[Match | Target]:
+        """Return the matches and simple targets inside a map or a sequence of statements, or else this target."""
+        return (self,)
+
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Return the ``(field, values)`` pairs that this target reads or writes.
 

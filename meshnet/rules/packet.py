@@ -97,6 +97,7 @@ class Packet:
     """A simulated packet. Addresses are integers, ``port`` is the destination port, and ``flags`` are TCP flags."""
 
     __slots__ = (
+        "choosers",
         "connection",
         "destination",
         "family",
@@ -150,6 +151,7 @@ class Packet:
         self.zones: tuple[int, int] | None = None  # (original, reply) zones set by a CT target
         self.tproxy_socket: Sock | None = None
         self.redirected = False  # redirected by DNAT, REDIRECT or TPROXY
+        self.choosers: tuple[object, ...] = ()  # the random matches that it has met
         self.route: Any = None
         self.hops: list[tuple[str, str, str, int, Any, str, int]] = []  # the fields of trace.Hop
 

@@ -20,6 +20,7 @@ class Rule:
     comment: str = ""
     line: int = 0
     text: str = ""
+    handle: int = 0  # known only from ``nft --handle``
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Rule):
