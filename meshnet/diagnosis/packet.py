@@ -8,6 +8,7 @@ from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Direction, Flow, FlowTransport, State
 from meshnet.model.host import NetworkConfig
 from meshnet.model.value import value
+from meshnet.rules.packet import ICMP, PROTOCOL_NUMBERS
 from meshnet.simulate.routing import Routing
 
 DEFAULT_SERVER: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
@@ -93,17 +94,20 @@ class Packet:
         interface_address = link.primary_address(family) if link is not None else None
         pod_address = interface_address or address_to_int(DEFAULT_POD[family])
         routing = Routing(network, family)
+        transport = (
+            (ICMP[family], 0, 0) if self.proto == "icmp" else (PROTOCOL_NUMBERS[self.proto], self.sport, self.port)
+        )
         if direction == "in":
             source = address_to_int(self.src or DEFAULT_CLIENT[family])
             destination = address_to_int(self.dst) if self.dst else pod_address
         else:
             destination = address_to_int(self.dst or DEFAULT_SERVER[family])
             preferred_source = (
-                address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid)
+                address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid, transport)
             )
             source = pod_address if preferred_source is None else preferred_source
         # For policy routing, a locally sent packet has the input interface lo.
-        route = routing.find(destination, source, self.mark, in_interface="lo", uid=uid)
+        route = routing.find(destination, source, self.mark, in_interface="lo", uid=uid, transport=transport)
         output_interface = "lo" if route is None or route.kind == "local" else route.link
         return Flow(
             direction,

@@ -13,7 +13,7 @@ from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import arguments, names
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, parse_decimal
 from meshnet.model.routing import (
@@ -21,6 +21,7 @@ from meshnet.model.routing import (
     Route,
     unicast_route,
 )
+from meshnet.model.sockets import ListeningSocket
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
@@ -111,6 +112,24 @@ def simulated_network(
         sets=loaded_rules.sets,
         forwarding_families=forwarding_families,
     )
+
+
+def with_listeners(network: NetworkConfig, sockets: Iterable[ListeningSocket]) -> NetworkConfig:
+    """Return the network with a namespace's real listeners, which take precedence over assumed ones."""
+    listeners = tuple(
+        Listener(
+            sock.process.name if sock.process else "",
+            sock.transport,
+            sock.port,
+            None if sock.dual_stack else sock.family,
+            sock.address,
+            sock.transparent,
+            sock.uid,
+            sock.process.gid if sock.process else 0,
+        )
+        for sock in sockets
+    )
+    return replace(network, listeners=listeners)
 
 
 def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[str, list[Address]]:

@@ -34,6 +34,9 @@ class Link:
     rp_filter: Literal[0, 1, 2] = 0
     src_valid_mark: bool = False
     accept_local: bool = False
+    is_bridge: bool = False
+    master: str = ""  # the bridge or bond that receives this interface's packets
+    bridge_netfilter: tuple[Family, ...] = ()  # the families for which br_netfilter runs the IP hooks on this bridge
 
     def primary_address(self, family: Family) -> int | None:
         """Return the first address of ``family`` as an integer, or None. REDIRECT and TPROXY use it by default."""
@@ -101,6 +104,7 @@ class NetworkConfig:
     ``assume_listeners``: in addition to ``listeners``, assume that an application listens on every destination port and
     a transparent socket on every TPROXY port.
     ``assume_default_rules``: in addition to ``policy_rules``, assume those for the local, main and default tables.
+    ``assume_subnet_routes``: in addition to ``routes``, assume a route to the subnet of each address.
     """
 
     links: tuple[Link, ...] = (LOOPBACK_LINK,)
@@ -111,6 +115,7 @@ class NetworkConfig:
     forwarding_families: tuple[Family, ...] = ()
     assume_listeners: bool = True
     assume_default_rules: bool = True
+    assume_subnet_routes: bool = True
 
     def link(self, name: str) -> Link | None:
         return next((link for link in self.links if link.name == name), None)

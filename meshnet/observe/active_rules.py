@@ -1,42 +1,61 @@
-"""Read the active rules of a namespace, for the simulator.
+"""Read all rules of a namespace for the simulator: both iptables variants, and every nftables table.
 
-This covers iptables-nft, iptables-legacy, and the nftables tables of meshnet and Istio. Other nftables tables are
-listed by name but not read.
+Nothing here is used to change a namespace, so reading a table never makes meshnet its owner.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from meshnet.kernel.netfilter import detect, nft_table
+from meshnet.kernel.netfilter import detect, nft_outline
 from meshnet.kernel.netfilter.detect import FamilyState, VariantState
-from meshnet.kernel.netfilter.xtables import is_hidden
+from meshnet.kernel.netfilter.nft_outline import TableOutline
+from meshnet.kernel.netfilter.tracing import TABLE_NAME as TRACE_TABLE
+from meshnet.kernel.netfilter.tracing import TRACE_PRIORITY
+from meshnet.kernel.netfilter.xtables import is_hidden, tool_name
+from meshnet.kernel.netlink.interfaces import Interface, read_interfaces
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
-from meshnet.model.hooks import BUILT_IN_CHAINS
+from meshnet.model.errors import MissingToolError, RulesError, ToolError
+from meshnet.model.hooks import BUILT_IN_CHAINS, built_in_chain
 from meshnet.model.names import COMMENT_PREFIX, ISTIO_TABLES
-from meshnet.model.text import printable
-from meshnet.reconciler.nft_observe import describe_unlisted, list_tables
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+from meshnet.model.value import replace
+from meshnet.observe.nft_tables import find_listing, listed_rules, unread_rules
 from meshnet.rules.iptables.parse import parse_iptables
-from meshnet.rules.nftables.nft_ruleset import rule_numbers, to_rule_sets
+from meshnet.rules.nftables.nft_ruleset import rule_numbers
 from meshnet.rules.nftables.parse import ListedTable
-from meshnet.rules.ruleset import RuleSet, merge_by_family
-from meshnet.simulate.chains import find_priority_ties, validate_rules
+from meshnet.rules.ruleset import RuleSet, Table, merge_by_family
+from meshnet.rules.unread import Unread, unread_table
+from meshnet.simulate.chains import validate_rules
+
+NFT_FAMILY = {4: "ip", 6: "ip6"}
+
+
+@dataclass(frozen=True, slots=True)
+class RuleDumps:
+    """What the tools and the kernel said, unparsed. ``nft_problem`` is why tables are missing from ``nft_text``."""
+
+    iptables: tuple[FamilyState, ...] = ()
+    nft_text: str = ""
+    nft_tables: tuple[TableOutline, ...] = ()
+    nft_problem: str = ""
+    interfaces: tuple[Interface, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ActiveRules:
     """The active rules of a namespace.
 
-    ``rules``: the rule sets to simulate, one per family.
+    ``rules``: the rule sets to simulate, one per family. They have placeholders for what is ``unread``.
     ``notes``: messages about rules that could not be read.
-    ``order_warnings``: messages about rules left out of ``rules`` because their evaluation order is unknown.
+    ``order_warnings``: a message for each family that has rules in both iptables variants.
     ``interception_counts``: the number of iptables rules or nftables tables that intercept, by family and backend.
     It is None if some rules of that backend could not be read.
-    ``tables``: the nftables tables of meshnet and Istio.
+    ``tables``: the tables that were read with nft.
     ``has_legacy_rules``: whether iptables-legacy has any rules.
-    ``foreign_tables``: the names of all other nftables tables.
+    ``foreign_tables``: always empty, because other programs' tables are in ``rules``.
     """
 
     rules: tuple[RuleSet, ...]
@@ -46,108 +65,161 @@ class ActiveRules:
     tables: tuple[ListedTable, ...]
     has_legacy_rules: bool
     foreign_tables: tuple[str, ...] = ()
+    unread: tuple[Unread, ...] = ()
+    dumps: RuleDumps = field(default_factory=RuleDumps)
+    variants: Mapping[tuple[Family, str], str] = field(default_factory=dict)
+
+    def variant(self, family: Family, table: str) -> str:
+        """Return "nft" or "legacy" for an iptables table, and "" for any other."""
+        return self.variants.get((family, table), "")
 
     def rule_numbers(self, family: Family) -> dict[tuple[str, str, int], int]:
         """Map each nftables rule's (table, chain, handle) to its position in the chain."""
-        return {key: number for table in self.tables for key, number in rule_numbers(table, family).items()}
+        return {
+            (f"{listing.family} {listing.table.name}", chain, handle): number
+            for listing in self.tables
+            if listing.family in ("inet", NFT_FAMILY[family])
+            for (_, chain, handle), number in rule_numbers(listing, family).items()
+        }
 
 
 def read_active_rules(namespace: Namespace) -> ActiveRules:
-    """Read the active rules of a namespace.
+    return parse_rule_dumps(read_rule_dumps(namespace))
 
-    Raises PermissionMissing without CAP_NET_ADMIN, and ToolError if a tool fails.
-    """
+
+def read_rule_dumps(namespace: Namespace) -> RuleDumps:
+    """Run the tools in a namespace. Raises PermissionMissing without CAP_NET_ADMIN."""
+    text = problem = ""
     with namespace.entered():
-        family_states = detect.inspect_iptables()
-        table_comments = dict(nft_table.inet_tables())
-        supported_tables = [
-            name
-            for name, comment in table_comments.items()
-            if comment.startswith(COMMENT_PREFIX) or name in ISTIO_TABLES
-        ]
-        tables = tuple(list_tables(supported_tables))
-    rules: list[RuleSet] = []
-    notes: list[str] = []
-    order_warnings: list[str] = []
-    for state in family_states:
-        iptables_rules, variant_warnings, unreadable_notes = _parse_iptables(state)
-        merged, priority_warnings = _merge_with_nftables(iptables_rules, tables)
-        rules.append(merged)
-        notes += [*unreadable_notes, *_describe_read_errors(state)]
-        order_warnings += [*variant_warnings, *priority_warnings]
-    unlisted_notes = describe_unlisted(tables)
-    notes += unlisted_notes
-    foreign_tables = tuple(printable(name) for name in table_comments if name not in supported_tables)
-    notes += [f"table inet {name} belongs to another program and was not analysed" for name in foreign_tables]
-    interception_counts: dict[Family, dict[str, int | None]] = {
-        state.family: {f"iptables-{dump.variant}": _count_interceptions(dump) for dump in state.variants}
-        | {"nftables": None if unlisted_notes else len(supported_tables)}
-        for state in family_states
-    }
-    has_legacy_rules = any(
-        dump.variant == "legacy" and "-A " in dump.text for state in family_states for dump in state.variants
-    )
+        states = detect.inspect_iptables()
+        outlines = nft_outline.read_outlines()
+        for family in sorted({table.family for table in outlines if _needs_nft(table, states)}):
+            try:
+                text += nft_outline.list_family(family)
+            except (MissingToolError, ToolError) as error:
+                problem = error.message
+        return RuleDumps(states, text, outlines, problem, read_interfaces())
+
+
+def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:
+    outlines = [table for table in dumps.nft_tables if _needs_nft(table, dumps.iptables)]
+    listings, nft_rules, unread = _parse_nftables(outlines, dumps)
+    mesh_table_count = None if unread else sum(map(_is_mesh_table, outlines))
+    rules, warnings = [], []
+    variants: dict[tuple[Family, str], str] = {}
+    counts: dict[Family, dict[str, int | None]] = {}
+    for state in dumps.iptables:
+        family = state.family
+        covered = {table.name for table in outlines if table.family == NFT_FAMILY[family]}
+        tables = []
+        for dump in state.variants:
+            for table in _parse_iptables(dump, family, covered if dump.variant == "nft" else set(), unread):
+                tables.append((dump.variant, table))
+        named = list(_with_distinct_names(tables))
+        variants |= {(family, table.name): variant for variant, table in named}
+        rules.append(RuleSet(family, tuple(table for _, table in named)))
+        if sum("-A " in dump.text for dump in state.variants) > 1:
+            warnings.append(f"both iptables-nft and iptables-legacy have active IPv{family} rules")
+        counts[family] = {f"iptables-{dump.variant}": _count_interceptions(dump) for dump in state.variants}
+        counts[family]["nftables"] = mesh_table_count
     return ActiveRules(
-        tuple(rules), tuple(notes), tuple(order_warnings), interception_counts, tables, has_legacy_rules, foreign_tables
+        merge_by_family((*rules, *nft_rules)),
+        tuple(entry.what for entry in unread),
+        tuple(warnings),
+        counts,
+        tuple(listings),
+        any(dump.variant == "legacy" and "-A " in dump.text for state in dumps.iptables for dump in state.variants),
+        unread=tuple(unread),
+        dumps=dumps,
+        variants=variants,
     )
+
+
+def _is_mesh_table(table: TableOutline) -> bool:
+    return table.family == "inet" and (table.comment.startswith(COMMENT_PREFIX) or table.name in ISTIO_TABLES)
+
+
+def _needs_nft(table: TableOutline, states: Sequence[FamilyState]) -> bool:
+    """Return whether iptables-nft-save leaves the table out, or misrepresents it."""
+    dumps = (dump for state in states if NFT_FAMILY[state.family] == table.family for dump in state.variants)
+    text = next((dump.text for dump in dumps if dump.variant == "nft"), "")
+    if table.name not in BUILT_IN_CHAINS or not text or is_hidden(table.name, text) or table.dormant:
+        return True
+    for chain in table.base_chains:
+        usual = built_in_chain(table.name, chain.name)
+        if usual is None or (usual.kind, usual.hook) != (chain.kind, chain.hook):
+            return True
+        if usual.priority != chain.priority and table.name != "security":  # whose priority differs by variant
+            return True
+    return False
+
+
+def _is_trace_table(listing: ListedTable) -> bool:
+    """Return whether this is the table of a running or killed ``meshnet trace``."""
+    return listing.table.name == TRACE_TABLE and all(
+        f"priority {TRACE_PRIORITY}; policy accept" in chain.base_declaration and rule.endswith("nftrace set 1")
+        for chain in listing.table.chains
+        for rule in chain.rules
+    )
+
+
+def _parse_nftables(
+    outlines: Sequence[TableOutline], dumps: RuleDumps
+) -> tuple[list[ListedTable], list[RuleSet], list[Unread]]:
+    listings, rules, unread = [], [], []
+    for outline in outlines:
+        if outline.dormant or not outline.base_chains:
+            continue
+        try:
+            listing = find_listing(outline, dumps.nft_text)
+            if not _is_trace_table(listing):
+                rules += listed_rules(outline, listing, dumps.interfaces)
+                listings.append(listing)
+        except RulesError as error:
+            reason = printable(dumps.nft_problem or error.message, MAX_DISPLAY_LENGTH)
+            remedy = f"install a current nft, and check the output of `nft list ruleset {outline.family}`"
+            unread.append(Unread(f"table {outline.family} {printable(outline.name)}: {reason}", remedy))
+            rules += unread_rules(outline, unread[-1], dumps.interfaces)
+    return listings, rules, unread
+
+
+def _parse_iptables(dump: VariantState, family: Family, covered: set[str], unread: list[Unread]) -> list[Table]:
+    """Return one variant's tables, except those ``covered`` by nft's listing. Add a failure to ``unread``."""
+    problem = dump.problem if dump.installed or dump.has_unreadable_tables else ""
+    if problem and covered:
+        return []
+    if not problem:
+        try:
+            rule_set = parse_iptables(dump.text, family, f"IPv{family} rules")
+            tables = [table for table in rule_set.tables if table.name not in covered]
+            validate_rules(RuleSet(family, tuple(tables)))
+            return tables
+        except RulesError as error:
+            problem = printable(error.message, MAX_DISPLAY_LENGTH)
+    remedy = f"make `{tool_name(family, dump.variant, 'save')}` work in the namespace"
+    unread.append(Unread(f"cannot read the IPv{family} rules of iptables-{dump.variant}: {problem}", remedy))
+    return [unread_table("raw", unread[-1])]  # every packet starts in the raw table
+
+
+def _with_distinct_names(tables: Sequence[tuple[str, Table]]) -> Iterator[tuple[str, Table]]:
+    """Yield (variant, table). If both variants use a table, the second gets a name such as "legacy nat"."""
+
+    def is_used(table: Table) -> bool:
+        return any(chain.rules or chain.policy == "DROP" for chain in table.chains)
+
+    names = set()
+    for variant, table in sorted(tables, key=lambda pair: not is_used(pair[1])):
+        if table.name not in names:
+            names.add(table.name)
+            yield variant, table
+        elif is_used(table):
+            chains = tuple(replace(chain, base=table.base_chain_info(chain)) for chain in table.chains)
+            yield variant, replace(table, name=f"{variant} {table.name}", chains=chains)
 
 
 def _count_interceptions(dump: VariantState) -> int | None:
     """Count meshnet's rules, or else any redirect rules. Return None if some rules could not be read."""
-    if dump.has_unreadable_tables or (dump.installed and dump.problem) or _hidden_tables(dump):
+    has_hidden_tables = any(is_hidden(table, dump.text) for table in BUILT_IN_CHAINS)
+    if dump.has_unreadable_tables or (dump.installed and dump.problem) or has_hidden_tables:
         return None
     return dump.managed_rules or sum(dump.text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
-
-
-def _hidden_tables(dump: VariantState) -> list[str]:
-    return [table for table in BUILT_IN_CHAINS if is_hidden(table, dump.text)]
-
-
-def _merge_with_nftables(iptables: RuleSet, tables: Sequence[ListedTable]) -> tuple[RuleSet, list[str]]:
-    """Merge one family's iptables rules with the nftables tables, and return (rule set, warnings).
-
-    If two chains have the same hook and priority, there is no way to tell which runs first. The result then contains
-    only the nftables rules and a warning.
-    """
-    family = iptables.family
-    nft_rules = [rule_set for rule_set in to_rule_sets(tables, "active rules") if rule_set.family == family]
-    (merged,) = merge_by_family((iptables, *nft_rules))
-    conflicts = list(find_priority_ties(merged)) if nft_rules else []
-    if not conflicts:
-        return merged, []
-    (nft_only,) = merge_by_family((RuleSet(family), *nft_rules))
-    table_names = " and ".join(printable(table.name) for table in nft_only.tables)
-    return nft_only, [f"IPv{family}: {conflicts[0]}; both are active, but only {table_names} was analysed"]
-
-
-def _parse_iptables(state: FamilyState) -> tuple[RuleSet, list[str], list[str]]:
-    """Parse one family's iptables rules, and return (rule set, warnings, notes about unreadable tables).
-
-    If both iptables-nft and iptables-legacy have rules, parse only one of them and return a warning. Prefer the one
-    with more meshnet rules, then the one with more rules from other programs.
-    """
-    dumps = [dump for dump in state.variants if "-A " in dump.text]
-    dumps.sort(key=lambda dump: (dump.managed_rules, dump.foreign_rules), reverse=True)
-    text = dumps[0].text if dumps else ""
-    label = f"IPv{state.family} rules"
-    rule_set = parse_iptables(text, state.family, label)
-    validate_rules(rule_set, label)
-    unreadable_notes = [
-        f"{label}: iptables-save cannot list table {table}, so its rules were not analysed"
-        for dump in state.variants
-        for table in _hidden_tables(dump)
-    ]
-    if len(dumps) < 2:
-        return rule_set, [], unreadable_notes
-    warning = (
-        f"both iptables-nft and iptables-legacy have active IPv{state.family} rules, "
-        f"but only those of iptables-{dumps[0].variant} were analysed"
-    )
-    return rule_set, [warning], unreadable_notes
-
-
-def _describe_read_errors(state: FamilyState) -> Iterator[str]:
-    """Yield a message for each unreadable iptables variant. Skip variants that are neither installed nor in use."""
-    for dump in state.variants:
-        if dump.problem and (dump.installed or dump.has_unreadable_tables):
-            yield f"cannot read the IPv{state.family} rules of iptables-{dump.variant}: {dump.problem}"

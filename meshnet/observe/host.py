@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from meshnet.kernel import links
-from meshnet.kernel.netfilter import ipsets
+from meshnet.kernel.netfilter.ipset_members import read_ipsets
 from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.netlink.interfaces import Interface, read_interfaces
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig, to_simulated_ipset
-from meshnet.model.names import CHAIN_PREFIX
+from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
 
 
 def read_network_config(namespace: Namespace) -> NetworkConfig:
     """Return the simulator's model of a namespace, without its netfilter rules and sockets.
 
-    Only meshnet's ipsets are included, because other sets may use types and options that aren't modelled. Raises
-    ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
+    Raises ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
     """
     addresses_by_interface: dict[str, list[Address]] = {}
     for address in links.addresses(namespace):
@@ -27,13 +26,22 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
     families: tuple[Family, ...] = (4, 6)
     with namespace.entered():
         routing_state = {family: rtnetlink.read_routing(family) for family in families}
-        sets = ipsets.read_sets(CHAIN_PREFIX)
+        sets = read_ipsets()
+        interfaces = {interface.name: interface for interface in read_interfaces()}
+    for interface in interfaces.values():
+        if interface.is_up:
+            addresses_by_interface.setdefault(interface.name, [])
     return NetworkConfig(
-        tuple(_read_interface(namespace, name, tuple(addresses)) for name, addresses in addresses_by_interface.items()),
+        tuple(
+            _read_interface(namespace, interfaces[name], tuple(addresses))
+            for name, addresses in addresses_by_interface.items()
+            if name in interfaces
+        ),
         tuple(route for family in families for route in routing_state[family].routes),
         tuple(rule for family in families for rule in routing_state[family].rules),
         assume_default_rules=False,
-        sets=tuple(to_simulated_ipset(ipset) for ipset in sets),
+        assume_subnet_routes=False,
+        sets=sets,
         forwarding_families=tuple(
             family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
         ),
@@ -41,10 +49,12 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
 
 
 FORWARDING_SYSCTLS: dict[Family, str] = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
+BRIDGE_SYSCTLS: dict[Family, str] = {4: "net.bridge.bridge-nf-call-iptables", 6: "net.bridge.bridge-nf-call-ip6tables"}
 
 
-def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, ...]) -> Link:
+def _read_interface(namespace: Namespace, interface: Interface, addresses: tuple[Address, ...]) -> Link:
     """Return the simulator's model of an interface, with its effective IPv4 sysctls."""
+    name = interface.name
 
     def is_enabled(key: str) -> bool:
         """Return whether a sysctl is enabled for this interface or for all interfaces."""
@@ -58,7 +68,23 @@ def _read_interface(namespace: Namespace, name: str, addresses: tuple[Address, .
         rp_filter=rp_filter,  # type: ignore[arg-type]
         src_valid_mark=is_enabled("src_valid_mark"),
         accept_local=is_enabled("accept_local"),
+        is_bridge=interface.kind == "bridge",
+        master=interface.master,
+        bridge_netfilter=_bridge_netfilter(namespace, interface) if interface.kind == "bridge" else (),
     )
+
+
+def _bridge_netfilter(namespace: Namespace, bridge: Interface) -> tuple[Family, ...]:
+    try:
+        return tuple(
+            family
+            for family, key in BRIDGE_SYSCTLS.items()
+            if _is_sysctl_enabled(namespace, key) or family in bridge.calls_iptables
+        )
+    except ToolError as error:
+        if isinstance(error.__cause__, FileNotFoundError):  # br_netfilter isn't loaded
+            return ()
+        raise
 
 
 def _is_sysctl_enabled(namespace: Namespace, key: str) -> bool:

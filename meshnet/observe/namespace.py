@@ -28,13 +28,10 @@ def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[
             hint="use `meshnet explain` to simulate the packet instead",
         )
     network = read_network_config(namespace)
-    routing_notes = (
-        f"IPv{rule.family} policy rule {rule.priority} has an unsupported selector and was not analysed"
-        for rule in network.policy_rules
-        if rule.unknown_attributes
+    notes = (*active_rules.notes, *active_rules.order_warnings)
+    loaded_rules = LoadedRules(
+        str(namespace.ref), active_rules.rules, notes=notes, network=network, unread=active_rules.unread
     )
-    notes = (*active_rules.notes, *active_rules.order_warnings, *routing_notes)
-    loaded_rules = LoadedRules(str(namespace.ref), active_rules.rules, notes=notes, network=network)
     return loaded_rules, active_rules
 
 

@@ -195,7 +195,8 @@ def _set_up_snat(
     """
     address = target.addresses[0] if target.addresses else None
     if target.kind == "MASQUERADE":
-        address = routing.select_source(packet.out_interface, packet.destination)
+        gateway = packet.route.gateway if packet.route else None
+        address = routing.select_source(packet.out_interface, packet.destination, gateway)
         if address is None:
             return NO_INTERFACE_ADDRESS
     elif _has_multiple_values(target.addresses):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr, parse_address
 from meshnet.model.host import Address, Link, NetworkConfig
 from meshnet.model.routing import (
     DEFAULT_METRIC,
@@ -16,13 +16,16 @@ from meshnet.model.routing import (
     LOCAL_TABLE,
     MAIN_TABLE,
     PolicyRule,
+    Route,
 )
-from meshnet.model.value import value
+from meshnet.model.value import replace, value
+from meshnet.rules.packet import Packet
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
 ALL_HOSTS = {4: 0xE0000001, 6: 0xFF02 << 112 | 1}
 LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
+BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
 LIMITED_BROADCAST = 0xFFFFFFFF
 MAX_CACHED_ROUTES = 65536
 """Size of the lookup cache. A comparison looks up the same few destinations many times."""
@@ -38,7 +41,7 @@ class RouteResult:
 
     ``kind`` is the route type, such as local, unicast or blackhole. ``source`` is the preferred source address.
     ``selected_by`` describes the deciding policy rule, as in "fwmark 0x539". It is set only for fwmark rules and for
-    rules that block the packet.
+    rules that block the packet. If the route is unknown, ``kind`` is "undecided" and ``selected_by`` says why.
     """
 
     kind: str
@@ -46,14 +49,25 @@ class RouteResult:
     table: int
     source: int | None = None
     selected_by: str = ""
+    gateway: int | None = None
 
     def __str__(self) -> str:
+        if self.kind == "undecided":
+            return f"undecided: {self.selected_by}"
         details = f"table {_table_name(self.table)}"
         if self.selected_by:
             details += f", {self.selected_by}"
         if self.kind == "local":
             return f"routed to this host ({details})"
         return f"{self.kind} route via {self.link} ({details})"
+
+
+def _route_result(route: Route) -> RouteResult:
+    if route.kind == "unicast" and not route.device:
+        reason = f"the route to {route.destination} has several next hops; ask the kernel with `ip route get`"
+        return RouteResult("undecided", "", route.table, route.source, reason)
+    gateway = parse_address(route.gateway)[1] if route.gateway else None
+    return RouteResult(route.kind, route.device, route.table, route.source, gateway=gateway)
 
 
 def _table_name(table: int) -> str:
@@ -97,12 +111,12 @@ class Routing:
         self._tables: dict[int, _Table] = {}
         for link in network.links:
             for cidr, implicit_route in _implicit_routes(link, family):
-                self._table(implicit_route.table).add(cidr, implicit_route)
+                if network.assume_subnet_routes or implicit_route.table == LOCAL_TABLE:
+                    self._table(implicit_route.table).add(cidr, implicit_route)
         for route in sorted(network.routes, key=lambda route: route.metric or DEFAULT_METRIC[family]):
             # The local table's broadcast and multicast routes follow from the addresses.
             if route.family == family and (route.table != LOCAL_TABLE or route.kind == "local"):
-                result = RouteResult(route.kind, route.device, route.table, route.source)
-                self._table(route.table).add(route.destination, result)
+                self._table(route.table).add(route.destination, _route_result(route))
         default_rules = [
             PolicyRule(family, None, LOCAL_TABLE, priority=0),
             PolicyRule(family, None, MAIN_TABLE, priority=32766),
@@ -154,6 +168,9 @@ class Routing:
         for rule in self._policy_rules:
             if rule.priority < resume_at or rule.action == "nop" or not self._rule_matches(rule, lookup):
                 continue
+            if rule.unknown_attributes and self._may_decide(rule, destination):
+                reason = f"policy rule {rule.priority} has an unsupported selector; ask the kernel with `ip route get`"
+                return RouteResult("undecided", link="", table=rule.table, selected_by=reason)
             if rule.action == "goto":  # the kernel ignores a goto whose target is missing
                 resume_at = next((other.priority for other in self._policy_rules if other.priority == rule.goto), 0)
                 continue
@@ -163,13 +180,22 @@ class Routing:
             route = table.find(destination, rule.suppress_prefix) if table is not None else None
             if route is None or route.kind == "throw" or (out_interface and route.link != out_interface):
                 continue
-            if rule.mark is None:
+            if rule.mark is None or route.kind == "undecided":
                 return route
-            return RouteResult(route.kind, route.link, route.table, route.source, f"fwmark {rule.mark}")
+            return replace(route, selected_by=f"fwmark {rule.mark}")
         return None
+
+    def _may_decide(self, rule: PolicyRule, destination: int) -> bool:
+        if rule.action != "lookup" or not rule.table:  # an l3mdev rule has no fixed table
+            return True
+        return self._table(rule.table).find(destination) is not None
 
     def _rule_matches(self, rule: PolicyRule, lookup: Lookup) -> bool:
         destination, source, mark, in_interface, out_interface, uid, (protocol, source_port, port) = lookup
+        if rule.unknown_attributes:  # the rule may match, unless a known selector rules that out
+            if rule.inverted:
+                return True
+            rule = replace(rule, source_ports=None, ports=None)  # a mask would change their meaning
         matches = (
             rule.incoming in ("", in_interface)
             and rule.outgoing in ("", out_interface)
@@ -182,7 +208,7 @@ class Routing:
             and (rule.ports is None or rule.ports[0] <= port <= rule.ports[1])
             and not rule.tos  # simulated packets have none
         )
-        return matches != rule.inverted and not rule.unknown_attributes
+        return matches != rule.inverted
 
     def address_type(self, address: int, link: str = "") -> str:
         """Return an address's type for ``-m addrtype``, such as "LOCAL" (the kernel's __inet_dev_addr_type).
@@ -235,23 +261,34 @@ class Routing:
     def is_local(self, address: int) -> bool:
         return self.address_type(address) == "LOCAL"
 
-    def default_source(self, destination: int, mark: int, uid: int) -> int | None:
+    def are_neighbours(self, link: Link, source: int, destination: int) -> bool:
+        """Return whether a packet goes from one host to another within one of the interface's subnets."""
+        family = self.family
+        subnets = (enclosing_cidr(family, one.number, one.prefix) for one in link.addresses if one.family == family)
+        share_subnet = any(net.contains(family, source) and net.contains(family, destination) for net in subnets)
+        return share_subnet and self.address_type(destination) == "UNICAST"
+
+    def default_source(
+        self, destination: int, mark: int, uid: int, transport: TransportKey = NO_TRANSPORT
+    ) -> int | None:
         """Return the source address that the kernel picks for an unbound socket, or None if there is none.
 
         If the route has a ``src`` address, that address is used. See ip_route_output_key_hash_rcu and
         ipv6_dev_get_saddr in the kernel.
         """
-        route = self.find(destination, source=0, mark=mark, in_interface="lo", uid=uid)
+        route = self.find(destination, source=0, mark=mark, in_interface="lo", uid=uid, transport=transport)
         if route is None:
             return None
         if route.source is not None:
             return route.source
-        return destination if route.kind == "local" else self.select_source(route.link, destination)
+        if route.kind == "local" and self.is_local(destination):
+            return destination
+        return self.select_source(route.link, destination, route.gateway)
 
-    def select_source(self, link: str, destination: int) -> int | None:
+    def select_source(self, link: str, destination: int, gateway: int | None = None) -> int | None:
         """Return the best source address for reaching ``destination`` via an interface, or None if there is none.
 
-        IPv4 prefers an address in the destination's subnet (inet_select_addr). IPv6 prefers the same scope, then the
+        IPv4 prefers an address in the next hop's subnet (inet_select_addr). IPv6 prefers the same scope, then the
         longest common prefix (ipv6_dev_get_saddr). If the interface is ``lo`` or has no address, the addresses of the
         other interfaces are used.
         """
@@ -272,7 +309,7 @@ class Routing:
             same_subnet = [
                 candidate
                 for candidate in on_interface
-                if enclosing_cidr(4, candidate.number, candidate.prefix).contains(4, destination)
+                if enclosing_cidr(4, candidate.number, candidate.prefix).contains(4, gateway or destination)
             ]
             ranked = [*same_subnet, *on_interface, *all_addresses]
         return ranked[0].number if ranked else None
@@ -308,12 +345,24 @@ class Routing:
         joined = assume_joined or destination == ALL_HOSTS[self.family]
         return RouteResult("multicast" if joined else "unreachable", link, LOCAL_TABLE)
 
+    def reverse_route(self, packet: Packet, link: Link, forward_route: RouteResult) -> RouteResult | None:
+        """Return the route that a reply to an incoming IPv4 packet would take (__fib_validate_source)."""
+        protocol, source_port, port = packet.transport_key()
+        return self.find(
+            destination=packet.source,
+            source=packet.destination,
+            mark=packet.mark if link.src_valid_mark else 0,
+            in_interface=forward_route.link if forward_route.kind == "unicast" else "lo",
+            transport=(protocol, port, source_port),
+        )
+
     def reverse_path_error(self, source: int, destination: int, mark: int, link: Link) -> str:
-        """Return why an incoming IPv4 packet fails the reverse path check (fib_validate_source), or ""."""
-        lookup_mark = mark if link.src_valid_mark else 0
-        # Look up the route that a reply would take.
-        route = self.find(destination=source, source=destination, mark=lookup_mark, in_interface="lo")
-        if route is None or route.kind == "unreachable":
+        """Return why a packet without ports for this host fails the reverse path check, or ""."""
+        return self.reverse_route_error(self.find(source, destination, mark if link.src_valid_mark else 0, "lo"), link)
+
+    def reverse_route_error(self, route: RouteResult | None, link: Link) -> str:
+        """Return why the route back to a packet's source makes the kernel drop it, or ""."""
+        if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             return f"no route back to the source, and rp_filter={link.rp_filter}" if link.rp_filter else ""
         if route.kind != "unicast" and not (route.kind == "local" and link.accept_local):
             return f"martian source: the address has a {route.kind} route (table {_table_name(route.table)})"

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from meshnet.model.cidr import Family
 from meshnet.model.flow import Disposition, Flow
 from meshnet.model.hooks import Stage
-from meshnet.model.host import NetworkConfig
+from meshnet.model.host import Link, NetworkConfig
 from meshnet.rules.match import ACCEPTED, DROPPED, REJECTED
 from meshnet.rules.packet import ACK, ICMP, NEW, PROTOCOL_NUMBERS, SYN, TCP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
@@ -24,11 +24,9 @@ from meshnet.rules.trace import End, Hop, ProxyPorts, Trace
 from meshnet.simulate import nat
 from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
-from meshnet.simulate.routing import RouteResult, Routing
+from meshnet.simulate.routing import BLOCKING_ROUTE_TYPES, RouteResult, Routing
 from meshnet.simulate.sockets import Sockets
 from meshnet.simulate.world import SimulatedKernel
-
-BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
 
 
 class PacketResult:
@@ -174,6 +172,8 @@ class Pod:
                 if route is None
                 else f"the route to the destination has type {route.kind}"
             )
+        if route.kind == "undecided":
+            return str(route)
         interface_name = "lo" if route.kind == "local" else route.link
         if packet.family == 4 and interface_name != "lo" and routing.is_loopback(packet.source):
             interface = routing.links.get(interface_name)
@@ -255,11 +255,14 @@ class Pod:
 
     def receive(self, packet: Packet, link: str) -> PacketResult:
         """Simulate receiving a packet on the interface ``link``, which may be ``lo``."""
+        routing = self._routing[packet.family]
+        interface = routing.links.get(link)
+        if interface is not None and interface.master:
+            link, interface = interface.master, routing.links.get(interface.master)
         packet.hook = "PREROUTING"
         packet.in_interface = link
         packet.out_interface = ""
         packet.sender = None
-        routing = self._routing[packet.family]
         is_loopback = routing.is_loopback
         # IPv6 makes these two checks before PREROUTING (ip6_input.c).
         if packet.family == 6 and link != "lo" and (is_loopback(packet.source) or is_loopback(packet.destination)):
@@ -267,7 +270,11 @@ class Pod:
         if packet.family == 6 and routing.is_multicast(packet.source):
             return _dropped(packet, "a multicast address is not a valid source")
         rules = self._rules.get(packet.family)
-        if stopped := self._run_hook(packet, rules):
+        if interface is not None and interface.is_bridge:
+            stopped = self._enter_bridge(packet, interface, rules)
+        else:
+            stopped = self._run_hook(packet, rules)
+        if stopped:
             return stopped
         if packet.route is None:  # only packets that were sent to lo already have a route
             error = self._route_in(packet, link, routing)
@@ -277,6 +284,27 @@ class Pod:
         if packet.route.kind in ("local", "broadcast", "multicast"):
             return self._input(packet, rules)
         return self._forward(packet, rules, routing)
+
+    def _enter_bridge(self, packet: Packet, bridge: Link, rules: CompiledRules | None) -> PacketResult | None:
+        """Run PREROUTING for a packet on a bridge, and finish its path if it is switched rather than routed."""
+        destination = packet.destination
+        is_switched = self._routing[packet.family].are_neighbours(bridge, packet.source, destination)
+        if packet.family not in bridge.bridge_netfilter:
+            if not is_switched:
+                return self._run_hook(packet, rules)
+            packet.out_interface = bridge.name
+            return PacketResult(packet, "forwarded", f"is switched by {bridge.name} without passing any IP rule")
+        if stopped := self._run_hook(packet, rules):
+            return stopped
+        if packet.tproxy_socket is not None:  # the hook ran inside the bridge, and ip_rcv_core orphans the packet
+            sysctl = "bridge-nf-call-iptables" if packet.family == 4 else "bridge-nf-call-ip6tables"
+            packet.note(f"br_netfilter on {bridge.name} discards TPROXY's socket; set net.bridge.{sysctl}=0")
+            packet.tproxy_socket = None
+            packet.redirected = packet.connection is not None and packet.connection.destination_translated
+        if not is_switched or packet.destination != destination:
+            return None
+        packet.route = RouteResult("unicast", bridge.name, table=0)
+        return self._run_forward_hooks(packet, rules, bridge.name)
 
     def _route_in(self, packet: Packet, link: str, routing: Routing) -> str:
         """Route an incoming packet (ip_route_input_slow). Return "" on success, or the reason why it is dropped.
@@ -306,12 +334,16 @@ class Pod:
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             packet.note(f"no route (mark {packet.mark:#x})")
             return "there is no route to the destination"
+        if route.kind == "undecided":
+            return str(route)
         packet.note(str(route))
         if route.kind == "unicast" and not routing.forwarding_enabled:
             return "the destination isn't local and IP forwarding is disabled"
         if packet.family == 4 and packet.source != 0:  # 0.0.0.0 is exempt from the reverse path check
-            error = routing.reverse_path_error(packet.source, packet.destination, packet.mark, interface)
-            if error:
+            back = routing.reverse_route(packet, interface, route)
+            if back is not None and back.kind == "undecided":
+                return str(back)
+            if error := routing.reverse_route_error(back, interface):
                 return error
         packet.route = route
         return ""
@@ -349,13 +381,16 @@ class Pod:
             return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
             return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
+        return self._run_forward_hooks(packet, rules, route.link)
+
+    def _run_forward_hooks(self, packet: Packet, rules: CompiledRules | None, link: str) -> PacketResult:
         packet.hook = "FORWARD"
-        packet.out_interface = route.link
+        packet.out_interface = link
         # Source NAT comes later, in POSTROUTING, so every FORWARD chain belongs to the "before_nat" stage.
         if rules is not None and (stopped := self._run_stage(packet, rules, "before_nat")):
             return stopped
         stopped = self._postrouting(packet, rules)
-        return stopped or PacketResult(packet, "forwarded", f"is forwarded via {route.link}")
+        return stopped or PacketResult(packet, "forwarded", f"is forwarded via {link}")
 
     def trace(self, result: PacketResult) -> Trace:
         """Convert a simulation result to an immutable Trace."""
@@ -399,12 +434,17 @@ class Pod:
                 return "redirected" if result.packet.redirected else "direct"
 
 
+def _unknown_route(packet: Packet, routing_error: str) -> PacketResult | None:
+    _, _, reason = routing_error.partition("undecided: ")
+    return PacketResult(packet, "undecided", f"is undecided at the route lookup: {reason}") if reason else None
+
+
 def _dropped(packet: Packet, reason: str) -> PacketResult:
-    return PacketResult(packet, "dropped", f"is dropped: {reason}")
+    return _unknown_route(packet, reason) or PacketResult(packet, "dropped", f"is dropped: {reason}")
 
 
 def _unsent(packet: Packet, reason: str) -> PacketResult:
-    return PacketResult(packet, "unsent", f"can't be sent: {reason}")
+    return _unknown_route(packet, reason) or PacketResult(packet, "unsent", f"can't be sent: {reason}")
 
 
 def _stopped_by_rule(packet: Packet, verdict: str | None) -> PacketResult:

@@ -6,6 +6,7 @@ import errno
 import os
 import struct
 import time
+from collections.abc import Callable
 
 from meshnet.kernel.netlink.client import (
     ACK,
@@ -58,20 +59,25 @@ def read_sets(prefix: str) -> tuple[SetText, ...]:
     Names that are not plain identifiers are skipped. meshnet never creates them, and they would be unsafe to pass to
     ``ipset restore``.
     """
+    dumps = dump_sets(lambda name: name.startswith(prefix) and name.isascii() and name.isidentifier())
+    return tuple(_parse_set(name, messages) for name, messages in dumps.items())
+
+
+def dump_sets(is_selected: Callable[[str], bool]) -> dict[str, list[dict[int, bytes]]]:
+    """Return the attributes of each selected set's netlink messages, by name."""
     # A netlink request would load ip_set. If sysfs shows that it is not loaded, there are no sets anyway.
     if os.access("/sys/module", os.F_OK) and not os.access(MODULE_PATH, os.F_OK):
-        return ()
+        return {}
     try:
         with Netlink(NETFILTER, "ipsets") as netlink:
             request = attribute(PROTOCOL, bytes((VERSION,)))
             request += attribute(FLAGS | NLA_F_NET_BYTEORDER, struct.pack("!I", NAMES_ONLY))
             replies = netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False)
             names = [decode_string(parse_attributes(body, NFGENMSG_SIZE)[NAME]) for body in replies]
-            matching = [name for name in names if name.startswith(prefix) and name.isascii() and name.isidentifier()]
-            return tuple(_read_set(netlink, name) for name in matching)
+            return {name: _dump_set(netlink, name) for name in names if is_selected(name)}
     except OSError as error:
         if error.errno in UNSUPPORTED_ERRNOS:
-            return ()
+            return {}
         raise kernel_error(error.errno or 0, "listing ipsets") from error
 
 
@@ -104,14 +110,17 @@ def _try_destroy(netlink: Netlink, name: str) -> bool:
     return code in (0, errno.ENOENT)
 
 
-def _read_set(netlink: Netlink, name: str) -> SetText:
-    """Read one set's type, family and members, which may span several messages."""
+def _dump_set(netlink: Netlink, name: str) -> list[dict[int, bytes]]:
     request = attribute(PROTOCOL, bytes((VERSION,))) + text_attribute(NAME, name)
+    bodies = netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False)
+    return [parse_attributes(body, NFGENMSG_SIZE) for body in bodies]
+
+
+def _parse_set(name: str, messages: list[dict[int, bytes]]) -> SetText:
     set_type = ""
     family = 0
     members = []
-    for body in netlink.dump(LIST, nfgenmsg(INET) + request, repeat_until_stable=False):
-        attrs = parse_attributes(body, NFGENMSG_SIZE)
+    for attrs in messages:
         if TYPE in attrs:
             set_type = decode_string(attrs[TYPE])
         if FAMILY in attrs:

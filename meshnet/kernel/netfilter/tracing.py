@@ -315,6 +315,9 @@ class Tracer:
             rule_number, verdict = POLICY_NUMBER, VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
         else:
             handle = _int_attribute(attrs, TRACE_RULE_HANDLE)
+            native_name = f"{'ip6' if self._family == 6 else 'ip'} {table}"
+            if (native_name, chain, handle) in self._rule_numbers:  # not a table of iptables-nft
+                table = native_name
             rule_number = self._rule_numbers.get((table, chain, handle), UNKNOWN_NUMBER)
             verdict_attrs = parse_attributes(attrs.get(TRACE_VERDICT, b""))
             code = _int_attribute(verdict_attrs, VERDICT_CODE)

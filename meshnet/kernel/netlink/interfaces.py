@@ -1,0 +1,49 @@
+"""List the interfaces of the current namespace, and how they are stacked."""
+
+from __future__ import annotations
+
+import struct
+import sys
+from dataclasses import dataclass
+
+from meshnet.kernel.netlink.client import ROUTE, Netlink, decode_string, kernel_error, parse_attributes
+from meshnet.model.cidr import Family
+
+# From linux/rtnetlink.h and linux/if_link.h.
+GET_LINK, IFINFOMSG_SIZE, IFF_UP = 18, 16, 1
+NAME, LINK, MASTER, LINK_INFO, LINK_NAMESPACE = 3, 5, 10, 18, 37
+INFO_KIND, INFO_DATA = 1, 2
+BRIDGE_CALLS_IPTABLES: dict[Family, int] = {4: 36, 6: 37}
+
+
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """``parent`` is the interface below a VLAN. ``calls_iptables`` holds a bridge's own nf_call_* options."""
+
+    name: str
+    kind: str = ""
+    is_up: bool = True
+    master: str = ""
+    parent: str = ""
+    calls_iptables: tuple[Family, ...] = ()
+
+
+def read_interfaces() -> tuple[Interface, ...]:
+    try:
+        with Netlink(ROUTE, "interfaces") as netlink:
+            messages = netlink.dump(GET_LINK, bytes(IFINFOMSG_SIZE), repeat_until_stable=False)
+    except OSError as error:
+        raise kernel_error(error.errno or 0, "listing interfaces") from error
+    entries = [(*struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
+    names = {index: decode_string(attrs[NAME]) for index, _, attrs in entries}
+    interfaces = []
+    for index, flags, attrs in entries:
+        info = parse_attributes(attrs.get(LINK_INFO, b""))
+        kind = decode_string(info.get(INFO_KIND, b""))
+        options = parse_attributes(info.get(INFO_DATA, b"")) if kind == "bridge" else {}
+        master, parent = (names.get(int.from_bytes(attrs.get(key, b""), sys.byteorder), "") for key in (MASTER, LINK))
+        if kind == "veth" or LINK_NAMESPACE in attrs:
+            parent = ""
+        calls = tuple(family for family, option in BRIDGE_CALLS_IPTABLES.items() if any(options.get(option, b"")))
+        interfaces.append(Interface(names[index], kind, bool(flags & IFF_UP), master, parent, calls))
+    return tuple(interfaces)
