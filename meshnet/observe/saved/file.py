@@ -1,0 +1,78 @@
+"""Write and read a snapshot file."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+
+from meshnet.diagnosis.subject import check_size
+from meshnet.model.errors import UsageError
+from meshnet.model.text import printable
+from meshnet.observe.files import MAX_FILE_BYTES
+from meshnet.observe.namespace import Observation
+from meshnet.observe.saved.schema import OBSERVATION
+
+VERSION_KEY, VERSION = "meshnet_snapshot", 1
+MAX_VALUES = 4_000_000
+HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
+
+
+def is_snapshot(text: str) -> bool:
+    return bool(re.match(r"\ufeff?\s*\{", text) and re.search(rf'"{VERSION_KEY}"\s*:', text))
+
+
+def format_snapshot(observation: Observation) -> str:
+    return json.dumps({VERSION_KEY: VERSION, **OBSERVATION.write(observation, None)}, indent=1) + "\n"
+
+
+def write_snapshot(observation: Observation, path: str) -> None:
+    text = format_snapshot(observation)
+    if len(text) > MAX_FILE_BYTES or _count_values(text) > MAX_VALUES:
+        raise UsageError("the namespace is too large for a snapshot", "save its rules with iptables-save or nft instead")
+    try:
+        with open(path, "w", encoding="ascii") as file:
+            file.write(text)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}", "pass a writable path to --save") from error
+
+
+def parse_snapshot(text: str, name: str) -> Observation:
+    """Raises UsageError if the text is not a valid snapshot, and RulesError if it has too many rules."""
+    try:
+        if _count_values(text) > MAX_VALUES:
+            raise ValueError(f"it has more than {MAX_VALUES} values")
+        document = json.loads(text.removeprefix("\ufeff"), object_pairs_hook=_unique_keys)
+        version = document.pop(VERSION_KEY, None)
+        if type(version) is not int or version < 1:
+            raise ValueError(f"{VERSION_KEY}: expected a version number")
+        if version > VERSION:
+            message = f"{name} is a snapshot of version {version}, but this meshnet reads up to version {VERSION}"
+            raise UsageError(message, "upgrade meshnet")
+        observation: Observation = OBSERVATION.read(document, None)
+        _check_consistency(observation)
+    except UsageError:
+        raise
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"{name} is not a valid snapshot: {printable(str(error), 300)}", HINT) from error
+    dumps = observation.dumps
+    for rules in (dumps.nft_text, *(dump.text for state in dumps.iptables for dump in state.variants)):
+        check_size(rules, name)
+    return observation
+
+
+def _count_values(text: str) -> int:
+    """Return an upper bound. In memory, a value takes many times the size of its text."""
+    return sum(map(text.count, ",[{"))
+
+
+def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        raise ValueError("an object has the same key twice")
+    return members
+
+
+def _check_consistency(observation: Observation) -> None:
+    if len({(state.family, dump.variant) for state in observation.dumps.iptables for dump in state.variants}) != 4:
+        raise ValueError("rules: iptables: expected both variants of both families")
