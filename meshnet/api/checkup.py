@@ -9,9 +9,11 @@ from meshnet.diagnosis.finding import Diagnosis
 from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.model import arguments
+from meshnet.model.errors import UsageError
 from meshnet.observe.files import File
-from meshnet.observe.namespace import take_snapshot
+from meshnet.observe.namespace import observe_namespace, to_snapshot
 from meshnet.observe.rule_files import Rules, load_rules
+from meshnet.observe.saved.file import write_snapshot
 from meshnet.reconciler.session import BackendOption as Backend
 
 
@@ -31,7 +33,7 @@ def doctor(
     Without ``rules``, inspect the namespace's rules, routes, listening sockets and proxy. Nothing is changed.
     ``envoy_config`` is a file with Envoy's ``/config_dump``, which is otherwise fetched from Envoy's admin port.
     ``pod`` overrides assumptions about the pod, such as the sidecar's uid. With ``thorough``, also search for
-    unreachable rules.
+    unreachable rules. ``save`` is a file for a snapshot of the namespace, which can be passed as ``rules`` later.
 
         for finding in meshnet.doctor(netns="pod"):
             print(finding.summary, finding.fix)
@@ -41,11 +43,19 @@ def doctor(
     arguments.check_flags(thorough=thorough)
     if envoy_config is not None:
         arguments.as_path("envoy_config", envoy_config)
+    save_path = None if save is None else arguments.as_path("save", save)
+    if save_path is not None and rules is not None:
+        raise UsageError("only a live namespace can be saved", hint="omit the file, and use --netns or --pid")
+    if save_path == "-":
+        raise UsageError("cannot save to standard output, where the findings go", hint="pass the path of a file")
     if rules is not None:
         _require_no_namespace(netns, pid)
         return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
     with _open_for_inspection("doctor", netns, pid, pod) as namespace:
-        snapshot = take_snapshot(namespace, envoy_config)
+        observation = observe_namespace(namespace, envoy_config)
+    if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it
+        write_snapshot(observation, save_path)
+    snapshot = to_snapshot(observation)
     observed = ObservedPod(
         snapshot.loaded_rules,
         snapshot.sockets,

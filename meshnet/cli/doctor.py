@@ -26,8 +26,9 @@ from meshnet.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK
 @rules_options
 @netns_options
 @click.option("--envoy-config", metavar="FILE", help="Read Envoy's config_dump from FILE instead of its admin port.")
+@click.option("--save", metavar="FILE", help="Write a snapshot of the namespace, for doctor or explain to read later.")
 @click.option("--thorough", is_flag=True, help="Also search for rules that no packet reaches. Implies -v.")
-@click.option("--strict", is_flag=True, help="Exit with code 1 on warnings as well as errors.")
+@click.option("--strict", is_flag=True, help="Exit with code 1 on warnings too, or if anything could not be seen.")
 @click.option("-v", "--verbose", is_flag=True, help="Also show harmless findings, packet paths and assumptions.")
 @rules_backend_option
 @pod_options
@@ -46,7 +47,7 @@ def doctor(
     With --netns or --pid, doctor checks the pod's active rules against its routes, its listening sockets and the
     proxy's configuration. It changes nothing.
 
-    With FILE, doctor checks a spec or the saved output of iptables-save, iptables -S, iptables -L -n -v or
+    With FILE, doctor checks a snapshot, a spec or the saved output of iptables-save, iptables -S, iptables -L -n -v or
     nft list ruleset. This does not need root.
 
     Exit code 1 means that traffic is lost or bypasses the proxy, and 3 that the pod's rules can't be read.
@@ -55,6 +56,7 @@ def doctor(
     Examples:
       meshnet doctor --pid $(pgrep -o envoy)
       meshnet doctor --netns pod -o json
+      meshnet doctor --netns pod --save pod.json
       meshnet doctor pod.yaml
       sudo iptables-save | meshnet doctor -
     """

@@ -41,6 +41,7 @@ class Snapshot:
     unparsed_tables: tuple[str, ...] = ()
     unseen: tuple[Unseen, ...] = ()
     command_prefix: str = ""
+    iptables_variants: Mapping[tuple[Family, str], str] = field(default_factory=dict)  # "nft" or "legacy", by table
 
     @property
     def network(self) -> NetworkConfig:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import shlex
+from dataclasses import dataclass
+
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.kernel.netns import Namespace
+from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import UnsupportedError
-from meshnet.observe.active_rules import ActiveRules, read_active_rules
+from meshnet.model.host import NetworkConfig
+from meshnet.observe.active_rules import ActiveRules, RuleDumps, parse_rule_dumps, read_active_rules, read_rule_dumps
 from meshnet.observe.files import File
 from meshnet.observe.host import conntrack_usage, read_network_config
-from meshnet.observe.processes import add_envoy, add_envoy_file, add_sockets
+from meshnet.observe.processes import Programs, add_envoy, add_envoy_file, read_programs
+
+COMMAND_PREFIXES = {"current": "", "pid": "nsenter -t {} -n ", "name": "ip netns exec {} ", "path": "nsenter --net={} "}
 
 
 def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[LoadedRules, ActiveRules]:
@@ -26,24 +32,45 @@ def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[
             "cannot trace a namespace that has rules in both iptables-legacy and nftables",
             hint="use `meshnet explain` to simulate the packet instead",
         )
-    network = read_network_config(namespace)
+    return _loaded_rules(namespace.ref, active_rules, read_network_config(namespace)), active_rules
+
+
+def _loaded_rules(ref: NamespaceRef, active_rules: ActiveRules, network: NetworkConfig) -> LoadedRules:
     notes = (*active_rules.notes, *active_rules.order_warnings)
-    loaded_rules = LoadedRules(
-        str(namespace.ref), active_rules.rules, notes=notes, network=network, unread=active_rules.unread
-    )
-    return loaded_rules, active_rules
+    return LoadedRules(str(ref), active_rules.rules, notes=notes, network=network, unread=active_rules.unread)
 
 
-def take_snapshot(namespace: Namespace, envoy_config: File | None = None) -> Snapshot:
-    loaded_rules, active_rules = read_namespace(namespace)
-    remedy = "run doctor with nft and iptables at least as new as those that wrote the rules"
-    snapshot = Snapshot(
-        loaded_rules,
-        conntrack_usage=conntrack_usage(namespace),
-        interception_counts=active_rules.interception_counts,
-        unparsed_tables=active_rules.foreign_tables,
-        unseen=tuple(Unseen("rules", note, remedy) for note in active_rules.notes),
-        command_prefix=namespace.ref.command_prefix,
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """A Snapshot whose rules are still text. This is what is saved, so that a later version can understand more."""
+
+    ref: NamespaceRef
+    dumps: RuleDumps
+    network: NetworkConfig
+    programs: Programs
+    conntrack_usage: tuple[int, int]
+
+
+def observe_namespace(namespace: Namespace, envoy_config: File | None = None) -> Observation:
+    dumps, network, programs = read_rule_dumps(namespace), read_network_config(namespace), read_programs(namespace)
+    programs = (
+        add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )
-    snapshot = add_sockets(snapshot, namespace)
-    return add_envoy(snapshot, namespace) if envoy_config is None else add_envoy_file(snapshot, envoy_config)
+    return Observation(namespace.ref, dumps, network, programs, conntrack_usage(namespace))
+
+
+def to_snapshot(observation: Observation) -> Snapshot:
+    active_rules = parse_rule_dumps(observation.dumps)
+    ref, programs = observation.ref, observation.programs
+    return Snapshot(
+        _loaded_rules(ref, active_rules, observation.network),
+        programs.sockets,
+        programs.connections,
+        programs.processes,
+        programs.envoy_listeners,
+        observation.conntrack_usage,
+        active_rules.interception_counts,
+        unseen=(*(Unseen("rules", entry.what, entry.remedy) for entry in active_rules.unread), *programs.unseen),
+        command_prefix=COMMAND_PREFIXES[ref.kind].format(shlex.quote(ref.text)),  # a saved name is untrusted
+        iptables_variants=active_rules.variants,
+    )

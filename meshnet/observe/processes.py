@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from meshnet.diagnosis.envoy import EnvoyListener, parse_envoy_listeners
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
@@ -13,6 +14,7 @@ from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError, UsageError
 from meshnet.model.flow import Flow
+from meshnet.model.host import NetworkConfig
 from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.observe.envoy_admin import ADMIN_PORTS, fetch_config_dump
 from meshnet.observe.files import File, read_text
@@ -30,9 +32,20 @@ def find_listeners(sockets: Iterable[ListeningSocket], flow: Flow, port: int, ad
     ]
 
 
-def add_sockets(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Return the snapshot with the namespace's listeners, connections and processes."""
-    unseen = list(snapshot.unseen)
+@dataclass(frozen=True, slots=True)
+class Programs:
+    sockets: tuple[ListeningSocket, ...]
+    connections: tuple[Connection, ...]
+    processes: tuple[Process, ...]
+    unseen: tuple[Unseen, ...]
+    envoy_listeners: tuple[EnvoyListener, ...] = ()
+
+
+Observed = TypeVar("Observed", Programs, Snapshot)
+
+
+def read_programs(namespace: Namespace) -> Programs:
+    unseen = []
     listeners = read_listeners(namespace)
     try:
         connections = read_connections(namespace, listeners.values())
@@ -57,8 +70,7 @@ def add_sockets(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
     if len(sample) > MAX_CONNECTIONS:
         summary = f"only {MAX_CONNECTIONS} of {len(connections)} open connections were examined"
         unseen.append(Unseen("connections", summary, "run doctor again when there is less traffic"))
-    return replace(
-        snapshot,
+    return Programs(
         sockets=sockets,
         connections=tuple(sample[:MAX_CONNECTIONS]),
         processes=tuple(dict.fromkeys((*residents, *owners.values()))),
@@ -80,39 +92,39 @@ def _sample_connections(connections: dict[int, Connection], owners: dict[int, Pr
     return [sock for group in groups.values() for sock in group]
 
 
-def add_envoy_file(snapshot: Snapshot, config_dump: File) -> Snapshot:
-    """Return the snapshot with the listeners of a saved ``/config_dump``."""
+def add_envoy_file(observed: Observed, config_dump: File) -> Observed:
+    """Return a copy with the listeners of a saved ``/config_dump``."""
     listeners = parse_envoy_listeners(*read_text(config_dump, "config dump"))
-    unseen = tuple(gap for gap in snapshot.unseen if gap.kind != "envoy")
-    return replace(snapshot, envoy_listeners=listeners, unseen=unseen)
+    unseen = tuple(gap for gap in observed.unseen if gap.kind != "envoy")
+    return replace(observed, envoy_listeners=listeners, unseen=unseen)
 
 
-def add_envoy(snapshot: Snapshot, namespace: Namespace) -> Snapshot:
-    """Return the snapshot with the listeners that each Envoy reports, or with the reason why they are missing."""
+def add_envoy(programs: Programs, namespace: Namespace, network: NetworkConfig) -> Programs:
+    """Return a copy with the listeners that each Envoy reports, or with the reason why they are missing."""
     admin_sockets = {
-        sock.port: sock for sock in reversed(snapshot.sockets) if sock.transport == "tcp" and sock.port in ADMIN_PORTS
+        sock.port: sock for sock in reversed(programs.sockets) if sock.transport == "tcp" and sock.port in ADMIN_PORTS
     }
     listeners: list[EnvoyListener] = []
     problems = []
     for port, sock in admin_sockets.items():
         address = "127.0.0.1" if 4 in sock.families else "::1"
-        if sock.address is not None and _is_local(snapshot, sock):
+        if sock.address is not None and _is_local(network, sock):
             address = format_address(sock.family, sock.address)
         try:
             listeners += parse_envoy_listeners(fetch_config_dump(namespace, address, port), "the response")
         except (OSError, UsageError) as error:
             if sock.process is None or _is_envoy(sock) or isinstance(error, TimeoutError):  # others use these ports too
                 problems.append(f"port {port}: {error if isinstance(error, OSError) else 'not a config dump'}")
-    envoy_ports = {sock.port for sock in snapshot.sockets if _is_envoy(sock)}
+    envoy_ports = {sock.port for sock in programs.sockets if _is_envoy(sock)}
     if envoy_ports and envoy_ports.isdisjoint(admin_sockets):
         problems.append(f"no admin interface on port {', '.join(map(str, ADMIN_PORTS))}")
     unseen = (Unseen("envoy", f"cannot read Envoy's configuration ({problem})", ENVOY_REMEDY) for problem in problems)
-    return replace(snapshot, envoy_listeners=tuple(listeners), unseen=(*snapshot.unseen, *unseen))
+    return replace(programs, envoy_listeners=tuple(listeners), unseen=(*programs.unseen, *unseen))
 
 
-def _is_local(snapshot: Snapshot, sock: ListeningSocket) -> bool:
+def _is_local(network: NetworkConfig, sock: ListeningSocket) -> bool:
     """A pod can bind another host's address, which doctor must not connect to."""
-    addresses = (address for link in snapshot.network.links for address in link.addresses)
+    addresses = (address for link in network.links for address in link.addresses)
     return any((address.family, address.number) == (sock.family, sock.address) for address in addresses)
 
 

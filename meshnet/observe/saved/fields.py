@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from meshnet.model.cidr import Cidr, format_address, parse_address, parse_cidr
-from meshnet.model.errors import InvalidValue
+from meshnet.model.errors import MeshnetError
 from meshnet.model.text import printable
 
 MAX_ITEMS, MAX_TEXT_LENGTH = 500_000, 4096
@@ -53,7 +53,7 @@ def optional(field: Field, absent: object = None) -> Field:
 def _read_at(key: object, field: Field, data: object, family: object) -> Any:
     try:
         return field.read(data, family)
-    except InvalidValue as error:
+    except MeshnetError as error:
         raise ValueError(f"{key}: {error.message}") from None
     except ValueError as error:
         raise ValueError(f"{key}: {error}") from None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 
 from meshnet.diagnosis.subject import check_size
@@ -29,7 +28,9 @@ def format_snapshot(observation: Observation) -> str:
 def write_snapshot(observation: Observation, path: str) -> None:
     text = format_snapshot(observation)
     if len(text) > MAX_FILE_BYTES or _count_values(text) > MAX_VALUES:
-        raise UsageError("the namespace is too large for a snapshot", "save its rules with iptables-save or nft instead")
+        raise UsageError(
+            "the namespace is too large for a snapshot", "save its rules with iptables-save or nft instead"
+        )
     try:
         with open(path, "w", encoding="ascii") as file:
             file.write(text)
@@ -51,8 +52,6 @@ def parse_snapshot(text: str, name: str) -> Observation:
             raise UsageError(message, "upgrade meshnet")
         observation: Observation = OBSERVATION.read(document, None)
         _check_consistency(observation)
-    except UsageError:
-        raise
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{name} is not a valid snapshot: {printable(str(error), 300)}", HINT) from error
     dumps = observation.dumps

@@ -14,7 +14,7 @@ from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netfilter.nft_outline import ChainOutline, TableOutline
 from meshnet.kernel.netlink.interfaces import Interface
 from meshnet.kernel.netns import NamespaceRef
-from meshnet.model.cidr import enclosing_cidr, ADDRESS_BITS
+from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.host import Address, IpSet, Link, NetworkConfig, SetMember
 from meshnet.model.marks import Mark
 from meshnet.model.routing import PolicyRule, Route
@@ -22,7 +22,27 @@ from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.observe.active_rules import RuleDumps
 from meshnet.observe.namespace import Observation
 from meshnet.observe.processes import Programs
-from meshnet.observe.saved.fields import ADDRESS, ADDRESS_TEXT, CIDR, FAMILY, FLAG, LINES, MESSAGE, NAME, U8, U16, U32, U64, checked, choice, integer, many, optional, pair, record
+from meshnet.observe.saved.fields import (
+    ADDRESS,
+    ADDRESS_TEXT,
+    CIDR,
+    FAMILY,
+    FLAG,
+    LINES,
+    MESSAGE,
+    NAME,
+    U8,
+    U16,
+    U32,
+    U64,
+    checked,
+    choice,
+    integer,
+    many,
+    optional,
+    pair,
+    record,
+)
 
 MAX_INTERFACES = MAX_TABLES = 20_000
 
@@ -40,72 +60,148 @@ PORTS = optional(pair(U16, U16))
 WORD = checked("a word", lambda data: isinstance(data, str) and len(data) < 32 and data.replace(" ", "").isalnum())
 
 VARIANT = record(
-    VariantState, variant=choice("nft", "legacy"), installed=FLAG, managed_rules=U32, foreign_rules=U32,
-    has_unreadable_tables=FLAG, problem=MESSAGE, output=("text", LINES),
+    VariantState,
+    variant=choice("nft", "legacy"),
+    installed=FLAG,
+    managed_rules=U32,
+    foreign_rules=U32,
+    has_unreadable_tables=FLAG,
+    problem=MESSAGE,
+    output=("text", LINES),
 )
-IPTABLES = record(FamilyState, family=FAMILY, default_variant=choice("", "nft", "legacy"), variants=many(VARIANT, 2, least=2))
+IPTABLES = record(
+    FamilyState, family=FAMILY, default_variant=choice("", "nft", "legacy"), variants=many(VARIANT, 2, least=2)
+)
 BASE_CHAIN = record(
-    ChainOutline, name=NAME, type=("kind", choice("filter", "nat", "route")),
+    ChainOutline,
+    name=NAME,
+    type=("kind", choice("filter", "nat", "route")),
     hook=choice("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING", "INGRESS", "EGRESS"),
-    priority=integer(-(1 << 31), (1 << 31) - 1), accepts=FLAG, rule_count=U32, devices=many(NAME, MAX_INTERFACES),
+    priority=integer(-(1 << 31), (1 << 31) - 1),
+    accepts=FLAG,
+    rule_count=U32,
+    devices=many(NAME, MAX_INTERFACES),
 )
 NFT_TABLE = record(
-    TableOutline, family=choice("ip", "ip6", "inet", "arp", "bridge", "netdev"), name=NAME, handle=U64, comment=NAME,
-    dormant=FLAG, base_chains=many(BASE_CHAIN, MAX_TABLES),
+    TableOutline,
+    family=choice("ip", "ip6", "inet", "arp", "bridge", "netdev"),
+    name=NAME,
+    handle=U64,
+    comment=NAME,
+    dormant=FLAG,
+    base_chains=many(BASE_CHAIN, MAX_TABLES),
 )
 DEVICE = record(Interface, name=NAME, kind=NAME, up=("is_up", FLAG), master=NAME, parent=NAME, calls_iptables=FAMILIES)
 RULES = record(
-    RuleDumps, iptables=many(IPTABLES, 2, least=2), nft_output=("nft_text", LINES), nft_problem=MESSAGE,
-    nft_tables=many(NFT_TABLE, MAX_TABLES), devices=("interfaces", many(DEVICE, MAX_INTERFACES)),
+    RuleDumps,
+    iptables=many(IPTABLES, 2, least=2),
+    nft_output=("nft_text", LINES),
+    nft_problem=MESSAGE,
+    nft_tables=many(NFT_TABLE, MAX_TABLES),
+    devices=("interfaces", many(DEVICE, MAX_INTERFACES)),
 )
 
 INTERFACE = record(
-    Link, name=NAME,
+    Link,
+    name=NAME,
     addresses=many(record(_interface_address, family=FAMILY, address=("number", ADDRESS), prefix=U8)),
-    route_localnet=FLAG, rp_filter=U32, src_valid_mark=FLAG, accept_local=FLAG, bridge=("is_bridge", FLAG), master=NAME,
+    route_localnet=FLAG,
+    rp_filter=U32,
+    src_valid_mark=FLAG,
+    accept_local=FLAG,
+    bridge=("is_bridge", FLAG),
+    master=NAME,
     bridge_netfilter=FAMILIES,
 )
 ROUTE = record(
-    Route, destination=CIDR, table=U32, protocol=U8, type=("kind", WORD), device=NAME,
-    gateway=optional(ADDRESS_TEXT, absent=""), metric=U32, source=optional(ADDRESS),
+    Route,
+    destination=CIDR,
+    table=U32,
+    protocol=U8,
+    type=("kind", WORD),
+    device=NAME,
+    gateway=optional(ADDRESS_TEXT, absent=""),
+    metric=U32,
+    source=optional(ADDRESS),
 )
 POLICY_RULE = record(
-    PolicyRule, family=FAMILY, priority=U32, protocol=U8, inverted=FLAG,
+    PolicyRule,
+    family=FAMILY,
+    priority=U32,
+    protocol=U8,
+    inverted=FLAG,
     fwmark=("mark", optional(record(Mark, value=("number", U32), mask=U32))),
-    source=optional(CIDR), destination=optional(CIDR), iif=("incoming", NAME), oif=("outgoing", NAME),
-    uidrange=("uids", optional(pair(U32, U32))), ipproto=("ip_protocol", U8), sport=("source_ports", PORTS),
-    dport=("ports", PORTS), tos=U8, action=WORD, table=U32, goto=optional(U32),
-    suppress_prefixlength=("suppress_prefix", optional(U32)), unknown_attributes=many(U16, 256),
+    source=optional(CIDR),
+    destination=optional(CIDR),
+    iif=("incoming", NAME),
+    oif=("outgoing", NAME),
+    uidrange=("uids", optional(pair(U32, U32))),
+    ipproto=("ip_protocol", U8),
+    sport=("source_ports", PORTS),
+    dport=("ports", PORTS),
+    tos=U8,
+    action=WORD,
+    table=U32,
+    goto=optional(U32),
+    suppress_prefixlength=("suppress_prefix", optional(U32)),
+    unknown_attributes=many(U16, 256),
 )
 IPSET = record(
-    IpSet, name=NAME, dimensions=many(choice("ip", "net", "port"), 3, least=1),
+    IpSet,
+    name=NAME,
+    dimensions=many(choice("ip", "net", "port"), 3, least=1),
     members=many(record(SetMember, cidr=optional(CIDR), ports=PORTS, protocol=optional(U8))),
 )
 NETWORK = record(
     partial(NetworkConfig, assume_default_rules=False, assume_subnet_routes=False),
-    interfaces=("links", many(INTERFACE, MAX_INTERFACES, least=1)), routes=many(ROUTE), policy_rules=many(POLICY_RULE),
-    ipsets=("sets", many(IPSET)), forwarding=("forwarding_families", FAMILIES),
+    interfaces=("links", many(INTERFACE, MAX_INTERFACES, least=1)),
+    routes=many(ROUTE),
+    policy_rules=many(POLICY_RULE),
+    ipsets=("sets", many(IPSET)),
+    forwarding=("forwarding_families", FAMILIES),
 )
 
 PROCESS = record(Process, pid=U32, name=MESSAGE, uid=U32, gid=U32, groups=many(U32, 100), net_admin=FLAG, net_raw=FLAG)
 SOCKET = {"transport": TRANSPORT, "family": FAMILY, "port": U16, "uid": U32, "mark": U32, "transparent": FLAG}
 LISTENER = record(ListeningSocket, **SOCKET, address=optional(ADDRESS), dual_stack=FLAG, process=optional(PROCESS))
 CONNECTION = record(
-    Connection, **SOCKET, address=ADDRESS, peer_address=ADDRESS, peer_port=U16,
-    state=choice("syn-sent", "established", "closing"), outgoing=FLAG, process=optional(PROCESS),
+    Connection,
+    **SOCKET,
+    address=ADDRESS,
+    peer_address=ADDRESS,
+    peer_port=U16,
+    state=choice("syn-sent", "established", "closing"),
+    outgoing=FLAG,
+    process=optional(PROCESS),
 )
 ENVOY_LISTENER = record(
-    EnvoyListener, name=MESSAGE, address=MESSAGE, port=U16, transparent=FLAG, original_destination=FLAG,
-    original_source=FLAG, mark=U32, source_addresses=many(ADDRESS_TEXT, MAX_UPSTREAMS),
-    upstreams=many(pair(ADDRESS_TEXT, U16), MAX_UPSTREAMS), passthrough=FLAG,
+    EnvoyListener,
+    name=MESSAGE,
+    address=MESSAGE,
+    port=U16,
+    transparent=FLAG,
+    original_destination=FLAG,
+    original_source=FLAG,
+    mark=U32,
+    source_addresses=many(ADDRESS_TEXT, MAX_UPSTREAMS),
+    upstreams=many(pair(ADDRESS_TEXT, U16), MAX_UPSTREAMS),
+    passthrough=FLAG,
 )
 PROGRAMS = record(
-    Programs, listeners=("sockets", many(LISTENER)), connections=many(CONNECTION, 10_000), processes=many(PROCESS),
-    envoy_listeners=many(ENVOY_LISTENER, 10_000), unseen=many(record(Unseen, kind=WORD, summary=MESSAGE, remedy=MESSAGE), 100),
+    Programs,
+    listeners=("sockets", many(LISTENER)),
+    connections=many(CONNECTION, 10_000),
+    processes=many(PROCESS),
+    envoy_listeners=many(ENVOY_LISTENER, 10_000),
+    unseen=many(record(Unseen, kind=WORD, summary=MESSAGE, remedy=MESSAGE), 100),
 )
 
 NAMESPACE = record(NamespaceRef, kind=choice("current", "name", "path", "pid"), value=("text", MESSAGE))
 OBSERVATION = record(
-    Observation, namespace=("ref", NAMESPACE), rules=("dumps", RULES), network=NETWORK, programs=PROGRAMS,
+    Observation,
+    namespace=("ref", NAMESPACE),
+    rules=("dumps", RULES),
+    network=NETWORK,
+    programs=PROGRAMS,
     conntrack_usage=pair(U32, U32),
 )
