@@ -79,15 +79,6 @@ class NamespaceRef:
             return "this network namespace"
         return f"process {self.text}" if self.kind == "pid" else self.text
 
-    @property
-    def command_prefix(self) -> str:
-        """The shell prefix that runs a command in this namespace, or "" for the current namespace."""
-        if self.kind == "current":
-            return ""
-        if self.kind == "pid":
-            return f"nsenter -t {self.text} -n "
-        return f"ip netns exec {self.text} " if self.kind == "name" else f"nsenter --net={self.text} "
-
 
 CURRENT_NAMESPACE = NamespaceRef()
 

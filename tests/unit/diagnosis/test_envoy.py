@@ -35,3 +35,21 @@ def test_parses_static_and_dynamic_listeners(document: object) -> None:
 def test_invalid_configuration_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="dump is not a valid Envoy configuration"):
         parse_envoy_listeners(text, "dump")
+
+
+def test_listeners_without_an_ip_address_are_skipped():
+    listeners = [
+        {"name": "connect_originate", "internal_listener": {}},
+        {"address": {"pipe": {"path": "/s"}}},
+        LISTENER,
+    ]
+    assert parse_envoy_listeners(json.dumps({"static_resources": {"listeners": listeners}}), "dump") == EXPECTED
+
+
+def test_bound_listener_is_found_among_many_virtual_ones():
+    dual_stack = LISTENER | {
+        "additional_addresses": [{"address": {"socket_address": {"address": "::", "port_value": 1}}}]
+    }
+    listeners = [LISTENER | {"name": "service", "bind_to_port": False}] * 1500 + [dual_stack]
+    parsed = parse_envoy_listeners(json.dumps({"static_resources": {"listeners": listeners}}), "dump")
+    assert [listener.address for listener in parsed if listener.name == "virtualInbound"] == ["0.0.0.0", "::"]
