@@ -192,7 +192,7 @@ class Session:
 
     def _choose_backend(self) -> None:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``kernel``."""
-        family_states = detect.inspect_iptables(while_waiting=self._preload_and_gather_facts)
+        family_states = detect.inspect_iptables(while_waiting=self._gather_facts)
         self._family_states = family_states
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
@@ -222,8 +222,8 @@ class Session:
         self.kernel = self._create_kernel_access(family_states)
         self.kernel.adopting = self._adopting
 
-    def _preload_and_gather_facts(self) -> None:
-        """Preload the compiler and gather the facts. This is called while waiting for iptables-save, to save time."""
+    def _gather_facts(self) -> None:
+        """Called while waiting for iptables-save, to save time."""
         self.facts: Facts = gather_facts(self.namespace_ref)
         if self._on_facts is not None:
             self._on_facts(self.facts)

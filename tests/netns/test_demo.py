@@ -140,5 +140,5 @@ def test_a_failing_tool_is_not_hidden_by_a_prediction(tmp_path, monkeypatch):
 @pytest.mark.parametrize("arguments", [("remove",), ("run", "--user", "nobody", "--", "true")], ids=" ".join)
 def test_root_is_told_which_capability_it_lacks(arguments):
     result = run_under(("unshare", "-n", "setpriv", "--bounding-set", "-all"), *arguments)
-    assert "--cap-add NET_ADMIN" in result.stderr
+    assert f"--cap-add {'SETUID' if 'run' in arguments else 'NET_ADMIN'}" in result.stderr
     assert "as root" not in result.stderr

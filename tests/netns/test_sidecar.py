@@ -259,13 +259,17 @@ def test_stops_promptly_with_open_connections(pod: Pod) -> None:
         start_application(pod.pod),
         start_sidecar(Settings(), pod.pod) as sidecar,
         pod.client.socket(4) as sock,
+        pod.client.socket(4) as unfinished,
     ):
+        unfinished.connect((POD[4], 80))
+        unfinished.sendall(b"GET /peer")
         sock.connect((POD[4], 80))
         sock.sendall(b"GET /peer HTTP/1.1\r\n\r\n")
         assert sock.recv(1000).endswith(CLIENT[4].encode())
         assert sidecar.stop() == 0
         assert sidecar.stats()["open"] == 0
-        assert sock.recv(1000) == b""
+        with pytest.raises(ConnectionResetError):  # a clean end would pass for a complete response
+            unfinished.recv(1000)
 
 
 def test_it_dies_with_the_thread_that_started_it(pod: Pod) -> None:

@@ -56,7 +56,12 @@ def legacy_tables(family: Family) -> tuple[str, ...]:
     except FileNotFoundError:
         return ()
     except OSError as error:
-        raise ToolError(f"cannot list the iptables-legacy tables: {error.strerror}") from error
+        # The file belongs to whoever was root when the network namespace was made.
+        hint = "in a user namespace, map root before making the network namespace: unshare -Ur unshare -n"
+        raise ToolError(
+            f"cannot list the iptables-legacy tables: {error.strerror}",
+            hint=hint if isinstance(error, PermissionError) else "",
+        ) from error
 
 
 def nft_module_problem(extensions: Mapping[str, tuple[int, int]] = EXTENSIONS) -> str:

@@ -21,7 +21,7 @@ from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 from meshnet.sidecar.record import ConnectionRecord, error_text
 
 MAX_FLOWS = 4096
-MAX_PENDING_DATAGRAMS = 32
+MAX_PENDING_DATAGRAMS = 256
 """Queue length during a name lookup. The queue's total size is also limited, to ``MAX_DATAGRAM_BYTES``."""
 
 IDLE_TIMEOUT_SECONDS = 120.0
