@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import posix
 import signal
 from typing import TYPE_CHECKING
 
@@ -31,13 +30,13 @@ SPEC = pod_spec("tproxy")
 def started(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The programs that are started, in order."""
     names: list[str] = []
-    real_spawn = posix.posix_spawn
+    real_spawn = os.posix_spawn
 
     def spawn(path: str, argv: list[str], *args: object, **kwargs: object) -> int:
         names.append(" ".join(arg for arg in argv if not arg.isdigit()))
         return real_spawn(path, argv, *args, **kwargs)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(posix, "posix_spawn", spawn)
+    monkeypatch.setattr(os, "posix_spawn", spawn)
     return names
 
 

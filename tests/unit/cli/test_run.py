@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from meshnet.sandbox import run as run_module
 from meshnet.sandbox.launch.rules import sandbox_spec
 from meshnet.sandbox.run import RunOptions
 from meshnet.spec.load import load_text
@@ -18,7 +17,7 @@ def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
         calls.append(arguments)
         return 7
 
-    monkeypatch.setattr(run_module, "run", run)
+    monkeypatch.setattr("meshnet.cli.run.run_in_sandbox", run)
     return calls
 
 

@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
@@ -48,10 +47,7 @@ def subject(rules: str, family: int = 4) -> LoadedRules:
 
 
 def test_every_result_has_a_description() -> None:
-    """Disposition exists only under TYPE_CHECKING, so its values are read from the source code."""
-    text = Path(flow.__file__ or "").read_text()
-    literal_values = text.partition("Disposition = Literal[")[2].partition("]")[0]
-    assert set(re.findall('"(.+?)"', literal_values)) == {*RESULT_DESCRIPTIONS, "loop", "lost-reply"}
+    assert set(get_args(flow.Disposition)) == {*RESULT_DESCRIPTIONS, "loop", "lost-reply"}
 
 
 def test_each_hop_gets_a_line() -> None:
