@@ -1,4 +1,4 @@
-"""The input to doctor's rule checks: one family's rules, the network configuration and the sidecar's identity."""
+"""One family's rules with their origin, for pointing the user at a rule."""
 
 from __future__ import annotations
 
@@ -9,26 +9,16 @@ from meshnet.diagnosis.explanation import PacketPath, describe_trace
 from meshnet.diagnosis.finding import RuleLocation
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.host import NetworkConfig
-from meshnet.rules.conversation import SidecarBehaviour, Step
+from meshnet.rules.conversation import Step
 from meshnet.rules.ruleset import RuleSet
-from meshnet.rules.trace import ProxyPorts
 
 
 @dataclass(frozen=True, slots=True)
 class CheckContext:
-    """Everything a check needs to simulate traffic through one family's rules.
-
-    ``networks``: the network configurations to simulate, as (label, configuration) pairs. A running pod has one, with
-    an empty label. Rules from a file usually have two, labelled "route_localnet=0" and "route_localnet=1".
-    ``sidecars``: one entry for each uid and gid that the sidecar may run as.
-    ``has_made_up_addresses``: true for rules from a file, where the pod's real addresses are unknown.
-    ``loaded_rules``: the spec, file or namespace that the rules came from.
-    """
+    """``has_made_up_addresses`` is true for rules from a file, where the pod's real addresses are unknown."""
 
     rules: RuleSet
-    networks: tuple[tuple[str, NetworkConfig], ...]
-    sidecars: tuple[SidecarBehaviour, ...]
-    proxies: ProxyPorts = ProxyPorts()
+    network: NetworkConfig
     has_made_up_addresses: bool = False
     loaded_rules: LoadedRules = LoadedRules(name="", rules=())
 

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
 from meshnet.diagnosis.explanation import PacketPath
+from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.cidr import Family
 from meshnet.model.text import printable
-from meshnet.model.value import replace
 
 Severity = Literal["error", "unknown", "warning", "note"]
 """error: traffic is lost or bypasses the proxy. warning: that happens under some condition. note: harmless.
 
 unknown: the rules could not be read.
 """
+
+SEVERITIES = ("error", "unknown", "warning", "note")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,8 @@ class Finding:
     ``shadowed_by``: for an unreachable rule, the earlier rules that match all of its packets.
     ``steps``: the packets that demonstrate the problem.
     ``failing_step``: the number of the step that goes wrong, starting at 1.
+    ``tried``: whether the fix cured the problem in the simulator, without letting intercepted traffic escape.
+    ``commands``: the shell commands of a tried fix. There are none if it is a change to a program.
     """
 
     kind: str
@@ -63,6 +66,8 @@ class Finding:
     steps: tuple[PacketPath, ...] = ()
     failing_step: int = 0
     severity: Severity = "error"
+    commands: tuple[str, ...] = ()
+    tried: bool = False
 
     def __str__(self) -> str:
         return self.text()
@@ -79,8 +84,9 @@ class Finding:
             lines.append(f"   {number}. {step.title}: the packet {step.reason}")
             if number == self.failing_step:
                 lines += step.format_hops("      ").splitlines()
+        lines.append(f"   fix: {self.fix}{'' if self.tried else ' (not tried)'}")
         # Names read from a pod may contain terminal control characters.
-        return "\n".join(printable(line, MAX_LINE_LENGTH) for line in [*lines, f"   fix: {self.fix}"])
+        return "\n".join(printable(line, MAX_LINE_LENGTH) for line in lines)
 
 
 def _format_rule(located_rule: RuleLocation) -> str:
@@ -90,16 +96,36 @@ def _format_rule(located_rule: RuleLocation) -> str:
 
 
 MAX_LINE_LENGTH = 2000
-COMMAND_PATTERN = re.compile(
-    r"(?<![\w-])(ip6?tables -t|sysctl -w(?! net\.netfilter\.nf_conntrack_max)"
-    r"|ip (?:-[46] )?(?:rule|route) (?:add|del|replace))"
-)
-"""The commands to run in the pod. nf_conntrack_max is excluded, because it can be set only on the node."""
 
 
-def with_command_prefix(finding: Finding, prefix: str) -> Finding:
-    """Return the finding with ``prefix``, such as ``ip netns exec pod``, before each command in its fix."""
-    return replace(finding, fix=COMMAND_PATTERN.sub(lambda match: prefix + match[1], finding.fix))
+@dataclass(frozen=True, slots=True)
+class CheckedPath:
+    """A simulated connection.
+
+    ``direction``: inbound, outbound or forwarded.
+    ``app_sees``: the client address that an application in the namespace sees.
+    ``assumed``: the proxy's onward connection was inferred, not observed.
+    """
+
+    family: Family
+    direction: str
+    transport: str
+    source: str
+    destination: str
+    result: Literal["works", "fails", "unknown"]
+    proxy_port: int | None = None
+    app_sees: str | None = None
+    assumed: bool = False
+
+    def __str__(self) -> str:
+        text = f"{self.result}: {self.direction} {self.transport} {self.source} > {self.destination}"
+        if self.proxy_port:
+            text += f" via proxy port {self.proxy_port}"
+        elif self.result == "works":
+            text += " without a proxy"
+        if self.app_sees:
+            text += f"; the application {'should see' if self.assumed else 'sees'} {self.app_sees}"
+        return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +134,7 @@ class Diagnosis:
 
     ``rules`` names the file or namespace that was checked. ``setup`` summarises the mesh, the interception mode and the
     proxy. ``notes`` list anything that could not be checked, and ``assumptions`` describe the assumed sidecar.
+    ``checked`` has the simulated paths, and ``unseen`` what could not be read or simulated.
     """
 
     rules: str
@@ -115,11 +142,19 @@ class Diagnosis:
     notes: tuple[str, ...] = ()
     setup: str = ""
     assumptions: tuple[str, ...] = ()
+    checked: tuple[CheckedPath, ...] = ()
+    unseen: tuple[Unseen, ...] = ()
+
+    @property
+    def complete(self) -> bool:
+        """Whether doctor saw all that it needs."""
+        return not self.unseen
 
     @property
     def healthy(self) -> bool:
         """Whether the rules could be read, and there are neither errors nor warnings."""
-        return not self.with_severity("error", "unknown", "warning")
+        has_unread_rules = any(entry.kind in ("rules", "sockets") for entry in self.unseen)
+        return not has_unread_rules and not self.with_severity("error", "unknown", "warning")
 
     def with_severity(self, *severities: Severity) -> tuple[Finding, ...]:
         """Return the findings that have one of the given severities."""
@@ -138,8 +173,13 @@ class Diagnosis:
         """Format the findings for display. Findings of severity "note" are shown only with ``verbose``."""
         shown = self.findings if verbose else self.with_severity("error", "unknown", "warning")
         hidden_count = len(self.findings) - len(shown)
-        lines = [f"{self.rules}: {self.setup}\n"] if self.setup else []
-        lines += [f"{finding.text(verbose=verbose)}\n" for finding in shown] or ["no problem found"]
+        lines = [printable(f"{self.rules}: {self.setup}", MAX_LINE_LENGTH), ""] if self.setup else []
+        lines += [f"{finding.text(verbose=verbose)}\n" for finding in shown]
+        lines += [str(path) for path in self.checked if verbose or not shown]
+        for entry in self.unseen:
+            lines += [printable(line, MAX_LINE_LENGTH) for line in (f"not seen: {entry.summary}", f"   {entry.remedy}")]
         if hidden_count:
             lines.append(f"{hidden_count} harmless finding{'s' if hidden_count > 1 else ''} hidden (use -v to show)")
+        if not shown:
+            lines.append("no problem found" if self.complete else "the check is incomplete")
         return "\n".join(lines).rstrip("\n")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.subject import LoadedRules
 
 MESHES = (
     ("ISTIO_PRERT", "Istio ambient"),
+    ("istio-ambient-", "Istio ambient"),
     ("ISTIO_", "Istio sidecar"),
     ("istio-proxy-", "Istio sidecar with nftables"),
     ("PROXY_INIT_", "Linkerd"),
@@ -19,6 +20,14 @@ MESHES = (
 )
 """Pairs of (chain or table name prefix, mesh name). The first match wins."""
 
+MESH_AGENTS = ("pilot-agent", "kuma-dp", "consul-dataplan", "coredns")
+"""Programs that run next to a mesh's proxy, as its user. The kernel truncates names to 15 characters."""
+
+PROXY_NAMES = ("envoy", "linkerd2-proxy", "linkerd-proxy", "ztunnel", "pilot-agent", "kuma-dp", "consul-dataplan")
+MESH_PORTS = (15001, 15006, 4140, 4143, 20000)
+ADMIN_PORTS = (15000, 15004, 15008, 15020, 15021, 15053, 15090, 9901, 9902, 19000, 4190, 4191)
+"""Ports on which proxies serve something other than captured connections."""
+
 
 @dataclass(frozen=True, slots=True)
 class Mesh:
@@ -27,32 +36,21 @@ class Mesh:
     name: str
     prefix: str
 
+    @property
+    def is_ambient(self) -> bool:
+        return self.name == "Istio ambient"
 
-def detect_mesh(pod: ObservedPod) -> Mesh | None:
+    @property
+    def is_in_pod(self) -> bool:
+        return self.name != "Cilium"
+
+
+def detect_mesh(loaded_rules: LoadedRules) -> Mesh | None:
     """Return the mesh that a pod belongs to, or None."""
-    tables = [table for rules in pod.loaded_rules.rules for table in rules.tables]
+    tables = [table for rules in loaded_rules.rules for table in rules.tables]
     names = {chain.name for table in tables for chain in table.chains}
     names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
     for prefix, mesh_name in MESHES:
         if any(name.startswith(prefix) for name in names):
             return Mesh(mesh_name, prefix)
     return None
-
-
-def describe_setup(pod: ObservedPod) -> str:
-    """Return a line such as ``Istio sidecar, REDIRECT, proxy envoy (uid 1337)``, or "" for a pod without a mesh."""
-    mesh = detect_mesh(pod)
-    interceptions = [interception for family in pod.families for interception in pod.interceptions(family)]
-    modes = dict.fromkeys("TPROXY" if interception.is_tproxy else "REDIRECT" for interception in interceptions)
-    proxy = next((f"proxy {process.name} (uid {process.uid})" for process in pod.proxies), "")
-    if mesh is None and not interceptions and not proxy:
-        return ""
-    if not proxy and any(socket.port == interception.port for socket in pod.sockets for interception in interceptions):
-        # A socket is listening, but no proxy process was found in the pod, as with Istio's ambient mode.
-        proxy = "proxy outside of the pod"
-    parts = (
-        mesh.name if mesh else "no known mesh",
-        " and ".join(modes) or "no redirection",
-        proxy or "no proxy running",
-    )
-    return ", ".join(parts)

@@ -22,7 +22,7 @@ INBOUND_LISTENER, OUTBOUND_LISTENER = "the sidecar's inbound listener", "the sid
 APPLICATION = "the application"
 
 
-class _Client:
+class Client:
     """The side that opens a leg.
 
     A client in the pod has a ``sock``. A remote client has none, and its packets arrive on ``interface``.
@@ -36,11 +36,11 @@ class _Client:
         self.interface = interface
 
 
-class _Leg:
+class Leg:
     """An established connection. ``server_sock`` is None if the server is outside the pod."""
 
     def __init__(
-        self, client: _Client, server_sock: Sock | None, server_name: str, original_destination: tuple[int, int]
+        self, client: Client, server_sock: Sock | None, server_name: str, original_destination: tuple[int, int]
     ) -> None:
         self.client = client
         self.server_sock = server_sock
@@ -50,10 +50,10 @@ class _Leg:
 
 def simulate_connection(pod: Pod, flow: Flow, sidecar: SidecarBehaviour) -> ConversationTrace:
     """Simulate the connection that ``flow`` opens, including the sidecar's onward connections, and return the trace."""
-    return _Conversation(pod, flow, sidecar).run()
+    return Conversation(pod, flow, sidecar).run()
 
 
-class _Conversation:
+class Conversation:
     """The state of one simulated conversation."""
 
     def __init__(self, pod: Pod, flow: Flow, sidecar: SidecarBehaviour) -> None:
@@ -65,7 +65,7 @@ class _Conversation:
         self._next_port = FIRST_SOURCE_PORT
         # The sidecar's connections so far, as (listener name, destination, source address). A repeat means a loop.
         self._attempts: list[tuple[str, tuple[int, int], int]] = []
-        self._legs: list[_Leg] = []
+        self._legs: list[Leg] = []
 
     def run(self) -> ConversationTrace:
         """Simulate the conversation from its first packet and return the trace."""
@@ -75,7 +75,7 @@ class _Conversation:
         if sock is not None:
             pod.sockets.connect(sock)
         client_name = "the client" if flow.direction == "in" else APPLICATION
-        client = _Client(client_name, packet.five_tuple(), sock, flow.interface)
+        client = Client(client_name, packet.five_tuple(), sock, flow.interface)
         result = pod.receive(packet, flow.interface) if sock is None else pod.send(packet, sock)
         first_trace = self._record_step(
             f"{client_name} connects to {self._format_endpoint(flow.destination, flow.port)}", result
@@ -89,7 +89,7 @@ class _Conversation:
             )
         raise AssertionError("unreachable: _follow_legs always raises ConversationEnded")
 
-    def _follow_legs(self, syn_result: PacketResult, client: _Client) -> None:
+    def _follow_legs(self, syn_result: PacketResult, client: Client) -> None:
         """Simulate one leg after another until ConversationEnded is raised."""
         while True:
             leg = self._handshake(syn_result, client)
@@ -98,7 +98,7 @@ class _Conversation:
                 self._finish(leg)  # the destination is reached, so this raises ConversationEnded
             syn_result, client = self._connect_upstream(leg)
 
-    def _handshake(self, result: PacketResult, client: _Client) -> _Leg:
+    def _handshake(self, result: PacketResult, client: Client) -> Leg:
         """Complete a handshake, given the result of its SYN. Raises ConversationEnded if the handshake fails."""
         trace = self._steps[-1].trace
         match result.end:
@@ -113,7 +113,7 @@ class _Conversation:
             case _:
                 raise ConversationEnded(f"the connection from {client.name} {result.reason}", trace.disposition)
 
-    def _accept_locally(self, result: PacketResult, client: _Client) -> _Leg:
+    def _accept_locally(self, result: PacketResult, client: Client) -> Leg:
         """Accept a connection on a listener in the pod, and simulate the SYN-ACK and the final ACK."""
         packet = result.packet
         listener = result.sock
@@ -134,7 +134,7 @@ class _Conversation:
         )
         original_destination = self._original_destination(result, accepted_sock)
         self._pod.sockets.connect(accepted_sock)
-        leg = _Leg(client, accepted_sock, name, original_destination)
+        leg = Leg(client, accepted_sock, name, original_destination)
         self._send_to_client(
             leg, SYN | ACK, f"{name} replies to {self._format_endpoint(packet.source, packet.source_port)}"
         )
@@ -156,11 +156,11 @@ class _Conversation:
         assert accepted_sock.address is not None
         return accepted_sock.address, accepted_sock.port
 
-    def _accept_remotely(self, result: PacketResult, client: _Client) -> _Leg:
+    def _accept_remotely(self, result: PacketResult, client: Client) -> Leg:
         """Simulate a remote server's SYN-ACK. Raises ConversationEnded if it doesn't reach the client's socket."""
         packet = result.packet
         interface = packet.out_interface
-        leg = _Leg(
+        leg = Leg(
             client, server_sock=None, server_name="the server", original_destination=(packet.destination, packet.port)
         )
         protocol, source, source_port, destination, port = packet.five_tuple()
@@ -173,7 +173,7 @@ class _Conversation:
             )
         return leg
 
-    def _send_to_client(self, leg: _Leg, flags: int, step_title: str) -> None:
+    def _send_to_client(self, leg: Leg, flags: int, step_title: str) -> None:
         """Send a segment from the leg's server to its client. Raises ConversationEnded if the client doesn't get it."""
         sock = leg.server_sock
         client = leg.client
@@ -201,7 +201,7 @@ class _Conversation:
                 "lost-reply",
             )
 
-    def _send_to_server(self, leg: _Leg, step_title: str) -> None:
+    def _send_to_server(self, leg: Leg, step_title: str) -> None:
         """Send an ACK from the leg's client to its server. Raises ConversationEnded if the server doesn't get it."""
         client = leg.client
         protocol, source, source_port, destination, port = client.five_tuple
@@ -215,7 +215,7 @@ class _Conversation:
         if result.sock is not leg.server_sock:
             raise ConversationEnded(f"{client.name} cannot complete the handshake: its ACK {result.reason}", "dropped")
 
-    def _finish(self, last_leg: _Leg) -> None:
+    def _finish(self, last_leg: Leg) -> None:
         """Send the response back along every leg, then raise ConversationEnded with the final result."""
         for leg in reversed(self._legs):
             if leg.server_sock is not None:
@@ -233,7 +233,7 @@ class _Conversation:
             client_address=peer,
         )
 
-    def _connect_upstream(self, leg: _Leg) -> tuple[PacketResult, _Client]:
+    def _connect_upstream(self, leg: Leg) -> tuple[PacketResult, Client]:
         """Open the next leg, from the sidecar to the destination, after the sidecar has accepted ``leg``.
 
         Returns the result of the SYN and the client side of the new leg. Raises ConversationEnded if the sidecar has
@@ -281,7 +281,7 @@ class _Conversation:
         self._pod.sockets.connect(sock)
         packet = Packet(self._family, protocol, source, sock.port, address, port, SYN, mark)
         result = self._pod.send(packet, sock)
-        client = _Client("the sidecar", (protocol, source, sock.port, *upstream), sock, interface="")
+        client = Client("the sidecar", (protocol, source, sock.port, *upstream), sock, interface="")
         identity = f"uid {sidecar.uid}, gid {sidecar.gid}"
         if mark:
             identity += f", mark {mark:#x}"
@@ -290,7 +290,7 @@ class _Conversation:
         self._record_step(step_title, result, by_sidecar=True)
         return result, client
 
-    def _is_from_sidecar(self, leg: _Leg) -> bool:
+    def _is_from_sidecar(self, leg: Leg) -> bool:
         return leg.client.name == "the sidecar"
 
     def _default_source(self, destination: int, mark: int) -> int:

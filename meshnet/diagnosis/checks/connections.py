@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.diagnosis.finding import Finding
-from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.snapshot import Snapshot
 
 NEARLY_FULL_RATIO = 0.9
 
 
-def check_conntrack_usage(pod: ObservedPod) -> Iterator[Finding]:
+def check_conntrack_usage(snapshot: Snapshot) -> Iterator[Finding]:
     """Yield a finding if the table is full or nearly so."""
-    count, limit = pod.conntrack_usage
+    count, limit = snapshot.conntrack_usage
     if limit and count >= NEARLY_FULL_RATIO * limit:
         state = "full" if count >= limit else "nearly full"
         yield Finding(

@@ -11,7 +11,7 @@ from meshnet.simulate.reach import UnreachableRule, find_unreachable_rules
 def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[str]]:
     """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
     findings, notes = [], []
-    _, network = context.networks[0]
+    network = context.network
     networks = [network]
     if context.has_made_up_addresses:
         # The pod's real address is unknown, and could be any address that the rules mention. Try those too.

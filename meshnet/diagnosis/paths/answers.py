@@ -1,0 +1,95 @@
+"""Follow a question's whole conversation: client to proxy, proxy to server, and both replies."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from meshnet.diagnosis.paths.captures import capturing_hop, proxy_target, target_ports
+from meshnet.diagnosis.paths.proxy import Dialling, is_privileged, ways_to_dial
+from meshnet.diagnosis.paths.questions import Question
+from meshnet.diagnosis.paths.system import PASSTHROUGH, System
+from meshnet.diagnosis.paths.witnesses import APPLICATION_ID
+from meshnet.model.host import Listener
+from meshnet.model.sockets import ListeningSocket
+from meshnet.model.value import replace
+from meshnet.rules.conversation import ConversationTrace
+from meshnet.rules.trace import Hop, Trace
+from meshnet.simulate.relayed import simulate_relayed
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """``proxy`` is the socket that the connection is sent to, and ``way`` is how its owner connects onward."""
+
+    question: Question
+    result: Literal["works", "fails", "unknown"]
+    conversation: ConversationTrace
+    proxy: ListeningSocket | None = None
+    way: Dialling | None = None
+    lacks_capability: bool = False
+
+    @property
+    def first(self) -> Trace:
+        return self.conversation.steps[0].trace
+
+    @property
+    def last(self) -> Trace:
+        return self.conversation.steps[-1].trace
+
+    @property
+    def is_intercepted(self) -> bool:
+        return capturing_hop(self.first) is not None
+
+    @property
+    def blocker(self) -> Hop | None:
+        """The rule or chain policy that drops or rejects the last packet."""
+        last = self.last
+        return last.hops[-1] if last.reason.startswith(("is dropped by", "is rejected by")) else None
+
+    @property
+    def recaptured(self) -> Trace | None:
+        """The proxy's own first packet, if a rule captures it."""
+        traces = (step.trace for step in self.conversation.steps if step.by_sidecar)
+        return next((trace for trace in traces if capturing_hop(trace)), None)
+
+
+def answer(system: System, question: Question) -> Answer:
+    """A connection fails only if it fails in every way that the proxy may dial."""
+    flow = question.flow
+    listeners = system.listeners()
+    target = proxy_target(question.hop.rule, system.family) if question.hop else None
+    if question.direction in ("inbound", "local") and not question.listener and flow.port not in system.proxy_ports:
+        listeners += (Listener("", flow.transport, flow.port, uid=APPLICATION_ID, gid=APPLICATION_ID),)
+    if target and not target_ports(target) and not system.is_live:
+        listeners = (Listener("", flow.transport, flow.port, transparent=True), *listeners)
+    system.listen(listeners)
+    first = system.pod.walk(flow)
+    proxy = None
+    if first.end == "delivered" and (capturing_hop(first) or question.upstream):
+        sockets = [entry for entry in system.sockets if (entry.transport, entry.port) == (flow.transport, first.port)]
+        proxy = min(sockets, key=lambda socket: socket.address not in (None, first.destination), default=None)
+    answers = []
+    for way in ways_to_dial(system, question, proxy) if proxy else ():
+        answers.append(_follow(system, question, proxy, way))
+        if answers[-1].result == "works":
+            return answers[-1]
+    if not answers:
+        return _follow(system, question, proxy, None)
+    return min(answers, key=lambda candidate: (candidate.result != "unknown", candidate.recaptured is not None))
+
+
+def _follow(system: System, question: Question, proxy: ListeningSocket | None, way: Dialling | None) -> Answer:
+    behaviour = way.behaviour if way else None
+    if behaviour and behaviour.bind == PASSTHROUGH[6] and not system.routing.is_local(PASSTHROUGH[6]):
+        behaviour = replace(behaviour, bind=None)  # it can't bind an address that the namespace lacks
+    conversation, works = simulate_relayed(system.pod, question.flow, behaviour, proxy.mark if proxy else 0)
+    if conversation.steps[-1].trace.end == "undecided":
+        return Answer(question, "unknown", conversation, proxy, way)
+    # An nft tproxy statement without a suitable socket lets the packet pass.
+    if any(hop.verdict.startswith("TPROXY to port") and not hop.rule for hop in conversation.steps[0].trace.hops):
+        works = works and proxy is not None
+    needs_capability = behaviour is not None and behaviour.uses_client_address and not question.upstream
+    if works and needs_capability and proxy and not is_privileged(proxy.process):
+        return Answer(question, "fails", conversation, proxy, way, lacks_capability=True)
+    return Answer(question, "works" if works else "fails", conversation, proxy, way)

@@ -1,0 +1,114 @@
+"""Surround the rules of a file or a spec with the network and the proxy that they are written for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from meshnet.diagnosis.mesh import detect_mesh
+from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.paths.captures import targets
+from meshnet.diagnosis.paths.system import PASSTHROUGH, System
+from meshnet.diagnosis.pod import ROUTING_TABLE, PodSettings, simulated_network
+from meshnet.diagnosis.snapshot import Snapshot
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model import names, value
+from meshnet.model.cidr import Cidr, Family, parse_address
+from meshnet.model.host import Address, Link, NetworkConfig
+from meshnet.model.marks import Mark
+from meshnet.model.routing import PolicyRule, Route
+from meshnet.model.sockets import ListeningSocket, Process
+from meshnet.rules.extensions.addresses import Address as AddressMatch
+from meshnet.rules.extensions.interfaces import Interface
+from meshnet.rules.extensions.mark import HasMark
+from meshnet.rules.extensions.owner import Owner
+from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.extensions.verdicts import Accept, Return
+
+PRIVATE_ADDRESSES = {4: ("192.168.1.2", "10.0.0.2", "172.16.0.2"), 6: ("fd00::2",)}
+
+
+def assume_systems(loaded: LoadedRules, settings: PodSettings, family: Family, localnet: bool) -> Iterator[System]:
+    """Yield a system for each user and group that the proxy may run as."""
+    network = simulated_network(loaded, Packet(), settings, route_localnet=localnet)
+    bare = System(Snapshot(loaded), loaded.ruleset(family), network, settings, detect_mesh(loaded), is_live=False)
+    if loaded.network is None:
+        network = _with_policy_routing(bare, _with_interfaces(bare))
+    for uid, gid in dict.fromkeys(_identities(bare)):
+        proxy = Process(0, "the sidecar", uid, gid, net_admin=True)
+        mark = bare.return_marks[0] if bare.return_marks and bare.mesh and bare.mesh.is_ambient else 0
+        sockets = tuple(
+            ListeningSocket(transport, family, None, port, uid, mark, transparent=True, process=proxy)
+            for port in sorted(bare.proxy_ports)
+            for transport in ("tcp", "udp")
+        )
+        yield replace(bare, snapshot=Snapshot(loaded, sockets), network=network)
+
+
+def _identities(system: System) -> Iterator[tuple[int, int]]:
+    spec, settings = system.snapshot.loaded_rules.spec, system.settings
+    if spec is not None:
+        uids, gids = list(spec.sidecar.uids) or [0], list(spec.sidecar.gids) or [0]
+    else:
+        owners = (match for capture in system.captures for match in capture.matches if isinstance(match, Owner))
+        selected = {first for match in owners if not match.negated and not system.mesh for first, _ in match.ranges}
+        exempt = [(field, number) for field, number in system.owner_ids if number not in selected]
+        uids = [number for field, number in exempt if field == "uid"][:1] or [names.SIDECAR_ID]
+        gids = [number for field, number in exempt if field == "gid"][:1] or uids
+        is_istio = system.mesh is not None and system.mesh.name.startswith("Istio")
+        if is_istio and system.delivery_marks and ("gid", gids[0]) in exempt:
+            uids = [0]  # Istio's injector runs the proxy as root for TPROXY
+    uids = uids if settings.sidecar_uid is None else [settings.sidecar_uid]
+    gids = gids if settings.sidecar_gid is None else [settings.sidecar_gid]
+    yield from ((uid, gids[0]) for uid in uids)
+    yield from ((uids[0], gid) for gid in gids)
+
+
+def _with_interfaces(system: System) -> NetworkConfig:
+    """Add the interfaces that capture rules name, and move a gateway into a private range that it excludes."""
+    family, links = system.family, {link.name: link for link in system.network.links}
+    prefix = 24 if family == 4 else 64
+    excluded = [
+        span
+        for rule in system.general_rules
+        for match in rule.matches
+        if isinstance(match, AddressMatch) and match.negated != isinstance(rule.target, Accept | Return)
+        for span in match.ranges
+    ]
+    if family == 6:  # meshes add it along with their rules
+        links["lo"] = value.replace(links["lo"], addresses=(*links["lo"].addresses, Address(6, PASSTHROUGH[6], 128)))
+    if not system.mesh and not system.settings.addresses:
+        for _, number in map(parse_address, PRIVATE_ADDRESSES[family]):
+            if any(first <= number <= last for first, last in excluded):
+                links["eth0"] = value.replace(links["eth0"], addresses=(Address(family, number, prefix),))
+    named = [
+        name.replace("+", "0")
+        for capture in system.captures
+        for match in capture.matches
+        if isinstance(match, Interface) and match.direction == "in" and not match.negated
+        for name in match.names
+    ]
+    for index, name in enumerate(list(dict.fromkeys(named))[:8]):
+        _, number = parse_address(f"198.18.{index}.2" if family == 4 else f"2001:db8:2:{index}::2")
+        link: Link = value.replace(links["eth0"], name=name, addresses=(Address(family, number, prefix),))
+        links.setdefault(name, link)
+    return value.replace(system.network, links=tuple(links.values()))
+
+
+def _with_policy_routing(system: System, network: NetworkConfig) -> NetworkConfig:
+    if system.snapshot.loaded_rules.spec is not None or not system.settings.policy_route:
+        return network
+    marks = [*system.delivery_marks, *system.restored_marks]
+    marks = marks or [
+        Mark(match.numbers[0] & match.mask, match.mask)
+        for capture in system.captures
+        if any(isinstance(target, Tproxy) for target in targets(capture.last.rule))
+        for match in capture.matches
+        if isinstance(match, HasMark) and not match.negated
+    ]
+    policy_rules = (PolicyRule(system.family, mark, ROUTING_TABLE) for mark in marks if mark.number)
+    return value.replace(
+        network,
+        policy_rules=tuple(dict.fromkeys((*network.policy_rules, *policy_rules))),
+        routes=(*network.routes, Route(Cidr(system.family, 0, 0), ROUTING_TABLE)),
+    )

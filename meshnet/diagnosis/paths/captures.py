@@ -1,0 +1,104 @@
+"""Find the rules that capture traffic, and the jumps that lead to each."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from meshnet.model.cidr import LOOPBACK, Family
+from meshnet.rules.extensions.mark import SetMark
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.extensions.verdicts import Jump
+from meshnet.rules.match import Match, Target
+from meshnet.rules.ruleset import Rule, RuleSet, Table
+from meshnet.rules.trace import Hop, Trace
+
+MAX_CAPTURES = 200
+"""For each purpose. A node has one for every endpoint of every Service."""
+
+
+@dataclass(frozen=True, slots=True)
+class Capture:
+    """The rules from a base chain to one that diverts packets. ``purpose`` is proxy, publish or mark."""
+
+    purpose: str
+    hops: tuple[Hop, ...]
+
+    @property
+    def last(self) -> Hop:
+        return self.hops[-1]
+
+    @property
+    def matches(self) -> list[Match]:
+        return [match for hop in self.hops if hop.rule for match in hop.rule.matches]
+
+
+def targets(rule: Rule | None) -> tuple[Target, ...]:
+    return (rule.target,) if rule else ()
+
+
+def proxy_target(rule: Rule | None, family: Family) -> Tproxy | Translate | None:
+    """Return the target with which a rule sends packets to a local socket, if it has one."""
+    for target in targets(rule):
+        if isinstance(target, Tproxy):
+            return target
+        if isinstance(target, Translate):
+            to_loopback = target.addresses and LOOPBACK[family].contains(family, target.addresses[0])
+            if target.kind == "REDIRECT" or (target.kind == "DNAT" and to_loopback):
+                return target
+    return None
+
+
+def target_ports(target: Tproxy | Translate | None) -> range:
+    """Return the ports that a target sends packets to. There are none if it keeps the packet's port."""
+    if isinstance(target, Tproxy) and target.port:
+        return range(target.port, target.port + 1)
+    if isinstance(target, Translate) and target.ports:
+        return range(target.ports[0], target.ports[1] + 1)
+    return range(0)
+
+
+def capturing_hop(trace: Trace) -> Hop | None:
+    return next((hop for hop in trace.hops if proxy_target(hop.rule, trace.family)), None)
+
+
+def find_captures(rules: RuleSet, purpose: str) -> list[Capture]:
+    """Return the shortest paths first. More than MAX_CAPTURES means that the list is cut short."""
+    paths = (path for table in rules.tables for path in _paths(table, rules.family, purpose))
+    return [Capture(purpose, path) for path in islice(paths, MAX_CAPTURES + 1)]
+
+
+def _serves(rule: Rule, family: Family, purpose: str) -> bool:
+    if purpose == "proxy":
+        return proxy_target(rule, family) is not None
+    if purpose == "mark":
+        return any(isinstance(target, SetMark) for target in targets(rule))
+    is_dnat = any(isinstance(target, Translate) and target.kind == "DNAT" for target in targets(rule))
+    return is_dnat and proxy_target(rule, family) is None
+
+
+def _paths(table: Table, family: Family, purpose: str) -> Iterator[tuple[Hop, ...]]:
+    if not any(_serves(rule, family, purpose) for chain in table.chains for rule in chain.rules):
+        return
+    chains = {chain.name: chain for chain in table.chains}
+    queue: deque[tuple[str, str, tuple[Hop, ...]]] = deque(
+        (base.hook, chain.name, ())
+        for chain in table.chains
+        if (base := table.base_chain_info(chain)) and base.hook in ("PREROUTING", "OUTPUT")
+    )
+    visited_rules = dict.fromkeys(chains, 0)  # jumps can multiply the paths at every level
+    while queue:
+        hook, name, path = queue.popleft()
+        if visited_rules[name] > 50 * MAX_CAPTURES:
+            continue
+        visited_rules[name] += max(len(chains[name].rules), 40)
+        for number, rule in enumerate(chains[name].rules, 1):
+            jumps = [target.chain for target in targets(rule) if isinstance(target, Jump) and target.chain in chains]
+            if jumps or _serves(rule, family, purpose):
+                longer = (*path, Hop(hook, table.name, name, number, rule, "", 0))
+                queue.extend((hook, chain, longer) for chain in jumps)
+                if not jumps:
+                    yield longer

@@ -1,0 +1,201 @@
+"""Changes to the model, each with the shell commands that make the same change to the namespace."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from meshnet.diagnosis.paths.system import System
+from meshnet.model import value
+from meshnet.model.cidr import Cidr
+from meshnet.model.marks import FULL_MASK, Mark
+from meshnet.model.routing import LOCAL_TABLE, MAIN_TABLE, PolicyRule, Route
+from meshnet.model.sockets import ListeningSocket, Process
+from meshnet.rules.iptables.iptables_rule import parse_rule
+from meshnet.rules.nftables import nft_rule
+from meshnet.rules.ruleset import Chain, Rule, Table
+from meshnet.rules.trace import Hop
+
+PLAIN_NAME = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
+"""nft parses its arguments again, so shell quoting is not enough for a name that the namespace chose."""
+
+RuleText = tuple[str, str]  # in iptables and in nft syntax
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """``commands`` is empty if a person must make the change. ``chains`` are those whose rule numbers shift."""
+
+    description: str
+    system: System
+    commands: tuple[str, ...] = ()
+    chains: frozenset[tuple[int, str, str]] = frozenset()
+
+    def then(self, other: Edit) -> Edit:
+        commands = self.commands + other.commands if self.commands and other.commands else ()
+        return Edit(f"{self.description}, and {other.description}", other.system, commands, self.chains | other.chains)
+
+
+def is_nft(table: str) -> bool:
+    return table.startswith(("inet ", "ip ", "ip6 "))
+
+
+def _command(system: System, *words: object) -> tuple[str, ...]:
+    line = system.snapshot.command_prefix + shlex.join(map(str, words))
+    return (line,) if line.isprintable() else ()
+
+
+def _rule_command(system: System, table: str, chain: str, verbs: RuleText, *words: object) -> tuple[str, ...]:
+    if not all(map(PLAIN_NAME.fullmatch, (*table.split(" ", 1), chain))):
+        return ()
+    if is_nft(table):
+        return _command(system, "nft", verbs[1], "rule", *table.split(), chain, *words)
+    return _command(system, _iptables(system, table), "-t", table.split()[-1], verbs[0], chain, *words)
+
+
+def _iptables(system: System, table: str) -> str:
+    tool = "iptables" if system.family == 4 else "ip6tables"
+    return tool
+
+
+def _edit_chain(
+    system: System, place: Hop, description: str, commands: tuple[str, ...], change: Callable[[list[Rule]], object]
+) -> Edit:
+    table = system.rules.table(place.table) or Table(place.table, ())
+    chain = table.chain(place.chain) or Chain(place.chain, "ACCEPT", ())
+    rules = list(chain.rules)
+    change(rules)
+    chains = {entry.name: entry for entry in (*table.chains, value.replace(chain, rules=tuple(rules)))}
+    tables = {entry.name: entry for entry in (*system.rules.tables, value.replace(table, chains=(*chains.values(),)))}
+    edited = replace(system, rules=value.replace(system.rules, tables=tuple(tables.values())))
+    numbered = () if is_nft(table.name) else ((system.family, table.name, chain.name),)
+    return Edit(description, edited, commands, frozenset(numbered))
+
+
+def position(table: str, chain: str, number: int = 1) -> Hop:
+    return Hop("", table, chain, number, None, "", 0)
+
+
+def insert_rule(system: System, place: Hop, texts: RuleText, purpose: str) -> Edit:
+    """Insert a rule before ``place``. Rule number 0 is the chain's policy, so the rule is appended."""
+    number = place.number
+    words: list[object]
+    if is_nft(place.table):
+        text = f"meta nfproto ipv{system.family} {texts[1]}" if place.table.startswith("inet ") else texts[1]
+        _, rule = nft_rule.parse_rule(text, {})
+        handle = place.rule.handle if place.rule else 0
+        words = ["position", handle, text] if handle else [text]
+        number = number if handle else min(number, 1)
+    else:
+        text = texts[0]
+        rule = parse_rule(text, system.family)
+        words = [number, *text.split()] if number else [*text.split()]
+    commands = _rule_command(system, place.table, place.chain, ("-I", "insert") if number else ("-A", "add"), *words)
+    where = f"before rule {number} of" if number else "at the end of"
+    description = purpose if commands else f"{purpose} with '{text}' {where} {place.table} {place.chain}"
+    return _edit_chain(
+        system, place, description, commands, lambda rules: rules.insert(number - 1 if number else len(rules), rule)
+    )
+
+
+def delete_rule(system: System, hop: Hop) -> Edit:
+    assert hop.rule is not None
+    words = ("handle", hop.rule.handle) if is_nft(hop.table) else (hop.number,)
+    commands = _rule_command(system, hop.table, hop.chain, ("-D", "delete"), *words) if words[-1] else ()
+    description = "delete the rule" if commands else f"delete rule {hop.number} of {hop.table} {hop.chain}"
+    description = f"{description} '{hop.rule.display_text}'"
+    return _edit_chain(system, hop, description, commands, lambda rules: rules.pop(hop.number - 1))
+
+
+def _with_network(system: System, **changes: Any) -> System:
+    return replace(system, network=value.replace(system.network, **changes))
+
+
+def route_locally(system: System, mark: Mark) -> Edit:
+    """Add whichever is missing of the policy rule and the local route for a mark."""
+    family, network = system.family, system.network
+    routes = [route for route in network.routes if route.family == family]
+    rules = [rule for rule in network.policy_rules if rule.family == family]
+    filled = {route.table for route in routes} | {0, MAIN_TABLE, LOCAL_TABLE}
+    empty = [rule.table for rule in rules if rule.mark and rule.mark.matches(mark.number) and rule.table not in filled]
+    local = [route.table for route in routes if route.kind == "local" and route.destination.covers_all]
+    used = filled | {rule.table for rule in rules}
+    table = next(iter(empty + local), None) or min(set(range(133, 134 + len(used))) - used)
+    commands: tuple[str, ...] = ()
+    if table not in local:
+        routes.append(Route(Cidr(family, 0, 0), table))
+        commands += _command(system, "ip", f"-{family}", *f"route add local default dev lo table {table}".split())
+    if table not in empty:
+        priority = max(min((rule.priority for rule in rules if rule.priority), default=32766) - 1, 1)
+        rules.append(PolicyRule(family, mark, table, priority))
+        selector = hex(mark.number) if mark.mask == FULL_MASK else mark
+        words = f"rule add fwmark {selector} lookup {table} pref {priority}".split()
+        commands += _command(system, "ip", f"-{family}", *words)
+    edited = _with_network(system, routes=tuple(routes), policy_rules=tuple(rules))
+    return Edit(f"deliver packets with mark {mark.number:#x} locally", edited, commands)
+
+
+def delete_route(system: System, route: Route) -> Edit:
+    routes = tuple(other for other in system.network.routes if other != route)
+    words = (route.kind, route.destination, "table", route.table, *(("metric", route.metric) if route.metric else ()))
+    commands = _command(system, "ip", f"-{system.family}", "route", "del", *words)
+    return Edit(f"delete the {route.kind} route to {route.destination}", _with_network(system, routes=routes), commands)
+
+
+def delete_policy_rule(system: System, rule: PolicyRule) -> Edit:
+    rules = tuple(other for other in system.network.policy_rules if other != rule)
+    is_unique = not any((other.family, other.priority) == (rule.family, rule.priority) for other in rules)
+    commands = _command(system, "ip", f"-{system.family}", "rule", "del", "pref", rule.priority) if is_unique else ()
+    return Edit(f"delete the policy rule '{rule}'", _with_network(system, policy_rules=rules), commands)
+
+
+def set_sysctl(system: System, name: str, number: int, interfaces: set[str]) -> Edit:
+    """The larger of an interface's value and that of ``all`` counts, so turning it off takes both."""
+    links = tuple(
+        value.replace(link, **{name: number}) if link.name in interfaces else link for link in system.network.links
+    )
+    scopes = [*([] if number else ["all"]), *sorted(interfaces)]
+    settings = [f"net.ipv4.conf.{scope.replace('.', '/')}.{name}={number}" for scope in scopes]
+    commands = _command(system, "sysctl", "-w", *settings) if all(map(PLAIN_NAME.fullmatch, scopes)) else ()
+    return Edit(f"set {name} to {number}", _with_network(system, links=links), commands)
+
+
+def enable_forwarding(system: System) -> Edit:
+    setting = "net.ipv4.ip_forward=1" if system.family == 4 else "net.ipv6.conf.all.forwarding=1"
+    edited = _with_network(system, forwarding_families=(system.family,))
+    return Edit("enable forwarding", edited, _command(system, "sysctl", "-w", setting))
+
+
+def disable_bridge_netfilter(system: System) -> Edit:
+    setting = f"net.bridge.bridge-nf-call-{'iptables' if system.family == 4 else 'ip6tables'}=0"
+    links = tuple(value.replace(link, bridge_netfilter=()) for link in system.network.links)
+    description = "turn off br_netfilter, unless Docker or Kubernetes needs it to filter bridged traffic"
+    return Edit(description, _with_network(system, links=links), _command(system, "sysctl", "-w", setting))
+
+
+def add_listener(system: System, socket: ListeningSocket, description: str) -> Edit:
+    others = (other for other in system.sockets if (other.transport, other.port) != (socket.transport, socket.port))
+    return Edit(description, replace(system, snapshot=replace(system.snapshot, sockets=(socket, *others))))
+
+
+def restart(system: System, process: Process, description: str, **changes: Any) -> Edit:
+    """Run a process with another identity or capability. Its connections go with the old one."""
+    snapshot, new = system.snapshot, replace(process, **changes)
+    sockets = tuple(replace(entry, process=new) if entry.process == process else entry for entry in snapshot.sockets)
+    connections = tuple(entry for entry in snapshot.connections if entry.process != process)
+    snapshot = replace(snapshot, sockets=sockets, connections=connections)
+    settings = value.replace(system.settings, sidecar_uid=None, sidecar_gid=None)
+    return Edit(description, replace(system, snapshot=snapshot, settings=settings))
+
+
+def set_proxy_mark(system: System, mark: int, description: str) -> Edit:
+    snapshot = system.snapshot
+    snapshot = replace(
+        snapshot,
+        envoy_listeners=tuple(replace(entry, mark=mark) for entry in snapshot.envoy_listeners),
+        connections=tuple(replace(entry, mark=mark) if entry.transparent else entry for entry in snapshot.connections),
+    )
+    return Edit(description, replace(system, snapshot=snapshot))

@@ -1,0 +1,204 @@
+"""Propose changes for a problem, and keep the first that cures it on the model without letting anything escape."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from meshnet.diagnosis.paths import edits
+from meshnet.diagnosis.paths.answers import Answer, answer
+from meshnet.diagnosis.paths.captures import proxy_target, targets
+from meshnet.diagnosis.paths.edits import Edit, RuleText, insert_rule, position
+from meshnet.diagnosis.paths.proxy import is_privileged
+from meshnet.diagnosis.paths.system import PASSTHROUGH, System
+from meshnet.model.cidr import format_address
+from meshnet.model.marks import Mark
+from meshnet.model.routing import LOCAL_TABLE, MAIN_TABLE
+from meshnet.rules.extensions.connmark import SetConnectionMark
+from meshnet.rules.extensions.mark import SetMark
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.track import Track
+from meshnet.rules.extensions.verdicts import Accept, Return
+from meshnet.rules.trace import Hop
+
+RULE_BUDGET = 200_000
+"""Every trial compiles the rules again. This limits the rules of all trials together."""
+
+
+class Trials:
+    def __init__(self, system: System, answers: Sequence[Answer]) -> None:
+        self._answers = answers
+        self._remaining = max(RULE_BUDGET // (sum(1 for _ in system.rules.rules()) + 1000), 3)
+
+    def first_cure(self, candidates: Iterable[Edit], failures: Sequence[Answer], must_capture: bool) -> Edit | None:
+        for edit in candidates:
+            if self._remaining <= 0:
+                break
+            self._remaining -= 1
+            cures = all(_works(edit.system, failure, must_capture) for failure in failures)
+            if cures and all(_is_no_worse(edit.system, before) for before in self._answers):
+                return edit
+        return None
+
+
+def _works(system: System, before: Answer, must_capture: bool) -> bool:
+    after = answer(system, before.question)
+    was_captured = before.question.hop is not None and before.question.direction != "local"
+    return after.result == "works" and (after.is_intercepted or not (must_capture or was_captured))
+
+
+def _is_no_worse(system: System, before: Answer) -> bool:
+    after = answer(system, before.question)
+    escapes = before.is_intercepted and not after.is_intercepted and before.question.direction != "local"
+    return not escapes and (before.result != "works" or after.result == "works")
+
+
+def for_any_failure(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
+    """Yield changes to whatever the conversation passed through, the least invasive first."""
+    failure = failures[0]
+    hops = [hop for step in reversed(failure.conversation.steps) for hop in step.trace.hops if hop.rule]
+    hops = list({(hop.table, hop.chain, hop.number): hop for hop in hops}.values())
+    if failure.blocker:
+        yield from _unblock(system, failure, failure.blocker)
+    yield from _sysctls(system, failures)
+    yield from _routing(system, failure)
+    for hop in hops:
+        changes_packet = Track | SetMark | SetConnectionMark | Translate
+        if any(isinstance(target, changes_packet) for target in targets(hop.rule)):
+            yield edits.delete_rule(system, hop)
+    if failure.way and failure.way.behaviour.uses_client_address:
+        yield from _return_path(system, failure.way.behaviour.mark)
+    yield from (edits.delete_rule(system, hop) for hop in hops if isinstance(targets(hop.rule)[-1], Accept | Return))
+
+
+def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
+    last, transport = failure.last, failure.question.flow.transport
+    steps = failure.conversation.steps
+    if proxy_target(hop.rule, system.family):
+        yield insert_rule(system, hop, _skip("-m conntrack --ctdir REPLY", "ct direction reply"), "exempt replies")
+        return
+    accepted: list[tuple[str, str, str]] = []
+    if len(steps) > 1 and not steps[-1].by_sidecar:
+        established = ("-m conntrack --ctstate ESTABLISHED,RELATED", "ct state established,related")
+        accepted.append((*established, "established connections"))
+    else:
+        if hop.mark:
+            accepted.append((f"-m mark --mark {hop.mark:#x}", f"meta mark {hop.mark:#x}", "the marked packets"))
+        ipt, nft = f"-p {transport} --dport {last.port}", f"{transport} dport {last.port}"
+        if hop.hook == "INPUT" and (len(steps) > 1 or failure.question.flow.direction == "out"):
+            accepted += [(f"-i lo {ipt}", f"iifname lo {nft}", f"port {last.port} on lo")]
+            accepted += [("-i lo", "iifname lo", "traffic on lo")]
+        accepted.append((ipt, nft, f"port {last.port}"))
+    # A rule that singles this traffic out is the mistake. A general one is a firewall that lacks an exception.
+    is_specific = hop.rule is not None and len(hop.rule.matches) > 1
+    if is_specific:
+        yield edits.delete_rule(system, hop)
+    for ipt, nft, traffic in accepted:
+        yield insert_rule(system, hop, (f"{ipt} -j ACCEPT", f"{nft} accept"), f"accept {traffic}")
+    if hop.rule and not is_specific:
+        yield edits.delete_rule(system, hop)
+
+
+def _skip(iptables: str, nft: str) -> RuleText:
+    return f"{iptables} -j RETURN", f"{nft} return"
+
+
+def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
+    reason, links = failures[0].last.reason, system.network.links
+    used = {failure.question.flow.interface for failure in failures}
+    used |= {step.trace.link for failure in failures for step in failure.conversation.steps}
+    used &= set(system.addresses)
+    if "martian" in reason or "rp_filter" in reason:
+        for name, number in (("src_valid_mark", 0), ("rp_filter", 2), ("rp_filter", 0)):
+            if interfaces := {link.name for link in links if getattr(link, name) and link.name in system.addresses}:
+                yield edits.set_sysctl(system, name, number, interfaces & used)
+                yield edits.set_sysctl(system, name, number, interfaces)
+    if "route_localnet" in reason:
+        yield edits.set_sysctl(system, "route_localnet", 1, used)
+    if "forwarding" in reason and not failures[0].question.hop:
+        yield edits.enable_forwarding(system)
+    if any(link.bridge_netfilter and link.name in used for link in links):
+        yield edits.disable_bridge_netfilter(system)
+
+
+def _routing(system: System, failure: Answer) -> Iterator[Edit]:
+    last = failure.last
+    for route in system.network.routes:
+        is_ordinary = route.table == LOCAL_TABLE or (route.table, route.kind) == (MAIN_TABLE, "unicast")
+        is_delivery = route.kind == "local" and route.destination.covers_all
+        if not is_ordinary and not is_delivery and route.destination.contains(system.family, last.destination):
+            yield edits.delete_route(system, route)
+    if last.mark and not system.delivers_locally(last.mark):
+        known = (*system.restored_marks, *system.delivery_marks, Mark(last.mark))
+        yield edits.route_locally(system, next(mark for mark in known if mark.matches(last.mark)))
+    for rule in system.network.policy_rules:
+        if rule.family == system.family and 0 < rule.priority < 32766:
+            if rule.mark is None or rule.mark.matches(last.mark) != rule.inverted:
+                yield edits.delete_policy_rule(system, rule)
+
+
+def _mangle_chain(system: System, hook: str) -> Hop:
+    for table in system.rules.tables:
+        for chain in table.chains:
+            base = chain.base
+            if base and (base.hook, base.stage) == (hook, "before_nat") and (hook != "OUTPUT" or base.kind == "route"):
+                return position(table.name, chain.name)
+    return position("mangle", hook)
+
+
+def _return_path(system: System, mark: int) -> Iterator[Edit]:
+    """Yield ways to hand replies to a proxy that connects from its client's address."""
+
+    def routed(edit: Edit, number: int) -> Edit:
+        return edit if system.delivers_locally(number) else edit.then(edits.route_locally(edit.system, Mark(number)))
+
+    output = _mangle_chain(system, "OUTPUT")
+    policy_marks = (rule.mark.number for rule in system.network.policy_rules if rule.mark)
+    number = next(filter(system.delivers_locally, policy_marks), mark or 1)
+    set_mark = (f"-j MARK --set-mark {number:#x}", f"meta mark set {number:#x}")
+    divert = (f"-m socket --transparent {set_mark[0]}", f"socket transparent 1 {set_mark[1]}")
+    purpose = "mark packets for the proxy's transparent sockets"
+    yield routed(insert_rule(system, _mangle_chain(system, "PREROUTING"), divert, purpose), number)
+    selector = (f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}")
+    if not mark:
+        selector = ("-o lo -m addrtype ! --src-type LOCAL", "oifname lo fib saddr type != local")
+    save = (f"{selector[0]} -j CONNMARK --set-mark {number:#x}", f"{selector[1]} ct mark set {number:#x}")
+    restore = (
+        f"-m connmark --mark {number:#x} -m conntrack --ctdir REPLY -j CONNMARK --restore-mark",
+        f"ct mark {number:#x} ct direction reply meta mark set ct mark",
+    )
+    saving = insert_rule(system, output, save, "mark the proxy's connections")
+    purpose = "restore the connection's mark on replies"
+    yield routed(saving, number)
+    yield routed(insert_rule(system, output, restore, purpose), number)
+    yield routed(saving.then(insert_rule(saving.system, output, restore, purpose)), number)
+
+
+def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
+    assert failure.way and failure.proxy and failure.recaptured
+    behaviour, process = failure.way.behaviour, failure.proxy.process
+    if process:
+        for field, number in sorted(system.owner_ids, key=lambda owner: owner[0] != "uid"):
+            yield edits.restart(system, process, f"run the proxy as {field} {number}", **{field: number})
+        if system.matched_marks and not is_privileged(process):
+            advice = "give the proxy CAP_NET_ADMIN, so that it can set the mark that the rules exempt"
+            yield edits.restart(system, process, advice, net_admin=True)
+    hops = failure.recaptured.hops
+    marking = [hop for hop in hops if hop.hook == "OUTPUT" and any(isinstance(t, SetMark) for t in targets(hop.rule))]
+    mark = behaviour.mark if behaviour.uses_client_address else behaviour.default_mark
+    for hop in (*marking[:1], culprit):
+        if mark:
+            texts = _skip(f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}")
+            yield insert_rule(system, hop, texts, "exempt the proxy's mark")
+        if behaviour.bind == PASSTHROUGH[system.family]:
+            source = format_address(system.family, PASSTHROUGH[system.family])
+            texts = _skip(f"-s {source}", f"{'ip' if system.family == 4 else 'ip6'} saddr {source}")
+            yield insert_rule(system, hop, texts, "exempt the proxy's source address")
+        entry = next(other for other in hops if (other.hook, other.table) == (hop.hook, hop.table))
+        if hop.hook == "OUTPUT":
+            # The kernel refuses an owner match in a chain that PREROUTING can reach.
+            arriving = (step for path in system.captures for step in path.hops if step.hook != "OUTPUT")
+            is_shared = any((step.table, step.chain) == (hop.table, hop.chain) for step in arriving)
+            texts = _skip(f"-m owner --uid-owner {behaviour.uid}", f"meta skuid {behaviour.uid}")
+            yield insert_rule(system, entry if is_shared else hop, texts, "exempt the proxy's user")
+        else:
+            yield insert_rule(system, hop, _skip("-i lo", "iifname lo"), "exempt traffic on lo")

@@ -1,0 +1,176 @@
+"""Work out how a proxy connects onward: from its configuration, its open connections, or else the rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from meshnet.diagnosis.envoy import EnvoyListener
+from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.paths.questions import Question, is_same_program
+from meshnet.diagnosis.paths.system import LOCALHOST, PASSTHROUGH, System
+from meshnet.diagnosis.paths.witnesses import is_external
+from meshnet.diagnosis.pod import sidecar_behaviour
+from meshnet.model.sockets import Connection, ListeningSocket, Process
+from meshnet.model.value import replace
+from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.connmark import restores_mark, saves_mark
+
+
+@dataclass(frozen=True, slots=True)
+class Dialling:
+    """One way in which a proxy may connect onward. Unless ``is_observed``, it is an assumption."""
+
+    behaviour: SidecarBehaviour
+    is_observed: bool = False
+
+
+def is_privileged(process: Process | None) -> bool:
+    """Return whether a process may be able to set marks and bind other hosts' addresses."""
+    return process is None or process.net_admin or process.net_raw
+
+
+def envoy_listener(system: System, socket: ListeningSocket) -> EnvoyListener | None:
+    return next((listener for listener in system.snapshot.envoy_listeners if listener.port == socket.port), None)
+
+
+def own_connections(system: System, socket: ListeningSocket) -> list[Connection]:
+    listening = {other.process for other in system.sockets}
+    return [
+        entry
+        for entry in system.dialled
+        if entry.transport == socket.transport and entry.process is not None
+        if entry.process == socket.process
+        or (is_same_program(entry.process, socket.process) and entry.process not in listening)
+    ]
+
+
+def ways_to_dial(system: System, question: Question, socket: ListeningSocket) -> list[Dialling]:
+    """Return the plausible ways, the likeliest first. There are none if the listener may be the final server."""
+    if question.upstream is not None:
+        upstream = _refreshed(system, question.upstream)
+        behaviour = _as_observed(system, _identities(system, socket)[0], upstream)
+        return [Dialling(replace(behaviour, connect_to=(upstream.peer_address, upstream.peer_port)), True)]
+    is_inbound = question.direction in ("inbound", "local")
+    ways = []
+    for identity in _identities(system, socket):
+        if system.snapshot.loaded_rules.spec is not None:
+            packet = Packet(dport=question.flow.port)
+            stated, _ = sidecar_behaviour(system.snapshot.loaded_rules, packet, system.settings, system.family)
+            stated = stated if is_inbound else SidecarBehaviour(default_mark=stated.default_mark)
+            ways.append(Dialling(replace(stated, uid=identity.uid, gid=identity.gid), True))
+        elif is_inbound:
+            ways += [_overridden(system, question, way) for way in _to_application(system, question, socket, identity)]
+        else:
+            ways += _to_server(system, question, socket, identity)
+    return list(dict.fromkeys(ways))
+
+
+def _refreshed(system: System, upstream: Connection) -> Connection:
+    """Return the connection as it is after a fix that changes the proxy."""
+    key = (upstream.address, upstream.port)
+    return next((entry for entry in system.dialled if (entry.address, entry.port) == key), upstream)
+
+
+def _identities(system: System, socket: ListeningSocket) -> list[SidecarBehaviour]:
+    process, settings = socket.process, system.settings
+    if process is None:
+        gids = [socket.uid, *(number for field, number in system.owner_ids if field == "gid")]
+        owners = [Process(0, "", socket.uid, gid) for gid in gids]
+    else:
+        listening = {other.process for other in system.sockets}
+        others = (other for other in system.snapshot.processes if process.uid == 0 and other not in listening)
+        owners = [process, *(other for other in others if is_same_program(other, process))][:4]
+    return [
+        SidecarBehaviour(
+            owner.uid if settings.sidecar_uid is None else settings.sidecar_uid,
+            owner.gid if settings.sidecar_gid is None else settings.sidecar_gid,
+            owner.groups,
+        )
+        for owner in owners
+    ]
+
+
+def _as_observed(system: System, identity: SidecarBehaviour, entry: Connection) -> SidecarBehaviour:
+    if entry.process and system.settings.sidecar_uid is None and system.settings.sidecar_gid is None:
+        identity = SidecarBehaviour(entry.process.uid, entry.process.gid, entry.process.groups)
+    return replace(
+        identity,
+        uses_client_address=is_external(system, entry.address),
+        bind=entry.address if entry.address == PASSTHROUGH[system.family] else None,
+        mark=entry.mark,
+        default_mark=entry.mark,
+    )
+
+
+def _possible_marks(system: System, socket: ListeningSocket) -> list[int]:
+    if socket.mark or not is_privileged(socket.process):
+        return [socket.mark]
+    # Where the proxy is known by its user, the mark for replies is not meant for its other connections.
+    reserved = system.return_marks if system.owner_ids else []
+    return [0, *(mark for mark in system.matched_marks if mark not in reserved)]
+
+
+def _to_server(
+    system: System, question: Question, socket: ListeningSocket, identity: SidecarBehaviour
+) -> list[Dialling]:
+    external = [entry for entry in own_connections(system, socket) if is_external(system, entry.peer_address)]
+    if question.direction == "outbound":
+        external = [entry for entry in external if not is_external(system, entry.address)]
+    envoy = envoy_listener(system, socket)
+    if envoy and envoy.original_source and question.direction == "forwarded":
+        return [Dialling(replace(identity, uses_client_address=True, mark=envoy.mark), True)]
+    if external:
+        external.sort(key=lambda entry: not is_external(system, entry.address))
+        if is_external(system, external[0].address):
+            del external[1:]
+        return [Dialling(_as_observed(system, identity, entry), True) for entry in external[:32]]
+    stated_mark = None if system.return_marks and system.owner_ids else system.settings.sidecar_mark
+    marks = _possible_marks(system, socket) if stated_mark is None else [stated_mark]
+    return [Dialling(replace(identity, default_mark=mark)) for mark in marks]
+
+
+def _to_application(
+    system: System, question: Question, socket: ListeningSocket, identity: SidecarBehaviour
+) -> list[Dialling]:
+    flow, mesh, envoy = question.flow, system.mesh, envoy_listener(system, socket)
+    local = [entry for entry in own_connections(system, socket) if system.routing.is_local(entry.peer_address)]
+    for entry in sorted(local, key=lambda entry: (entry.peer_port != flow.port, not entry.transparent)):
+        to_loopback = system.routing.is_loopback(entry.peer_address)
+        if entry.peer_port == flow.port or not to_loopback:
+            upstream = (entry.peer_address, flow.port) if to_loopback else None
+            return [Dialling(replace(_as_observed(system, identity, entry), connect_to=upstream), True)]
+    has_return_path = any(saves_mark(rule) or restores_mark(rule) for rule in system.general_rules)
+    passthrough = PASSTHROUGH[system.family]
+    if envoy and envoy.original_source:
+        ways = [Dialling(replace(identity, uses_client_address=True, mark=envoy.mark), True)]
+    elif not envoy and has_return_path and (mesh.is_in_pod if mesh else system.return_marks):
+        marks = [socket.mark] if socket.mark else system.return_marks or [m.number for m in system.delivery_marks]
+        marks = [*marks, *system.matched_marks] if mesh and mesh.is_ambient else marks
+        ways = [Dialling(replace(identity, uses_client_address=True, mark=mark)) for mark in marks or [0]]
+    elif system.is_live and not (mesh or envoy or question.listener or system.settings.sidecar):
+        return []
+    else:
+        is_named = any(isinstance(m, Address) and (passthrough, passthrough) in m.ranges for m in system.matches)
+        bind = passthrough if is_named else None
+        ways = [Dialling(replace(identity, bind=bind, default_mark=mark)) for mark in _possible_marks(system, socket)]
+    link = system.network.link(flow.interface)
+    on_loopback = question.listener is not None and question.listener.address == LOCALHOST[system.family]
+    allows_loopback = mesh is None or mesh.name == "Consul" or (link is not None and link.route_localnet)
+    if on_loopback and allows_loopback:
+        ways += [Dialling(replace(way.behaviour, connect_to=(LOCALHOST[system.family], flow.port))) for way in ways]
+    return ways
+
+
+def _overridden(system: System, question: Question, way: Dialling) -> Dialling:
+    behaviour, settings = way.behaviour, system.settings
+    match settings.sidecar:
+        case "original-source":
+            behaviour = replace(behaviour, uses_client_address=True, bind=None, connect_to=None)
+        case "passthrough":
+            behaviour = replace(behaviour, uses_client_address=False, bind=PASSTHROUGH[system.family], connect_to=None)
+        case "loopback":
+            behaviour = replace(behaviour, connect_to=(LOCALHOST[system.family], question.flow.port))
+    if settings.sidecar_mark is not None:
+        behaviour = replace(behaviour, mark=settings.sidecar_mark)
+    return Dialling(behaviour, way.is_observed or settings.sidecar is not None)

@@ -1,0 +1,209 @@
+"""Derive the connections to check from the capture rules, the listeners and the open connections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from meshnet.diagnosis.mesh import MESH_AGENTS
+from meshnet.diagnosis.paths.captures import MAX_CAPTURES, Capture, capturing_hop, find_captures
+from meshnet.diagnosis.paths.system import LINK_LOCAL, System
+from meshnet.diagnosis.paths.witnesses import (
+    APPLICATION_ID,
+    MAX_INTERFACES,
+    TUNNEL_PORT,
+    Witnesses,
+    egress,
+    is_external,
+    matched_ranges,
+    neighbours,
+)
+from meshnet.model.flow import Flow
+from meshnet.model.sockets import Connection, ListeningSocket, Process
+from meshnet.model.value import replace
+from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.ports import Port
+from meshnet.rules.extensions.reject import Reject
+from meshnet.rules.extensions.track import Track
+from meshnet.rules.extensions.verdicts import Drop
+from meshnet.rules.trace import Hop
+
+MAX_VARIANTS = 24
+MAX_LISTENERS = 100
+MAX_PUBLISHED = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """Does this connection work?
+
+    ``direction``: inbound, outbound, forwarded or local.
+    ``capture``: a path whose rules all match the flow. ``hop``: the rule that does capture it.
+    ``listener``, ``sender``: the real application that receives or opens it.
+    ``upstream``: a connection that the listener's owner was seen to make for a client.
+    """
+
+    direction: str
+    flow: Flow
+    capture: Capture | None = None
+    hop: Hop | None = None
+    listener: ListeningSocket | None = None
+    sender: Process | None = None
+    upstream: Connection | None = None
+
+
+def application_sockets(system: System) -> list[ListeningSocket]:
+    return [
+        socket
+        for socket in system.sockets
+        if socket.port not in system.proxy_ports and socket.port != TUNNEL_PORT and not socket.transparent
+        if socket.process is None or is_application(system, socket.process)
+    ]
+
+
+def is_application(system: System, process: Process) -> bool:
+    return process not in system.proxies and process.name not in MESH_AGENTS
+
+
+def derive_questions(system: System) -> tuple[list[Question], list[str]]:
+    """Return the questions, and the names of the lists that were too long to ask about in full."""
+    if not system.addresses:
+        return [], []
+    system.listen((), everywhere=True)  # what the rules capture must not depend on a working proxy
+    captures = system.captures[:MAX_CAPTURES]
+    if system.delivery_marks or any(capture.last.hook == "PREROUTING" for capture in captures):
+        captures += find_captures(system.rules, "mark")[:MAX_VARIANTS]
+    published = find_captures(system.rules, "publish") if system.is_live else []
+    published.sort(key=lambda capture: any(isinstance(match, Address) for match in capture.matches))
+    questions: dict[object, Question] = {}
+    for capture in (*captures, *published[:MAX_PUBLISHED]):
+        for question in _about_capture(system, capture):
+            questions.setdefault((question.flow, question.sender, None), question)
+    for question in (*_about_listeners(system), *_about_front_proxies(system)):
+        questions.setdefault((question.flow, None, question.upstream), question)
+    limits = (
+        (system.captures, MAX_CAPTURES, "capture rules"),
+        (published, MAX_PUBLISHED, "DNAT rules"),
+        (system.sockets if system.is_live else (), MAX_LISTENERS, "listeners"),
+        (system.addresses, MAX_INTERFACES, "interfaces"),
+    )
+    return list(questions.values()), [f"{limit} {name}" for entries, limit, name in limits if len(entries) > limit]
+
+
+def _ask(system: System, direction: str, flow: Flow, capture: Capture | None, sender: Process | None) -> Question:
+    sockets = system.sockets if direction in ("inbound", "local") and system.is_live else []
+    on_port = [socket for socket in sockets if (socket.transport, socket.port) == (flow.transport, flow.port)]
+    listener = min(on_port, key=lambda socket: socket.address not in (None, flow.destination), default=None)
+    return Question(direction, flow, capture, capturing_hop(system.pod.walk(flow)), listener, sender)
+
+
+def _about_capture(system: System, capture: Capture) -> Iterator[Question]:
+    witnesses = Witnesses(system, capture)
+    for direction, flows in witnesses.groups(_served_ports(system)[:4] if capture.last.hook != "OUTPUT" else ()):
+        first = None
+        for flow in islice(flows, 400 if capture.purpose == "proxy" else 1):
+            question = _ask(system, direction, flow, capture, None)
+            first = first or question
+            if question.hop:
+                break
+        if first is None or (capture.purpose == "mark" and not question.hop and direction != "outbound"):
+            continue
+        yield first
+        if not question.hop:
+            continue
+        yield question
+        for variant, sender in _variants(system, direction, question.flow):
+            if witnesses.satisfies(variant):
+                yield _ask(system, direction, variant, capture, sender)
+        if direction == "inbound" and flow.transport == "tcp":
+            own = flow.destination
+            local = Flow("out", system.family, "tcp", own, own, flow.port, "lo", APPLICATION_ID, APPLICATION_ID)
+            yield _ask(system, "local", local, None, None)
+
+
+def _served_ports(system: System) -> list[int]:
+    sockets = application_sockets(system)[:MAX_LISTENERS]
+    return [socket.port for socket in sockets if not system.routing.is_loopback(socket.address or 0)]
+
+
+def _variants(system: System, direction: str, flow: Flow) -> Iterator[tuple[Flow, Process | None]]:
+    """Vary a captured flow, one field at a time, with the values that sockets and other rules single out."""
+    rules = sorted(system.general_rules, key=lambda rule: not isinstance(rule.target, Drop | Reject | Track))
+    matches = [match for rule in rules[:500] for match in rule.matches]
+
+    def named(kind: type[Address | Port], side: str) -> list[int]:
+        spans = (span for match in matches for span in matched_ranges(system, match, kind, side)[:2])
+        return list(dict.fromkeys(min(first + 1, last) for first, last in spans))[:MAX_VARIANTS]
+
+    ports = [80, 443, *named(Port, "destination")]
+    if direction == "inbound":
+        sockets = [socket for socket in application_sockets(system) if socket.transport == flow.transport]
+        proxy_owned = {socket.port for socket in system.sockets}
+        ports = [socket.port for socket in sockets[:MAX_LISTENERS]] or [p for p in ports if p not in proxy_owned]
+    for port in ports:
+        if port and port not in system.proxy_ports and port != TUNNEL_PORT:
+            yield replace(flow, port=port), None
+    if direction != "inbound":
+        routes = (route for route in system.network.routes if route.family == system.family)
+        blocked = [route.destination.last for route in routes if route.kind in ("blackhole", "unreachable", "prohibit")]
+        servers = [(address, flow.port) for address in (*named(Address, "destination"), *blocked[:4])]
+        servers += list(dict.fromkeys((entry.peer_address, entry.peer_port) for entry in system.dialled))[:8]
+        for address, port in servers:
+            if is_external(system, address) and address != flow.source:
+                yield replace(flow, destination=address, port=port), None
+    if direction == "outbound":
+        owners = [socket.process for socket in application_sockets(system) if socket.transport == "tcp"]
+        for owner in list(dict.fromkeys(filter(None, owners)))[:MAX_VARIANTS]:
+            yield replace(flow, uid=owner.uid, gid=owner.gid, groups=owner.groups), owner
+        return
+    for address in (*neighbours(system, flow.interface)[3:4], *named(Address, "source")):
+        is_behind_link = egress(system, address) in (flow.interface, "")
+        if is_external(system, address) and is_behind_link and address != flow.destination:
+            yield replace(flow, source=address), None
+
+
+def _about_listeners(system: System) -> Iterator[Question]:
+    applications = set(application_sockets(system))
+    for socket in system.sockets[:MAX_LISTENERS] if system.is_live else ():
+        if socket.port in system.proxy_ports or system.routing.is_loopback(socket.address or 0):
+            continue
+        for name, own in list(system.addresses.items())[:MAX_INTERFACES]:
+            link = system.network.link(name)
+            if link and socket.address in (None, *(address.number for address in link.addresses)):
+                for client in neighbours(system, name)[:1]:
+                    server = socket.address or own.number
+                    flow = Flow("in", system.family, socket.transport, client, server, socket.port, name)
+                    question = _ask(system, "inbound", flow, None, None)
+                    if not LINK_LOCAL.contains(system.family, server) and (socket in applications or not question.hop):
+                        yield question
+
+
+def _about_front_proxies(system: System) -> Iterator[Question]:
+    """Ask about each proxy that clients connect to directly, and that was seen to dial from a client's address."""
+    upstreams = {
+        (entry.process, entry.peer_address, entry.peer_port): entry
+        for entry in system.dialled
+        if entry.process and is_external(system, entry.address)
+    }
+    for entry in list(upstreams.values())[:MAX_VARIANTS]:
+        sockets = [
+            socket
+            for socket in system.sockets
+            if socket.transport == entry.transport and is_same_program(socket.process, entry.process)
+            if not system.routing.is_loopback(socket.address or 0)
+        ]
+        if not sockets or any(socket.port in system.proxy_ports for socket in sockets):
+            continue
+        accepted = {other.port for other in system.snapshot.connections if other.peer_address == entry.address}
+        socket = min(sockets, key=lambda socket: socket.port not in accepted)
+        link = egress(system, entry.address)
+        if link in system.addresses:
+            server = socket.address or system.addresses[link].number
+            flow = Flow("in", system.family, entry.transport, entry.address, server, socket.port, link)
+            yield Question("inbound", flow, listener=socket, upstream=entry)
+
+
+def is_same_program(first: Process | None, second: Process | None) -> bool:
+    """A worker may dial for a listener that its master owns."""
+    return first is not None and second is not None and first.name == second.name

@@ -1,0 +1,204 @@
+"""One address family of a snapshot, ready to simulate. A fix is an edit of this value."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from meshnet.diagnosis.context import CheckContext
+from meshnet.diagnosis.finding import RuleLocation
+from meshnet.diagnosis.mesh import Mesh
+from meshnet.diagnosis.paths.captures import Capture, find_captures, proxy_target, target_ports, targets
+from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.snapshot import Snapshot
+from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
+from meshnet.model.host import Address, Listener, NetworkConfig
+from meshnet.model.marks import Mark
+from meshnet.model.sockets import Connection, ListeningSocket, Process
+from meshnet.model.value import replace
+from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
+from meshnet.rules.extensions.mark import HasMark, SetMark
+from meshnet.rules.extensions.owner import Owner
+from meshnet.rules.extensions.sockets import HasSocket
+from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.match import Match
+from meshnet.rules.ruleset import Chain, Rule, RuleSet
+from meshnet.rules.trace import Hop
+from meshnet.simulate.compare import REMOTE_ADDRESS
+from meshnet.simulate.routing import Routing
+from meshnet.simulate.walk import Pod
+
+LOCALHOST = {4: 0x7F000001, 6: 1}
+PASSTHROUGH = {4: 0x7F000006, 6: 6}
+LINK_LOCAL = parse_cidr("fe80::/10")
+SERVICE_CHAINS = ("KUBE-S", "KUBE-EXT-", "service-", "endpoint-", "external-")
+"""kube-proxy's chains for single Services. They are most of a node's rules, and say nothing about a proxy."""
+
+
+@dataclass(frozen=True)
+class System:
+    """Unless ``is_live``, the network and the sockets are assumptions."""
+
+    snapshot: Snapshot
+    rules: RuleSet
+    network: NetworkConfig
+    settings: PodSettings
+    mesh: Mesh | None
+    is_live: bool = True
+
+    @property
+    def family(self) -> Family:
+        return self.rules.family
+
+    @property
+    def remote(self) -> int:
+        return parse_address(REMOTE_ADDRESS[self.family])[1]
+
+    @cached_property
+    def sockets(self) -> list[ListeningSocket]:
+        return [socket for socket in self.snapshot.sockets if self.family in socket.families]
+
+    @cached_property
+    def dialled(self) -> list[Connection]:
+        return [entry for entry in self.snapshot.connections if entry.outgoing and entry.family == self.family]
+
+    @cached_property
+    def pod(self) -> Pod:
+        return Pod([self.rules], self.network, self.snapshot.loaded_rules.proxies)
+
+    @cached_property
+    def routing(self) -> Routing:
+        return Routing(self.network, self.family)
+
+    def listeners(self) -> tuple[Listener, ...]:
+        return tuple(
+            Listener(
+                "",
+                socket.transport,
+                socket.port,
+                None if socket.dual_stack else socket.family,
+                socket.address,
+                socket.transparent,
+                socket.process.uid if socket.process else socket.uid,
+                socket.process.gid if socket.process else socket.uid,
+            )
+            for socket in self.sockets
+        )
+
+    def listen(self, listeners: tuple[Listener, ...], *, everywhere: bool = False) -> None:
+        """Replace the listeners of the simulated pod, without compiling its rules again."""
+        sockets = self.pod.make_sockets(replace(self.network, listeners=listeners, assume_listeners=everywhere))
+        vars(self.pod.sockets).update(vars(sockets))
+
+    @cached_property
+    def addresses(self) -> dict[str, Address]:
+        """The first address of each interface that clients can reach."""
+        return {
+            link.name: address
+            for link in self.network.links
+            for address in reversed(link.addresses)
+            if link.name != "lo" and address.family == self.family
+            if not LINK_LOCAL.contains(self.family, address.number)
+        }
+
+    @cached_property
+    def general_rules(self) -> list[Rule]:
+        chains = (chain for table in self.rules.tables for chain in table.chains)
+        return [rule for chain in chains if not chain.name.startswith(SERVICE_CHAINS) for rule in chain.rules]
+
+    @cached_property
+    def matches(self) -> list[Match]:
+        return [match for rule in self.general_rules for match in rule.matches]
+
+    @cached_property
+    def captures(self) -> list[Capture]:
+        return find_captures(self.rules, "proxy")
+
+    @cached_property
+    def proxy_ports(self) -> frozenset[int]:
+        ranges = {target_ports(proxy_target(rule, self.family))[:64] for rule in self.general_rules}
+        return frozenset(port for ports in ranges for port in ports)
+
+    @cached_property
+    def proxies(self) -> tuple[Process, ...]:
+        """The processes that own a socket that traffic is sent to, or a transparent one."""
+        sockets = self.snapshot.sockets
+        owners = [socket.process for socket in sockets if socket.port in self.proxy_ports]
+        owners += [socket.process for socket in sockets if socket.transparent]
+        owners += [entry.process for entry in self.snapshot.connections if entry.transparent]
+        return tuple(dict.fromkeys(owner for owner in owners if owner))
+
+    @cached_property
+    def owner_ids(self) -> list[tuple[str, int]]:
+        """The users and groups that the rules name, those in the most general rules first."""
+        owners = (
+            match
+            for rule in sorted(self.general_rules, key=lambda rule: len(rule.matches))
+            for match in rule.matches
+            if isinstance(match, Owner)
+        )
+        return list(dict.fromkeys((match.field, first) for match in owners for first, _ in match.ranges))[:16]
+
+    @cached_property
+    def matched_marks(self) -> list[int]:
+        return _tested_marks(self.matches)
+
+    @cached_property
+    def return_marks(self) -> list[int]:
+        """The socket marks for which the rules are meant to route replies back to a proxy."""
+        saved = [match for rule in self.general_rules if saves_mark(rule) for match in rule.matches]
+        return _tested_marks(saved) or [mark.number for mark in self.restored_marks]
+
+    @cached_property
+    def restored_marks(self) -> list[Mark]:
+        return [
+            Mark(number & match.mask, match.mask)
+            for rule in self.general_rules
+            if restores_mark(rule)
+            for match in rule.matches
+            if isinstance(match, HasConnectionMark) and not match.negated
+            for number in match.numbers
+        ]
+
+    @cached_property
+    def delivery_marks(self) -> list[Mark]:
+        """The marks that TPROXY and socket rules set, so that a policy rule delivers the packet locally."""
+        rules = [
+            rule
+            for rule in self.general_rules
+            if any(isinstance(part, Tproxy | HasSocket) for part in (*rule.matches, *targets(rule)))
+        ]
+        jumps = {getattr(rule.target, "chain", "") for rule in rules}
+        chains = (chain for table in self.rules.tables for chain in table.chains if chain.name in jumps)
+        rules += [rule for chain in chains for rule in chain.rules]
+        marks = (
+            Mark((target.mark if isinstance(target, Tproxy) else target.number) & target.mask, target.mask)
+            for rule in rules
+            for target in targets(rule)
+            if isinstance(target, Tproxy | SetMark)
+        )
+        return [mark for mark in dict.fromkeys(marks) if mark.number]
+
+    def delivers_locally(self, mark: int) -> bool:
+        routes = (self.routing.find(self.remote, 0, mark, link) for link in ("lo", *self.addresses))
+        return any(route is not None and route.kind == "local" for route in routes)
+
+    def chain(self, table_name: str, name: str) -> Chain | None:
+        table = self.rules.table(table_name)
+        return table.chain(name) if table else None
+
+    @cached_property
+    def context(self) -> CheckContext:
+        return CheckContext(self.rules, self.network, not self.is_live, self.snapshot.loaded_rules)
+
+    def locate(self, hop: Hop | None) -> RuleLocation | None:
+        return self.context.locate_rule(hop.table, hop.chain, hop.number) if hop and hop.rule else None
+
+    def endpoint(self, address: int, port: int) -> str:
+        text = format_address(self.family, address)
+        return f"[{text}]:{port}" if self.family == 6 else f"{text}:{port}"
+
+
+def _tested_marks(matches: list[Match]) -> list[int]:
+    numbers = (number for match in matches if isinstance(match, HasMark) for number in match.numbers if number)
+    return list(dict.fromkeys(numbers))[:8]

@@ -1,0 +1,189 @@
+"""Find first packets that satisfy every rule on the way to a capture."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice, product
+
+from meshnet.diagnosis.paths.captures import Capture, targets
+from meshnet.diagnosis.paths.system import LINK_LOCAL, System
+from meshnet.model.cidr import ADDRESS_BITS, enclosing_cidr
+from meshnet.model.flow import Flow, FlowTransport
+from meshnet.model.ranges import Ranges
+from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.interfaces import Interface
+from meshnet.rules.extensions.ipset import InSet
+from meshnet.rules.extensions.mark import HasMark, SetMark
+from meshnet.rules.extensions.owner import Owner
+from meshnet.rules.extensions.ports import Port
+from meshnet.rules.extensions.protocol import Protocol
+from meshnet.rules.fields import InterfaceNames, build_range_test
+from meshnet.rules.match import Match
+from meshnet.rules.packet import NEW, PROTOCOL_NUMBERS, Connection
+from meshnet.simulate.world import compile_matches
+
+APPLICATION_ID = 54321
+"""The user and group of the simulated application. Rules are unlikely to name it."""
+
+MAX_INTERFACES = 8
+TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp")
+TUNNEL_PORT = 15008
+"""Istio's HBONE port, which only other proxies connect to."""
+
+
+def matched_ranges(system: System, match: Match, kind: type[Address | Port], side: str) -> Ranges:
+    if isinstance(match, kind) and match.side in (side, "either"):
+        return match.ranges
+    if isinstance(match, InSet) and match.sides[0][0] == side[0]:
+        for ipset in system.network.sets:
+            if ipset.name == match.name:
+                return ipset.port_ranges if kind is Port else ipset.address_ranges
+    return ()
+
+
+def is_external(system: System, address: int) -> bool:
+    """Return whether another host can have this address."""
+    first, last = (1 << 24, 0xDFFFFFFF) if system.family == 4 else (1 << 112, (0xFF << 120) - 1)
+    if not first <= address <= last or LINK_LOCAL.contains(system.family, address):
+        return False
+    return not system.routing.is_local(address) and system.routing.address_type(address) != "BROADCAST"
+
+
+def neighbours(system: System, link: str) -> list[int]:
+    """Return addresses of other hosts on an interface. The subnet's first comes last: it is often the node."""
+    own = system.addresses[link]
+    subnet = enclosing_cidr(own.family, own.number, own.prefix)
+    nearby = [subnet.network + 77, subnet.last - 2, own.number + 1, subnet.network + 1]
+    candidates = [address for address in nearby if subnet.contains(own.family, address)]
+    candidates += [system.remote + 1] if egress(system, system.remote) == link else []
+    routed = (route.destination for route in system.network.routes if route.device == link and route.kind == "unicast")
+    candidates += [min(cidr.network + 9, cidr.last) for cidr in routed if cidr.family == own.family][:2]
+    return [address for address in candidates if is_external(system, address)]
+
+
+def egress(system: System, address: int) -> str:
+    route = system.routing.find(address, 0, 0, "lo")
+    return route.link if route and route.kind == "unicast" else ""
+
+
+def outbound_flow(system: System, transport: FlowTransport, server: int, port: int, uid: int, gid: int) -> Flow:
+    link, own = next(iter(system.addresses.items()))
+    source = system.routing.default_source(server, 0, uid) or own.number
+    return Flow("out", system.family, transport, source, server, port, egress(system, server) or link, uid, gid)
+
+
+class Witnesses:
+    def __init__(self, system: System, capture: Capture) -> None:
+        self._system = system
+        self._capture = capture
+        self._matches = capture.matches
+        self._test = compile_matches(
+            self._matches, system.pod.make_kernel(system.network, system.family, system.routing)
+        )
+
+    def satisfies(self, flow: Flow) -> bool:
+        packet, sender = self._system.pod.build_packet(flow)
+        packet.sender, packet.hook, packet.state = sender, self._capture.last.hook, NEW
+        packet.connection = Connection(packet.five_tuple(), (0, 0))
+        packet.in_interface, packet.out_interface = ("", flow.interface) if sender else (flow.interface, "")
+        return self._test is None or bool(self._test(packet))
+
+    def groups(self, preferred_ports: Iterable[int]) -> Iterator[tuple[str, Iterator[Flow]]]:
+        """Yield a direction with interchangeable flows, for each transport and interface."""
+        system = self._system
+        usable = (
+            port
+            for port in self._values(Port, "destination", (*preferred_ports, 80, 443, 8765))
+            if 0 < port < 65536 and (self._names(port) or port not in (*system.proxy_ports, TUNNEL_PORT))
+        )
+        ports = list(islice(usable, 12))
+        nearby = [address for link in list(system.addresses)[:3] for address in neighbours(system, link)[:1]]
+        destinations = self._values(Address, "destination", (system.remote, *nearby))
+        servers = list(islice((address for address in destinations if is_external(system, address)), 5))
+        if not system.mesh:
+            servers.sort(key=lambda address: not egress(system, address))
+        protocols = [match for match in self._matches if isinstance(match, Protocol)]
+        for transport in TRANSPORTS:
+            if any((PROTOCOL_NUMBERS[transport] in match.numbers) == match.negated for match in protocols):
+                continue
+            if self._capture.last.hook == "OUTPUT":
+                owner = (self._owner("uid"), self._owner("gid"))
+                flows = [outbound_flow(system, transport, *server, *owner) for server in product(servers, ports)]
+                yield "outbound", filter(self.satisfies, flows)
+            else:
+                yield from self._arriving_groups(transport, servers, ports)
+
+    def _arriving_groups(
+        self, transport: FlowTransport, servers: list[int], ports: list[int]
+    ) -> Iterator[tuple[str, Iterator[Flow]]]:
+        system = self._system
+        tests = [match for match in self._matches if isinstance(match, Interface) and match.direction == "in"]
+        links = [
+            link
+            for link in system.addresses
+            if all(InterfaceNames(match.names).build_test()(link) != match.negated for match in tests)
+        ]
+        is_named = any(not match.negated for match in tests)
+        is_pod = system.mesh is not None and system.mesh.is_in_pod
+        can_forward = system.family in system.network.forwarding_families or len(system.addresses) > 1
+        # Clients of a gateway are not on its uplink, unless it has no other interface.
+        inner_links = [link for link in links if not servers or link != egress(system, servers[0])] or links
+        for link in links[:MAX_INTERFACES]:
+            own = [address.number for address in (system.network.link(link) or system.network.links[0]).addresses]
+            selected = set(islice(self._values(Address, "destination", own), len(own)))
+            local = [address for address in (system.addresses[link].number, *own) if address in selected][:1]
+            local = [address for address in local if address < 1 << ADDRESS_BITS[system.family]]
+            if not (is_pod and is_named):
+                yield "inbound", self._arriving(link, transport, local, ports)
+            if is_named if is_pod else link in inner_links and (can_forward or not system.return_marks):
+                yield "forwarded", self._arriving(link, transport, servers, ports)
+
+    def _arriving(self, link: str, transport: FlowTransport, servers: list[int], ports: list[int]) -> Iterator[Flow]:
+        system, mark = self._system, self._mark()
+        nearby = neighbours(system, link)
+        clients = (
+            address
+            for address in self._values(Address, "source", nearby)
+            if address in nearby or (is_external(system, address) and egress(system, address) == link)
+        )
+        for server, client, port in product(servers, islice(clients, 6), ports):
+            flow = Flow("in", system.family, transport, client, server, port, link, mark=mark)
+            if client != server and self.satisfies(flow):
+                yield flow
+
+    def _values(self, kind: type[Address | Port], side: str, preferred: Iterable[int]) -> Iterator[int]:
+        """Yield values that the path accepts: the preferred ones, its own, then those next to an exclusion."""
+        system = self._system
+        direct = [match for match in self._matches if isinstance(match, kind) and match.side == side]
+        tests = [(build_range_test(match.ranges), match.negated) for match in direct]
+        spans = [span for match in self._matches for span in matched_ranges(system, match, kind, side)[:8]]
+        others = [span for match in system.matches[:200] for span in matched_ranges(system, match, kind, side)[:2]]
+        inside = [number for first, last in spans for number in (min(first + 1, last), (first + last) // 2 | 1, first)]
+        beside = [number for first, last in others for number in (last + 2, min(first + 1, last))]
+        for number in dict.fromkeys((*preferred, *inside, *beside)):
+            if all(test(number) != negated for test, negated in tests):
+                yield number
+
+    def _names(self, port: int) -> bool:
+        return any(isinstance(match, Port) and (port, port) in match.ranges for match in self._matches)
+
+    def _owner(self, field: str) -> int:
+        selected = (match for match in self._matches if isinstance(match, Owner) and not match.negated)
+        for match in selected:
+            if match.field == field and not any(first <= APPLICATION_ID <= last for first, last in match.ranges):
+                return match.ranges[0][0]
+        # Istio selects groups with one rule that returns for all others.
+        for rule in self._system.general_rules if self._system.mesh else ():
+            owners = [match for match in rule.matches if isinstance(match, Owner) and match.negated]
+            if owners and len(owners) == len(rule.matches) and owners[0].field == field:
+                return owners[0].ranges[0][0]
+        return APPLICATION_ID
+
+    def _mark(self) -> int:
+        """Return the mark that the path needs and no rule sets. An eBPF program or tc may set it."""
+        for match in self._matches:
+            if isinstance(match, HasMark) and not match.negated:
+                every = (target for rule in self._system.general_rules for target in targets(rule))
+                marks = {target.number & match.mask for target in every if isinstance(target, SetMark)}
+                return 0 if marks & set(match.numbers) else match.numbers[0]
+        return 0
