@@ -15,10 +15,9 @@ from meshnet.model.value import value
 from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.nftables import base_rule_id
 from meshnet.render.plan import render
-from meshnet.rules.iptables.listing import is_listing
-from meshnet.rules.iptables.parse import hidden_tables, parse_iptables
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.nftables.nft_ruleset import parse_nftables
-from meshnet.rules.nftables.parse import is_nft
+from meshnet.rules.pasted.reader import read_pasted
 from meshnet.rules.program import Program
 from meshnet.rules.ruleset import Rule, RuleSet, merge_by_family
 from meshnet.rules.trace import ProxyPorts
@@ -26,7 +25,7 @@ from meshnet.rules.unread import Unread
 from meshnet.simulate.chains import validate_rules
 
 NO_FACTS = Facts()
-MAX_LINES, MAX_WORDS, MAX_LINE_LENGTH = 200_000, 2_000_000, 1 << 20
+MAX_LINES, MAX_WORDS, MAX_LINE_LENGTH = 500_000, 5_000_000, 1 << 20
 
 
 @value
@@ -110,44 +109,26 @@ def check_size(text: str, name: str) -> None:
     hint = "save only the tables that you need, for example with iptables-save -t nat"
     if max(text.count("\n"), text.count("\r")) > MAX_LINES:
         raise RulesError(f"{name} has more than {MAX_LINES} lines", hint)
-    word_count = 0
+    word_count = sum(map(text.count, (",", ";", "{", "}", "\\n")))
     for number, line in enumerate(text.split("\n"), 1):
-        if len(line) > MAX_LINE_LENGTH:
+        if len(line) > MAX_LINE_LENGTH and '{"nftables"' not in line[:100]:  # nft -j prints a single line
             raise RulesError(f"{name}:{number}: the line is longer than {MAX_LINE_LENGTH >> 20} MiB", hint)
-        word_count += len(line.split()) + sum(map(line.count, ",;{}"))
+        word_count += len(line.split()) if len(line) <= MAX_LINE_LENGTH else 0
         if word_count > MAX_WORDS:
             raise RulesError(f"{name} has more than {MAX_WORDS} words", hint)
 
 
 def rules_from_text(text: str, name: str, family: Family | None = None) -> LoadedRules:
-    """Parse the output of ``iptables-save`` or ``nft list``. Raises RulesError if it is invalid.
+    """Parse saved or pasted rules. Raises RulesError if they are invalid.
 
-    ``family`` applies to iptables rules only. It defaults to IPv6 if the header mentions ``ip6tables-save``.
+    ``family`` applies to iptables rules that don't show their own family.
     """
     check_size(text, name)
-    notes = []
-    if is_nft(text):
-        rulesets: tuple[RuleSet, ...] = parse_nftables(text, name)
-    else:
-        header, _, _ = text.partition("*")  # the first table starts with a line such as "*nat"
-        rules = parse_iptables(text, family or (6 if "ip6tables-save" in header else 4), name)
-        rulesets = (rules,)
-        if is_listing(text) and rules.table("nat") is None:
-            notes.append(f"{name} has no nat table, so redirects are missing; use the output of iptables -t nat -S")
-        notes += [
-            f"{name}: the rules of the {table} table are unknown, because iptables-save could not print them"
-            for table in hidden_tables(text)
-        ]
-    for ruleset in rulesets:
+    pasted = read_pasted(text, name, family)
+    for ruleset in pasted.rules:
         validate_rules(ruleset, name)
-    return LoadedRules(name, rulesets, notes=tuple(notes))
-
-
-def is_saved_rules(text: str) -> bool:
-    """Return whether a text contains saved iptables or nftables rules rather than a spec."""
-    first_line = next((line for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
-    is_yaml_start = first_line.startswith("---")
-    return (first_line.startswith(("*", "-", ":")) and not is_yaml_start) or is_listing(text) or is_nft(text)
+    notes = (*dict.fromkeys(pasted.notes), *(f"{name}: {unread}" for unread in pasted.unread))
+    return LoadedRules(name, pasted.rules, notes=notes, sets=pasted.sets, unread=pasted.unread)
 
 
 def merge_loaded_rules(rule_sources: Sequence[LoadedRules]) -> LoadedRules:
@@ -158,4 +139,6 @@ def merge_loaded_rules(rule_sources: Sequence[LoadedRules]) -> LoadedRules:
     rules = [rule for ruleset in rulesets for table in ruleset.tables for chain in table.chains for rule in chain.rules]
     if not rules:
         notes.append(f"no rules found in {names}; try both iptables-legacy-save and iptables-nft-save")
-    return LoadedRules(names, rulesets, notes=tuple(notes))
+    sets = tuple(ipset for loaded_rules in rule_sources for ipset in loaded_rules.sets)
+    unread = tuple(entry for loaded_rules in rule_sources for entry in loaded_rules.unread)
+    return LoadedRules(names, rulesets, notes=tuple(notes), sets=sets, unread=unread)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from os import PathLike
 from pathlib import Path
@@ -17,7 +18,7 @@ SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20}  # by file type; the YA
 
 
 def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[str, str]:
-    """Read a UTF-8 file, or standard input for ``-``, and return (text, display name).
+    """Read a Unicode file, or standard input for ``-``, and return (text, display name).
 
     ``file_type``, such as "spec", appears in error messages. ``errors`` is passed to ``bytes.decode``.
     Raises UsageError if the file is unreadable, too large or not text.
@@ -34,6 +35,7 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
             raise UsageError(
                 f"{name} is larger than {limit >> 20} MiB", hint=f"check that it is the right {file_type} file"
             )
+        data = _from_wide_encoding(data)
         if b"\0" in data:
             raise UsageError(
                 f"{name} is not text: NUL byte at offset {data.index(0)}",
@@ -54,6 +56,18 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
         raise UsageError(
             f"{name} is not UTF-8: invalid byte at offset {error.start}", f"save the {file_type} as UTF-8"
         ) from error
+
+
+def _from_wide_encoding(data: bytes) -> bytes:
+    """Convert UTF-16, which PowerShell's ``>`` writes, or UTF-32 to UTF-8. Other data is returned unchanged."""
+    encoding = json.detect_encoding(data)  # by the byte order mark, or the NUL bytes of the first characters
+    if encoding.startswith("utf-8"):
+        return data
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError:
+        return data
+    return text.encode() if "\n" in text or text.isascii() else data
 
 
 def reject_double_stdin(first: object, second: object) -> None:

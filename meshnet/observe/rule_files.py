@@ -5,7 +5,6 @@ from __future__ import annotations
 from meshnet.diagnosis.subject import (
     LoadedRules,
     check_size,
-    is_saved_rules,
     merge_loaded_rules,
     rules_from_spec,
     rules_from_text,
@@ -15,6 +14,7 @@ from meshnet.model.spec import Spec
 from meshnet.observe.facts import local_facts
 from meshnet.observe.files import File, as_spec, read_text, reject_double_stdin
 from meshnet.reconciler.session import BackendOption as Backend
+from meshnet.rules.pasted.reader import is_saved_rules
 from meshnet.spec.load import load_text
 from meshnet.spec.tree import MAX_SIZE_MIB
 

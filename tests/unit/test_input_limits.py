@@ -21,8 +21,8 @@ MERGES = "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]
         ("compile --dialect kuma", "x: ", "a", 4 << 20, "", "the limit is 4 MiB"),
         ("compile --dialect kuma", "x: [&a ", "a", 1 << 20, ", *a, *a, *a, *a]", "aliases expanded"),
         ("compile --dialect kuma", "x: ", "[", 101, "", "the limit is 100 levels"),
-        ("explain --rules", "*nat\n", "\n", 200_000, "COMMIT\n", "more than 200000 lines"),
-        ("explain --rules", "*nat\n", "# a b c d e f g h i j k l m n o p q r s t\n", 100_000, "COMMIT\n", "words"),
+        ("explain --rules", "*nat\n", "\n", 500_000, "COMMIT\n", "more than 500000 lines"),
+        ("explain --rules", "*nat\n", "# a b c d e f g h i j k l m n o p q r s t\n", 250_000, "COMMIT\n", "words"),
         ("explain --rules", "*nat\n-A OUTPUT", " -m mark --mark 1", 300, "\nCOMMIT\n", "more than 1000 words"),
         ("explain --rules", "*nat\n-A OUTPUT -s ", "10.0.0.1,", 10_000, "10.0.0.2\nCOMMIT\n", "more than 10000 rules"),
         pytest.param(

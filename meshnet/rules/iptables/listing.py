@@ -12,15 +12,26 @@ from collections.abc import Callable, Iterator
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.rules.extensions.tcp_flags import TCP_FLAGS
+from meshnet.rules.iptables.services import PORT_NUMBERS
+from meshnet.rules.ruleset import quote
 
 Conversion = tuple[str, Callable[[re.Match[str]], str]]  # regex, function that returns the iptables options
 Line = tuple[int, str]  # line number in the input, text
-Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain" or "rule"), chain, policy or rule text
+Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain", "rule" or "other"), chain, text
 
 CHAIN_HEADER = re.compile(r"Chain (\S+) \((?:policy (\w+).*|\d+ references\s*)\)")
 OPT_COLUMN_OPTIONS = {"--": "", "-f": "-f", "!f": "! -f"}
 """Maps each value of the opt column to the equivalent iptables option."""
 
+GAP = "..."
+"""A line that stands for omitted lines."""
+
+HIDDEN_INTERFACES = "\0"
+"""Ends a converted rule whose listing had no interface columns."""
+
+TABLE_TARGETS = {"nat": "DNAT|SNAT|REDIRECT|MASQUERADE", "mangle": "TPROXY", "raw": "CT|NOTRACK", "filter": "REJECT"}
+HOSTS = {"localhost": "127.0.0.1", "ip6-localhost": "::1", "base-address.mcast.net": "224.0.0.0"}
+MAX_ROW_LENGTH = 4096
 ANY_PROTOCOL = ("0", "all")
 ANY_INTERFACE = ("*", "any")
 ANY_ADDRESS = ("0.0.0.0/0", "::/0", "anywhere")
@@ -32,9 +43,9 @@ def is_listing(text: str) -> bool:
     return first.startswith(("-P ", "-N ")) or CHAIN_HEADER.match(first) is not None
 
 
-def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
+def to_save_format(text: str | list[Line], input_name: str = "rules", table: str = "") -> list[Line]:
     """Return the equivalent iptables-save lines as ``(line number in the input, text)`` pairs."""
-    lines = [(number, line.rstrip()) for number, line in enumerate(text.split("\n"), 1)]
+    lines = list(enumerate(map(str.rstrip, text.split("\n")), 1)) if isinstance(text, str) else text
     is_columnar = any(CHAIN_HEADER.match(line) for _, line in lines)
     records = _parse_columns(lines, input_name) if is_columnar else _parse_commands(lines)
     output: list[Line] = []
@@ -47,28 +58,37 @@ def to_save_format(text: str, input_name: str = "rules") -> list[Line]:
             or "-" in policies.values()  # a user-defined chain was already listed
             or (rule_lines and not is_columnar)  # iptables -S prints all policies before the first rule
         ):
-            output += _format_table(policies, rule_lines, number)
-            policies, rule_lines = {}, []
+            output += _format_table(policies, rule_lines, number, table)
+            policies, rule_lines, table = {}, [], ""
         if kind == "rule":
             rule_lines.append((number, f"-A {chain} {rule_or_policy}"))
+        elif kind == "other":
+            rule_lines.append((number, rule_or_policy))
         else:
             policies[chain] = rule_or_policy
-    return output + _format_table(policies, rule_lines, len(lines))
+    return output + _format_table(policies, rule_lines, lines[-1][0], table)
 
 
-def _format_table(policies: dict[str, str], rule_lines: list[Line], line_number: int) -> list[Line]:
+def _format_table(policies: dict[str, str], rule_lines: list[Line], line_number: int, table: str) -> list[Line]:
     """Add a table header, chain declarations and COMMIT to the rules. The added lines all get ``line_number``."""
-    if not policies:
+    if not policies and not rule_lines:
         return []
     declarations = [(line_number, f":{chain} {policy}") for chain, policy in policies.items()]
-    return [(line_number, f"*{_infer_table(policies)}"), *declarations, *rule_lines, (line_number, "COMMIT")]
+    table = _infer_table(policies, rule_lines, table)
+    return [(line_number, f"*{table}"), *declarations, *rule_lines, (line_number, "COMMIT")]
 
 
-def _infer_table(policies: dict[str, str]) -> str:
+def _infer_table(policies: dict[str, str], rule_lines: list[Line], named_table: str) -> str:
     """Infer a table's name from its built-in chains. ``policies`` maps each chain to its policy, or "-" if none."""
     built_in = {chain for chain, policy in policies.items() if policy != "-"}
     exact_matches = [table for table, chains in BUILT_IN_CHAINS.items() if built_in == set(chains)]
     partial_matches = [table for table, chains in BUILT_IN_CHAINS.items() if built_in <= set(chains)]
+    if named_table in partial_matches:
+        return named_table
+    for table in partial_matches:  # part of one table can have the same chains as the whole of another
+        target = re.compile(rf" -j (?:{TABLE_TARGETS.get(table, 'SECMARK')})(?![\w-])[^\"]*$")
+        if any(target.search(line) for _, line in rule_lines):
+            return table
     return (exact_matches or partial_matches or ["filter"])[0]
 
 
@@ -82,6 +102,8 @@ def _parse_commands(lines: list[Line]) -> Iterator[Record]:
             yield number, "chain", chain, "-"  # iptables-save shows "-" as the policy of a user-defined chain
         elif command == "-A":
             yield number, "rule", chain, rest
+        elif command and not command.startswith("#"):
+            yield number, "other", "", line
 
 
 def _parse_columns(lines: list[Line], input_name: str) -> Iterator[Record]:
@@ -90,22 +112,25 @@ def _parse_columns(lines: list[Line], input_name: str) -> Iterator[Record]:
     ``kind`` is "policy" for a built-in chain, "chain" for a user-defined chain, or "rule".
     """
     chain = ""
-    verbose = False
+    verbose = numbered = False
     for number, line in lines:
         if header := CHAIN_HEADER.match(line):
             chain, policy = header.groups()
             yield number, "policy" if policy else "chain", chain, policy or "-"
         elif line.split()[-2:] == ["source", "destination"]:  # the column headings
-            verbose = " in " in line  # only -v prints the interface columns
+            verbose = "in" in line.split()  # only -v prints the interface columns
+            numbered = line.split()[0] == "num"
+        elif line == GAP:
+            yield number, "other", chain, line
         elif line.strip() and not line.startswith("#"):
             try:
-                rule_text = _convert_row(line, verbose)
+                rule_text = _convert_row(line.split(None, 1)[1] if numbered else line, verbose)
             except (IndexError, ValueError):
                 raise RulesError(
                     f"{input_name}:{number}: missing or unexpected columns in the output of iptables -L",
                     hint="use the output of iptables-save or ip6tables-save instead",
                 ) from None
-            yield number, "rule", chain, rule_text
+            yield number, "rule", chain, rule_text if verbose else rule_text + HIDDEN_INTERFACES
 
 
 def _convert_row(line: str, verbose: bool) -> str:
@@ -115,8 +140,12 @@ def _convert_row(line: str, verbose: bool) -> str:
     counters at the start, and the in and out interfaces after opt. Raises IndexError or ValueError for other layouts.
     """
     fields = line.split()
+    if len(line) > MAX_ROW_LENGTH:
+        raise ValueError("the row is too long")
     if verbose:
         del fields[:2]  # packets and bytes
+        if OPT_COLUMN_OPTIONS.keys().isdisjoint(fields[1:3]):  # ip6tables before 1.8.9 leaves opt blank
+            fields.insert(1 if ":" in fields[3] or fields[3] == "anywhere" else 2, "--")
     is_target_blank = fields[1] in OPT_COLUMN_OPTIONS  # opt is then the second field instead of the third
     target = "" if is_target_blank else fields.pop(0)
     if verbose:
@@ -126,18 +155,18 @@ def _convert_row(line: str, verbose: bool) -> str:
         in_interface = out_interface = "*"
     if opt not in OPT_COLUMN_OPTIONS:
         raise ValueError(f"invalid value in the opt column: {opt}")
-    details = " ".join(free_text)
+    details = re.sub(r"(?<=ID match )root(?!\S)", "0", " ".join(free_text))
     match_options, target_options, unrecognised = _convert_details(details, target)
     jump = "-g" if "[goto]" in details else "-j"
     options = [
         _convert_column("-p", protocol, ANY_PROTOCOL),
         _convert_column("-i", in_interface, ANY_INTERFACE),
         _convert_column("-o", out_interface, ANY_INTERFACE),
-        _convert_column("-s", source, ANY_ADDRESS),
-        _convert_column("-d", destination, ANY_ADDRESS),
+        _convert_column("-s", _numeric_host(source), ANY_ADDRESS),
+        _convert_column("-d", _numeric_host(destination), ANY_ADDRESS),
         OPT_COLUMN_OPTIONS[opt],
         *match_options,
-        f"-m unknown --text {unrecognised}" if unrecognised else "",
+        f"-m unknown --text {quote(unrecognised)}" if unrecognised else "",
         f"{jump} {target}" if target else "",
         *target_options,
     ]
@@ -151,6 +180,28 @@ def _convert_column(option: str, text: str, wildcards: tuple[str, ...]) -> str:
     return f"! {option} {text.lstrip('!')}" if text.startswith("!") else f"{option} {text}"
 
 
+def _numeric_host(text: str) -> str:
+    name = text.lstrip("!").partition("/")[0]
+    return text.replace(name, HOSTS.get(name, name))
+
+
+def _numeric_ports(text: str) -> str:
+    return re.sub(r"[\w-]+", lambda m: str(PORT_NUMBERS.get(m[0], m[0])), text)
+
+
+def _transport_options(match: re.Match[str]) -> str:
+    """Convert text such as ``tcp spt:20 dpts:!1:1023 flags:0x17/0x02``."""
+    options = []
+    for field in match[2].split():
+        key, _, text = field.partition(":")
+        if key == "flags":
+            option = "--tcp-flags " + " ".join(map(_flag_names, text.lstrip("!").split("/")))
+        else:
+            option = f"--{key[0]}port {_numeric_ports(text.lstrip('!'))}"
+        options.append(_negation(text) + option)
+    return f"-m {match[1]} {' '.join(options)}" if options else ""
+
+
 def _negation(captured_text: str | None) -> str:
     """Return "! " if a regex group captured a negation, otherwise ""."""
     return "! " if captured_text and "!" in captured_text else ""
@@ -158,20 +209,27 @@ def _negation(captured_text: str | None) -> str:
 
 def _flag_names(text: str) -> str:
     """Convert a hexadecimal TCP flag mask to comma-separated flag names."""
+    if not text.startswith("0x"):
+        return text
     bits = int(text, 16)
     return ",".join(name for name, bit in TCP_FLAGS.items() if bits & bit) or "NONE"
 
 
-COMMENT_PATTERN: Conversion = (r"/\* (.*?) \*/", lambda m: f'-m comment --comment "{m[1]}"')
+COMMENT_PATTERN: Conversion = (r"/\* (.*?) \*/", lambda m: f"-m comment --comment {quote(m[1])}")
 MATCH_PATTERNS: list[Conversion] = [
     (r"\[goto\]", lambda _: ""),
-    (r"(tcp|udp|sctp|dccp) ([sd])pts?:(!?)([\d:]+)", lambda m: f"-m {m[1]} {_negation(m[3])}--{m[2]}port {m[4]}"),
+    (r"(?<!\S)(tcp|udp|sctp|dccp)((?: (?:[sd]pts?|flags):\S+)*)(?!\S)", _transport_options),
     (
-        r"tcp flags:(!?)(0x\w+)/(0x\w+)",
-        lambda m: f"-m tcp {_negation(m[1])}--tcp-flags {_flag_names(m[2])} {_flag_names(m[3])}",
+        r"multiport ([sd]?)ports\s+(! ?)?(\S+)",
+        lambda m: f"-m multiport {_negation(m[2])}--{m[1]}ports {_numeric_ports(m[3])}",
     ),
-    (r"\b(tcp|udp)\b(?! )", lambda _: ""),
-    (r"multiport ([sd]?)ports\s+(!?)([\d:,]+)", lambda m: f"-m multiport {_negation(m[2])}--{m[1]}ports {m[3]}"),
+    (r"limit: avg (\S+) burst (\d+)(?! mode)", lambda m: f"-m limit --limit {m[1]} --limit-burst {m[2]}"),
+    (
+        r"statistic mode random (! )?probability (\S+)",
+        lambda m: f"-m statistic --mode random {_negation(m[1])}--probability {m[2]}",
+    ),
+    (r"nfacct-name (\S+)", lambda m: f"-m nfacct --nfacct-name {m[1]}"),
+    (r"(?<!\S)icmp ([a-z]+-[a-z-]+)", lambda m: f"-m icmp --icmp-type {m[1]}"),
     (
         r"(! )?owner ([UG])ID match ([\d-]+)( incl\. suppl\. groups)?",
         lambda m: f"-m owner {_negation(m[1])}--{m[2].lower()}id-owner {m[3]}{' --suppl-groups' if m[4] else ''}",
@@ -205,6 +263,7 @@ MATCH_PATTERNS: list[Conversion] = [
 """Patterns for how ``-L`` describes a match, each with a function that returns the equivalent options."""
 
 TARGET_PATTERNS: list[Conversion] = [
+    (r'\bLOG (?:flags \d+ )?level \w+(?: prefix (".*"))?', lambda m: f"--log-prefix {m[1]}" if m[1] else ""),
     (r"redir ports (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"masq ports: (\S+)", lambda m: f"--to-ports {m[1]}"),
     (r"(?:CONN)?MARK (xset|set) (0x\S+)", lambda m: f"--set-xmark {m[2]}"),
@@ -219,7 +278,7 @@ TARGET_PATTERNS: list[Conversion] = [
     (r"CT zone(-orig|-reply)? (\d+)", lambda m: f"--zone{m[1] or ''} {m[2]}"),
     (r"CT notrack", lambda _: "--notrack"),
     (r"reject-with (\S+)", lambda m: f"--reject-with {m[1]}"),
-    (r"\b(random-fully|random|persistent)\b", lambda m: f"--{m[1]}"),
+    (r"(?<!mode )\b(random-fully|random|persistent)\b", lambda m: f"--{m[1]}"),
     (r"nflog-prefix\s+(\S+)", lambda m: f"--nflog-prefix {m[1]}"),
     (r"nflog-(group|size|threshold|range) (\d+)", lambda m: f"--nflog-{m[1]} {m[2]}"),
 ]
