@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from meshnet.api.diagnose import _open_for_inspection, _require_no_namespace
 from meshnet.api.inputs import BACKENDS
-from meshnet.diagnosis.examine import diagnose, diagnose_pod
+from meshnet.diagnosis.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.finding import Diagnosis
-from meshnet.diagnosis.observed import ObservedPod
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.model import arguments
 from meshnet.model.errors import UsageError
@@ -56,11 +55,4 @@ def doctor(
     if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it
         write_snapshot(observation, save_path)
     snapshot = to_snapshot(observation)
-    observed = ObservedPod(
-        snapshot.loaded_rules,
-        snapshot.sockets,
-        snapshot.envoy_listeners,
-        snapshot.conntrack_usage,
-        snapshot.unparsed_tables,
-    )
-    return diagnose_pod(observed, pod, snapshot.interception_counts, thorough=thorough, prefix=snapshot.command_prefix)
+    return diagnose_snapshot(snapshot, pod, thorough=thorough)

@@ -38,7 +38,9 @@ class _Relayed(Conversation):
             result.sock.mark = self._listener_mark
         is_captured = any(hop.verdict.startswith(("REDIRECT", "TPROXY")) for hop in self._steps[-1].trace.hops)
         is_same_socket = result.sock.port == self._steps[0].trace.port and result.packet.redirected
-        return INBOUND_LISTENER if self._has_proxy and (not self._legs or is_captured or is_same_socket) else APPLICATION
+        return (
+            INBOUND_LISTENER if self._has_proxy and (not self._legs or is_captured or is_same_socket) else APPLICATION
+        )
 
     def _original_destination(self, result: PacketResult, accepted_sock: Sock) -> tuple[int, int]:
         if result.packet.protocol != TCP:  # a DNS proxy needs no SO_ORIGINAL_DST to know its resolver

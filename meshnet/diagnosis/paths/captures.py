@@ -37,7 +37,7 @@ class Capture:
 
 
 def targets(rule: Rule | None) -> tuple[Target, ...]:
-    return (rule.target,) if rule else ()
+    return tuple(part for part in rule.target.parts() if isinstance(part, Target)) or (rule.target,) if rule else ()
 
 
 def proxy_target(rule: Rule | None, family: Family) -> Tproxy | Translate | None:

@@ -44,7 +44,9 @@ def find_cause(system: System, failure: Answer) -> Cause:
         process, advice = failure.proxy.process, "add NET_ADMIN to the capabilities of the proxy"
         summary = f"{process} lacks CAP_NET_ADMIN, which it needs to preserve client IP addresses"
         details = ("the rules expect the proxy to connect from the client's address",)
-        return Cause("no-net-admin", summary, details, advice, None, [edits.restart(system, process, advice, net_admin=True)])
+        return Cause(
+            "no-net-admin", summary, details, advice, None, [edits.restart(system, process, advice, net_admin=True)]
+        )
     is_refused = last.end == "delivered" and "nothing is listening" in last.reason
     steps = failure.conversation.steps
     lacks_socket = any(
@@ -123,7 +125,8 @@ def _application_socket(system: System, failure: Answer) -> Cause:
     advice = f"if clients should reach it, bind the application to {system.endpoint(0, last.port)}"
     # A program that also serves a reachable port most likely keeps this one private on purpose.
     is_private = any(
-        socket.process == listener.process and socket.transport == listener.transport
+        socket.process == listener.process
+        and socket.transport == listener.transport
         and not system.routing.is_loopback(socket.address or 0)
         for socket in system.snapshot.sockets
     )

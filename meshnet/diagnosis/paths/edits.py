@@ -40,7 +40,7 @@ class Edit:
 
 
 def is_nft(table: str) -> bool:
-    return table.startswith(("inet ", "ip ", "ip6 "))
+    return table.startswith(("inet ", "ip ", "ip6 ", "netdev ", "bridge "))
 
 
 def _command(system: System, *words: object) -> tuple[str, ...]:
@@ -58,7 +58,9 @@ def _rule_command(system: System, table: str, chain: str, verbs: RuleText, *word
 
 def _iptables(system: System, table: str) -> str:
     tool = "iptables" if system.family == 4 else "ip6tables"
-    return tool
+    variants = system.snapshot.iptables_variants
+    variant = variants.get((system.family, table)) or next(iter(variants.values()), "")
+    return f"{tool}-{variant}" if variant in ("nft", "legacy") else tool
 
 
 def _edit_chain(

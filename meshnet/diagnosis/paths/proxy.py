@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.paths.questions import Question, is_same_program
-from meshnet.diagnosis.paths.system import LOCALHOST, PASSTHROUGH, System
+from meshnet.diagnosis.paths.system import LOCALHOST, PASSTHROUGH, System, parse_own_family
 from meshnet.diagnosis.paths.witnesses import is_external
 from meshnet.diagnosis.pod import sidecar_behaviour
 from meshnet.model.sockets import Connection, ListeningSocket, Process
@@ -111,6 +111,11 @@ def _possible_marks(system: System, socket: ListeningSocket) -> list[int]:
     return [0, *(mark for mark in system.matched_marks if mark not in reserved)]
 
 
+def _fixed_upstreams(system: System, envoy: EnvoyListener | None) -> list[tuple[int, int]]:
+    upstreams = ((parse_own_family(system, text), port) for text, port in (envoy.upstreams if envoy else ()))
+    return [(address, port) for address, port in upstreams if address is not None]
+
+
 def _to_server(
     system: System, question: Question, socket: ListeningSocket, identity: SidecarBehaviour
 ) -> list[Dialling]:
@@ -152,8 +157,15 @@ def _to_application(
         return []
     else:
         is_named = any(isinstance(m, Address) and (passthrough, passthrough) in m.ranges for m in system.matches)
+        if envoy and envoy.passthrough:
+            is_named = passthrough in (parse_own_family(system, text) for text in envoy.source_addresses)
         bind = passthrough if is_named else None
         ways = [Dialling(replace(identity, bind=bind, default_mark=mark)) for mark in _possible_marks(system, socket)]
+    fixed = [upstream for upstream in _fixed_upstreams(system, envoy) if system.routing.is_local(upstream[0])]
+    if envoy and (fixed or envoy.passthrough):
+        same_port = [upstream for upstream in fixed if upstream[1] == flow.port]
+        upstreams: list[tuple[int, int] | None] = [*same_port, None] if envoy.passthrough else [*(same_port or fixed)]
+        return [Dialling(replace(way.behaviour, connect_to=to), True) for way in ways for to in upstreams[:4]]
     link = system.network.link(flow.interface)
     on_loopback = question.listener is not None and question.listener.address == LOCALHOST[system.family]
     allows_loopback = mesh is None or mesh.name == "Consul" or (link is not None and link.route_localnet)

@@ -8,7 +8,7 @@ from itertools import islice
 
 from meshnet.diagnosis.mesh import MESH_AGENTS
 from meshnet.diagnosis.paths.captures import MAX_CAPTURES, Capture, capturing_hop, find_captures
-from meshnet.diagnosis.paths.system import LINK_LOCAL, System
+from meshnet.diagnosis.paths.system import LINK_LOCAL, System, parse_own_family
 from meshnet.diagnosis.paths.witnesses import (
     APPLICATION_ID,
     MAX_INTERFACES,
@@ -183,7 +183,7 @@ def _about_front_proxies(system: System) -> Iterator[Question]:
     """Ask about each proxy that clients connect to directly, and that was seen to dial from a client's address."""
     upstreams = {
         (entry.process, entry.peer_address, entry.peer_port): entry
-        for entry in system.dialled
+        for entry in (*_configured_upstreams(system), *system.dialled)
         if entry.process and is_external(system, entry.address)
     }
     for entry in list(upstreams.values())[:MAX_VARIANTS]:
@@ -202,6 +202,18 @@ def _about_front_proxies(system: System) -> Iterator[Question]:
             server = socket.address or system.addresses[link].number
             flow = Flow("in", system.family, entry.transport, entry.address, server, socket.port, link)
             yield Question("inbound", flow, listener=socket, upstream=entry)
+
+
+def _configured_upstreams(system: System) -> Iterator[Connection]:
+    """Yield the connections that an idle Envoy would make from a client's address."""
+    owners = {socket.port: socket.process for socket in system.sockets}
+    for listener in system.snapshot.envoy_listeners:
+        for text, port in listener.upstreams[:4] if listener.original_source else ():
+            if (server := parse_own_family(system, text)) is not None:
+                link = min(system.addresses, key=egress(system, server).__eq__)
+                for client in neighbours(system, link)[:1]:
+                    owner = owners.get(listener.port)
+                    yield Connection("tcp", system.family, client, 0, server, port, mark=listener.mark, process=owner)
 
 
 def is_same_program(first: Process | None, second: Process | None) -> bool:

@@ -12,6 +12,7 @@ from meshnet.diagnosis.paths.captures import Capture, find_captures, proxy_targe
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
+from meshnet.model.errors import InvalidValue
 from meshnet.model.host import Address, Listener, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.sockets import Connection, ListeningSocket, Process
@@ -197,6 +198,15 @@ class System:
     def endpoint(self, address: int, port: int) -> str:
         text = format_address(self.family, address)
         return f"[{text}]:{port}" if self.family == 6 else f"{text}:{port}"
+
+
+def parse_own_family(system: System, text: str) -> int | None:
+    """Return an address from a proxy's configuration, or None for a host name or the other family."""
+    try:
+        family, number = parse_address(text)
+    except InvalidValue:
+        return None
+    return number if family == system.family else None
 
 
 def _tested_marks(matches: list[Match]) -> list[int]:

@@ -75,7 +75,11 @@ class Verdict:
             return "warning" if is_total else None
         if not question.hop and (purpose != "proxy" or not is_total):
             if not question.listener or ("listener", question.listener) in self._working:
-                return "warning" if purpose == "proxy" and _names(entry, Port) and question.flow.port in (80, 443) else None
+                return (
+                    "warning"
+                    if purpose == "proxy" and _names(entry, Port) and question.flow.port in (80, 443)
+                    else None
+                )
             is_wanted = (system.mesh and system.mesh.is_in_pod) or question.listener.process in system.proxies
             is_wanted = is_wanted or (system.delivery_marks and not system.captures and _names(entry, Port))
             return "warning" if question.flow.transport == "tcp" and (is_wanted or not is_first_packet) else "note"
@@ -146,7 +150,10 @@ class Verdict:
             cause.kind,
             system.family,
             cause.summary,
-            (*cause.details, *([f"example connection: {example.question.flow}"] if example and is_about_packet else [])),
+            (
+                *cause.details,
+                *([f"example connection: {example.question.flow}"] if example and is_about_packet else []),
+            ),
             f"{fix}: {'; '.join(commands)}" if commands else fix,
             system.locate(cause.hop),
             steps=system.context.describe_steps(steps),
