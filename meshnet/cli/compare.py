@@ -27,7 +27,7 @@ def compare(first: str, second: str, family: str | None, output_format: str, **o
 
     The check covers all possible packets. It compares each packet's outcome, addresses, ports, interface, marks and
     conntrack entry, and ignores logging. If A and B differ, meshnet shows an example packet with its path through each,
-    and exits with code 1. This command doesn't need root.
+    and exits with code 1. It also exits with 1 if the result is undecided. This command doesn't need root.
 
     \b
     Examples:

@@ -12,7 +12,9 @@ from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.layout import paragraph
+from meshnet.model.layout import paragraph, printable
+from meshnet.model.value import replace
+from meshnet.rules.unread import UnreadTarget
 from meshnet.simulate.compare import Side
 from meshnet.simulate.compare import compare as compare_sides
 
@@ -56,15 +58,17 @@ class FamilyComparison:
     """The result for one address family.
 
     Packets that match the same rules form a class. ``packet_classes`` is the number of classes that were simulated.
+    ``undecided`` says why the rules are neither known to be equal nor known to differ.
     """
 
     family: Family
     packet_classes: int
     difference: PacketDifference | None
+    undecided: str = ""
 
     @property
     def equal(self) -> bool:
-        return self.difference is None
+        return self.difference is None and not self.undecided
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +93,9 @@ class Comparison:
             if lines and not self.equal:
                 lines.append("")
             difference = result.difference
+            if result.undecided:
+                lines.append(paragraph(printable(f"IPv{result.family}: undecided: {result.undecided}", 1000)))
+                continue
             if difference is None:
                 lines.append(f"IPv{result.family}: the same for every packet ({result.packet_classes} cases checked)")
                 continue
@@ -130,6 +137,9 @@ def _compare_family(
     difference = None
     if result.difference is not None:
         traces = (result.difference.left, result.difference.right)
+        for hop in (hop for trace in traces for hop in trace.hops):
+            if hop.rule and isinstance(hop.rule.target, UnreadTarget):
+                return FamilyComparison(family, result.region_count, None, str(hop.rule.target.unread))
         left_path, right_path = (
             describe_trace(trace, loaded_rules) for trace, loaded_rules in zip(traces, rule_sources, strict=True)
         )
@@ -140,7 +150,9 @@ def _compare_family(
             left_path,
             right_path,
         )
-    return FamilyComparison(family, packet_classes=result.region_count, difference=difference)
+    return FamilyComparison(
+        family, packet_classes=result.region_count, difference=difference, undecided=result.undecided
+    )
 
 
 def _build_side(
@@ -158,4 +170,4 @@ def _build_side(
         combined = LoadedRules(name="", rules=tuple(ruleset for side in rule_sources for ruleset in side.rules))
         routing_source = next((side for side in rule_sources if side.program is not None), combined)
     network = simulated_network(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
-    return Side(loaded_rules.ruleset(family), network)
+    return Side(loaded_rules.ruleset(family), replace(network, sets=loaded_rules.sets or network.sets))

@@ -19,7 +19,7 @@ from meshnet.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.rules.unread import Unread, unread_table
 
 SPEC_KEY = re.compile(r"""(?:\{ *)?["']?(?:apiVersion|kind)["']? *:""")
-TOOL_MENTION = re.compile(r'(?<![\w-])(?:ip6?tables|nft |ipset )|"nftables" *: *\[|^create \S+ \w+:| prot +opt ')
+TOOL_MENTION = re.compile(r'(?<![\w-])(?:ip6?tables|nft[ \']|ipset )|"nftables" *: *\[|^create \S+ \w+:| prot +opt ')
 ROOT_PROMPT = re.compile(r"^# (?=(?:sudo )?(?:ip6?tables|nft|ipset)\b)")
 FAMILY_SIGNS: dict[Family, re.Pattern[str]] = {
     4: re.compile(r" (?:-[sd]|--to-\w+|--on-ip| ) \d+\.\d+\.\d"),

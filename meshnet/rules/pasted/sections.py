@@ -29,7 +29,8 @@ NFT_START = re.compile(
 JSON_START = re.compile(r'\{\s*"nftables"')
 IPSET_LINE = re.compile(r"create \S+ \w+:|add \S+ \S")
 RULE_FRAGMENT = re.compile(
-    r"--?[A-Za-z]|:\S+ \S|\[\d+:\d+\]|COMMIT$|(?:chain|set|map) \S+ \{|type \w+ hook |(?:rule|chain|element) (?:ip6?|inet) "
+    r"--?[A-Za-z]|:\S+ \S|\[\d+:\d+\]|COMMIT$|(?:chain|set|map) \S+ \{|type \w+ hook "
+    r"|(?:rule|chain|element) (?:ip6?|inet) "
 )
 RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR] |\bnft (?:add|insert) ")
 LISTING_ROW = re.compile(r"\s(?:--|[-!]f|anywhere|\S*/0)(?:\s|$)|\ssource\s+destination$")
