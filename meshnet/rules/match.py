@@ -52,6 +52,17 @@ class Simulator(Protocol):
 
     family: Family
     sets: dict[str, IpSet]
+    plain_interfaces: tuple[str, ...]  # those that are known not to be bridges
+    is_exhaustive: bool  # each packet stands for a class of packets
+
+    def chance_test(self, count: int, total: int, round_robin: bool) -> PacketTest:
+        """Return a test that ``count`` out of ``total`` packets pass."""
+
+    def history_test(self, tokens: Sequence[str], when_idle: bool) -> PacketTest:
+        """Return a test for a match that depends on earlier traffic."""
+
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool | None:
+        """Return whether there is a route back to the packet's source, or None if unknown (nft_fib_ipv4.c)."""
 
     def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Return a test for whether a packet's ``field`` is in ``values``.
@@ -82,6 +93,16 @@ ACCEPTED, DROPPED, REJECTED, UNDECIDED, RETURNED = "accept", "drop", "reject", "
 NO_VERDICT = None
 
 
+class Unsure:
+    """The result of a match that cannot be simulated.
+
+    It is truthy, so the rule's action still runs and can report the packet as undecided.
+    """
+
+    def __init__(self, reason: str = "the rule has a match that meshnet cannot simulate") -> None:
+        self.reason = reason
+
+
 class SortOrder:
     """The order in which iptables-save prints matches. Rules are rendered in the same order."""
 
@@ -95,6 +116,9 @@ class Match:
 
     may_be_undecided = False
     """Whether the simulator may be unable to evaluate this match. Such matches are evaluated last."""
+
+    is_unpredictable = False
+    """Whether the same packet may match one time and not the next."""
 
     @property
     def sort_order(self) -> int:
@@ -164,6 +188,29 @@ class Target:
     def build_action(self, simulator: Simulator) -> Action:
         """Return a function that applies this target to a simulated packet."""
         raise NotImplementedError
+
+
+def all_of(matches: Iterable[Match], simulator: Simulator) -> PacketTest | None:
+    """Combine matches into one test, or return None if they match every packet.
+
+    Matches that the simulator may be unable to evaluate run last, so they only matter if all the others succeed.
+    """
+    ordered = sorted(matches, key=lambda match: (match.is_unpredictable, match.may_be_undecided))
+    tests = [test for match in ordered if (test := match.build_test(simulator)) is not None]
+    if len(tests) < 2:
+        return tests[0] if tests else None
+
+    def test_all(packet: Packet) -> Any:
+        result: Any = True
+        for test in tests:
+            matched = test(packet)
+            if not matched:
+                return False
+            if matched is not True and isinstance(matched, Unsure):
+                result = matched
+        return result
+
+    return test_all
 
 
 def iptables_negation(negated: bool) -> str:

@@ -29,7 +29,15 @@ NFT_MATCHES: dict[str, NftMatchParser] = {}
 NFT_STATEMENTS: dict[str, NftStatementParser] = {}
 """The extensions fill these registries when ``rules/registry.py`` imports them."""
 
-SERVICES = {"ssh": 22, "domain": 53, "http": 80, "ntp": 123, "https": 443}
+SERVICES = {
+    "ftp-data": 20, "ftp": 21, "ssh": 22, "telnet": 23, "smtp": 25, "domain": 53, "bootps": 67, "bootpc": 68,
+    "tftp": 69, "http": 80, "www": 80, "kerberos": 88, "pop3": 110, "sunrpc": 111, "ntp": 123, "netbios-ns": 137,
+    "netbios-dgm": 138, "netbios-ssn": 139, "imap": 143, "imap2": 143, "snmp": 161, "bgp": 179, "ldap": 389,
+    "https": 443, "microsoft-ds": 445, "submissions": 465, "isakmp": 500, "dhcpv6-client": 546, "dhcpv6-server": 547,
+    "submission": 587, "ipp": 631, "ldaps": 636, "domain-s": 853, "rsync": 873, "imaps": 993, "pop3s": 995,
+    "socks": 1080, "openvpn": 1194, "nfs": 2049, "mysql": 3306, "ipsec-nat-t": 4500, "sip": 5060, "mdns": 5353,
+    "postgresql": 5432, "redis": 6379,
+}  # fmt: skip
 BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
 MAX_OWNER_ID = 0xFFFFFFFE
 

@@ -8,6 +8,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.hooks import BaseChain, built_in_chain
 from meshnet.model.text import split_tokens
 from meshnet.model.value import value
+from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.match import Match, Target
 
 
@@ -49,6 +50,13 @@ class Chain:
     policy: str
     rules: tuple[Rule, ...]
     base: BaseChain | None = None
+
+    @property
+    def device_match(self) -> Interface | None:
+        """The interfaces that an ingress or egress chain is attached to."""
+        if self.base is None or not self.base.devices:
+            return None
+        return Interface("in" if self.base.hook == "PREROUTING" else "out", self.base.devices)
 
 
 @value

@@ -7,18 +7,24 @@ entry) to the packet, and returns a verdict, or None to continue with the next r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeGuard
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS, BaseChain, Stage
+from meshnet.model.value import replace
 from meshnet.rules import ruleset
+from meshnet.rules.compound import Lookup, Steps
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.match import DROPPED, RETURNED, UNDECIDED, Match, PacketTest
+from meshnet.rules.match import ACCEPTED, DROPPED, RETURNED, UNDECIDED, Match, PacketTest, Unsure
 from meshnet.rules.packet import Packet
 from meshnet.rules.ruleset import Rule, RuleSet, Table
-from meshnet.simulate.world import UNSURE, SimulatedKernel, compile_matches
+from meshnet.simulate import nat
+from meshnet.simulate.effects import Effect, PassiveRules, compile_effect
+from meshnet.simulate.ties import Contender, order_matters
+from meshnet.simulate.world import SimulatedKernel, compile_matches
 
 RuleAction = Callable[[Packet, Any], str | None]
 
@@ -37,6 +43,7 @@ class Chain:
     """
 
     __slots__ = (
+        "applies_to",
         "can_use_index",
         "name",
         "policy",
@@ -52,6 +59,7 @@ class Chain:
         self.name = name
         self.policy = policy
         self.reroutes = False
+        self.applies_to: PacketTest | None = None  # selects the interfaces of an ingress or egress chain
         self.rules: list[tuple[PacketTest | None, RuleAction]] = []
         # An optional index that speeds up long chains. See build_index.
         self.positions_by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
@@ -102,6 +110,8 @@ class Chain:
 
         If no rule gives a verdict, the chain's policy applies. An ACCEPT policy is returned as None.
         """
+        if self.applies_to is not None and not self.applies_to(packet):
+            return None
         verdict = self.run(packet)
         if verdict is None and self.policy != "ACCEPT":
             number = 0  # a policy appears in the trace as rule 0
@@ -112,38 +122,111 @@ class Chain:
         return verdict
 
 
+class _OrderCheck(Chain):
+    """Runs before chains of equal priority, and stops a packet as undecided if their order matters for it."""
+
+    def __init__(self, first: Chain, contenders: list[Contender]) -> None:
+        super().__init__(first.table, first.name, "ACCEPT")
+        self._contenders = contenders
+
+    def run(self, packet: Packet) -> str | None:
+        if not order_matters(packet, self._contenders):
+            return None
+        description = (
+            f"undecided: ambiguous chain order: {' and '.join(contender.name for contender in self._contenders)} "
+            "have the same hook and priority, and their order changes the result; run 'nft list hooks' to see it"
+        )
+        packet.hops.append((packet.hook, self.table, self.name, 0, None, description, packet.mark))
+        return UNDECIDED
+
+
+class _CompiledTable(dict[str, Chain]):
+    """Compiles each chain on first use. A packet visits few of the chains on a node with thousands of Services."""
+
+    def __init__(self, table: Table, kernel: SimulatedKernel) -> None:
+        self._name, self._kernel = table.name, kernel
+        self._sources = {chain.name: chain for chain in table.chains}
+        self.passive_rules = PassiveRules(table)
+        if kernel.is_exhaustive:  # compare numbers rate limits and random choices in the order of the input
+            for name in self._sources:
+                self.__missing__(name)
+
+    def __missing__(self, name: str) -> Chain:
+        source, kernel = self._sources[name], self._kernel
+        chain = self[name] = Chain(self._name, name, source.policy)
+        chain.rules = [_compile_rule(chain, number, rule, self, kernel) for number, rule in enumerate(source.rules, 1)]
+        chain.build_index(source.rules, kernel.can_use_index)
+        return chain
+
+
 class CompiledRules:
     """The compiled base chains of one address family, in priority order. Chains with no effect are omitted."""
 
     def __init__(self, rule_set: RuleSet, kernel: SimulatedKernel) -> None:
-        """Compile every chain, then group the base chains by hook."""
         validate_rules(rule_set)
-        base_chains: list[tuple[BaseChain, Chain]] = []
+        self._kernel = kernel
+        slots: dict[tuple[int, Stage, str], list[tuple[BaseChain, Chain]]] = {}
         for table in rule_set.tables:
-            chains = {chain.name: Chain(table.name, chain.name, chain.policy) for chain in table.chains}
+            chains = _CompiledTable(table, kernel)
             for chain in table.chains:
-                compiled = chains[chain.name]
-                compiled.rules = [
-                    _compile_rule(compiled, number, rule, chains, kernel) for number, rule in enumerate(chain.rules, 1)
-                ]
-                compiled.build_index(chain.rules, kernel.can_use_index)
                 base = table.base_chain_info(chain)
-                if base is not None and _has_effect(chain):
-                    compiled.reroutes = base.kind == "route"
-                    base_chains.append((base, compiled))
+                if base is None or not _has_effect(chain):
+                    continue
+                compiled = chains[chain.name]
+                compiled.reroutes = base.kind == "route"
+                if chain.device_match is not None:
+                    compiled.applies_to = chain.device_match.build_test(kernel)
+                slots.setdefault((base.priority, base.stage, base.hook), []).append((base, compiled))
         self._base_chains: dict[tuple[Stage, str], tuple[Chain, ...]] = {}
-        for base, compiled in sorted(base_chains, key=lambda pair: pair[0].priority):
-            earlier_chains = self.chains_at(base.stage, base.hook)
-            self._base_chains[base.stage, base.hook] = (*earlier_chains, compiled)
+        for slot in sorted(slots):
+            self._attach(sorted(slots[slot], key=lambda pair: pair[0].rank or 0))
         self.has_nat = any(
             table.name == "nat" or (chain.base is not None and chain.base.kind == "nat")
             for table in rule_set.tables
             for chain in table.chains
         )
 
+    def _attach(self, tied: list[tuple[BaseChain, Chain]]) -> None:
+        """Append chains of equal priority to their hook, after a check of their order if that is unknown."""
+        base, first = tied[0]
+        run = _run_nat_chain if base.kind == "nat" else Chain.run_with_policy
+        contenders = [
+            Contender(f"{chain.name} of {chain.table}", partial(run, chain), chain.reroutes) for _, chain in tied
+        ]
+        stage = base.stage
+        if base.tied_with == "conntrack":
+            contenders.append(Contender("conntrack", self._track))
+            stage = "before_conntrack"
+        elif base.tied_with == "NAT":
+            contenders.append(Contender("NAT", self._translate))
+            stage = "before_nat"
+        ranks = {other.rank for other, _ in tied} - {None}
+        if len(contenders) > max(1, len(ranks)):
+            self._base_chains[stage, base.hook] = (*self.chains_at(stage, base.hook), _OrderCheck(first, contenders))
+        chains = (chain for _, chain in tied)
+        self._base_chains[base.stage, base.hook] = (*self.chains_at(base.stage, base.hook), *chains)
+
+    def _track(self, packet: Packet) -> None:
+        self._kernel.connections.track(packet)
+
+    def _translate(self, packet: Packet) -> str | None:
+        for chain in self.chains_at("nat", packet.hook):
+            if (verdict := _run_nat_chain(chain, packet)) not in (None, ACCEPTED):
+                return verdict
+        nat.rewrite_packet(packet, self._kernel.connections)
+        return None
+
     def chains_at(self, stage: Stage, hook: str) -> tuple[Chain, ...]:
         """Return a hook's base chains for one stage: before conntrack, before NAT, during NAT or after it."""
         return self._base_chains.get((stage, hook), ())
+
+
+def _run_nat_chain(chain: Chain, packet: Packet) -> str | None:
+    return chain.run_with_policy(packet) if nat.needs_rule_lookup(packet) else None
+
+
+def jump_targets(rule: Rule) -> list[str]:
+    return [part.chain for part in rule.target.parts() if isinstance(part, Jump)]
 
 
 def _is_single_destination(match: Match) -> TypeGuard[Address]:
@@ -159,7 +242,7 @@ def _has_effect(chain: ruleset.Chain) -> bool:
 
 
 def _compile_rule(
-    chain: Chain, number: int, rule: Rule, chains_by_name: dict[str, Chain], kernel: SimulatedKernel
+    chain: Chain, number: int, rule: Rule, chains_by_name: _CompiledTable, kernel: SimulatedKernel
 ) -> tuple[PacketTest | None, RuleAction]:
     """Compile a rule into a (test, action) pair.
 
@@ -167,8 +250,12 @@ def _compile_rule(
     """
     location = (chain.table, chain.name, number, rule)
     target = rule.target
-    if isinstance(target, Jump):
-        action = _jump_action(location, chains_by_name[target.chain], target.goto)
+    may_be_undecided = any(match.may_be_undecided for match in rule.matches)
+    is_passive = may_be_undecided and chains_by_name.passive_rules.includes(chain.name, number)
+    if is_passive and not kernel.follows_logging and any(match.is_unpredictable for match in rule.matches):
+        return None, lambda *_: None
+    if isinstance(target, (Jump, Lookup, Steps)):
+        action = _branching_action(location, compile_effect(target, kernel), chains_by_name)
     else:
         apply_target = target.build_action(kernel)
 
@@ -180,24 +267,29 @@ def _compile_rule(
             packet.hops.append((packet.hook, *location, description, packet.mark))
             return verdict
 
-    if any(match.may_be_undecided for match in rule.matches):
+    if may_be_undecided:
         # The simulator cannot evaluate some matches, such as a rate limit. It then reports "undecided".
-        action = _guard_undecided(location, action, target.is_passive)
+        action = _guard_undecided(location, action, is_passive)
     return compile_matches(rule.matches, kernel), action
 
 
-def _jump_action(location: tuple[str, str, int, Rule], chain: Chain, goto: bool) -> RuleAction:
-    """Return the action for a jump or goto to ``chain``. After a goto, the rest of the calling chain is skipped.
+def _branching_action(location: tuple[str, str, int, Rule], effect: Effect, chains: _CompiledTable) -> RuleAction:
+    """Return the action for a rule that may jump. After a goto, the rest of the calling chain is skipped.
 
-    ``location`` is the (table, chain, rule number, rule) to record in the trace.
+    ``location`` is the (table, chain, rule number, rule) to record in the trace, with the target that took effect.
     """
-    description = f"{'goto' if goto else 'to'} {chain.name}"
-    run = chain.run
-    default_verdict = RETURNED if goto else None
+    table, chain, number, rule = location
 
     def action(packet: Packet, _: Any) -> str | None:
-        packet.hops.append((packet.hook, *location, description, packet.mark))
-        return run(packet) or default_verdict
+        applied = effect(packet)
+        if applied is None:
+            return None
+        verdict, description, target = applied
+        resolved = rule if target is None or target is rule.target else replace(rule, target=target)
+        packet.hops.append((packet.hook, table, chain, number, resolved, description, packet.mark))
+        if isinstance(target, Jump):
+            return chains[target.chain].run(packet) or (RETURNED if target.goto else None)
+        return verdict
 
     return action
 
@@ -209,30 +301,22 @@ def _guard_undecided(location: tuple[str, str, int, Rule], action: RuleAction, i
     """
 
     def wrapper(packet: Packet, matched: Any) -> str | None:
-        if matched is not UNSURE:
+        if not isinstance(matched, Unsure):
             return action(packet, matched)
         if is_passive:
             return None
-        packet.hops.append(
-            (packet.hook, *location, "undecided: the rule has a match that meshnet cannot simulate", packet.mark)
-        )
+        packet.hops.append((packet.hook, *location, f"undecided: {matched.reason}", packet.mark))
         return UNDECIDED
 
     return wrapper
 
 
 def validate_rules(rule_set: RuleSet, file: str = "") -> None:
-    """Raise RulesError for an invalid jump, a jump loop, or base chains whose order is ambiguous."""
+    """Raise RulesError for an invalid jump or a jump loop."""
     problems = [problem for table in rule_set.tables for problem in _jump_errors(table, file)]
     if problems:
         raise RulesError(
             problems, hint="check the chain names in these rules; if the input is incomplete, export it again"
-        )
-    priority_ties = [f"{file}: {problem}" if file else problem for problem in find_priority_ties(rule_set)]
-    if priority_ties:
-        raise RulesError(
-            priority_ties,
-            hint="give the chains different priorities, or run 'nft list hooks' in the namespace to see their order",
         )
 
 
@@ -265,25 +349,25 @@ def _jump_errors(table: Table, file: str) -> Iterator[str]:
     file_prefix = f"{file}: " if file else ""
     line_prefix = f"{file}:" if file else "line "
     names = {chain.name for chain in table.chains}
-    jump_targets: dict[str, list[str]] = {}
+    built_in = BUILT_IN_CHAINS.get(table.name, ())
+    callees: dict[str, list[str]] = {}
     for chain in table.chains:
         for rule in chain.rules:
-            if not isinstance(rule.target, Jump):
-                continue
-            target = rule.target.chain
-            location = f"{line_prefix}{rule.line}: " if rule.line else file_prefix
-            if target not in names:
-                yield f"{location}table {table.name}: {chain.name} jumps to unknown chain {target}"
-            elif target in BUILT_IN_CHAINS.get(table.name, ()):
-                yield f"{location}table {table.name}: {chain.name} cannot jump to built-in chain {target}"
-            else:
-                jump_targets.setdefault(chain.name, []).append(target)
-    depth: dict[str, int] = {}
+            for target in jump_targets(rule):
+                if target in names and target not in built_in:
+                    callees.setdefault(chain.name, []).append(target)
+                    continue
+                location = f"{line_prefix}{rule.line}: " if rule.line else file_prefix
+                problem = "cannot jump to built-in" if target in names else "jumps to unknown"
+                yield f"{location}table {table.name}: {chain.name} {problem} chain {target}"
+    level = set(callees)
+    for _ in range(MAX_JUMP_DEPTH):
+        level = {target for name in level for target in callees.get(name, ())}
+    if not level:
+        return
     try:
-        for name in TopologicalSorter(jump_targets).static_order():
-            depth[name] = 1 + max((depth[target] for target in jump_targets.get(name, ())), default=0)
+        TopologicalSorter(callees).prepare()
     except CycleError as error:
-        _, cycle = error.args
-        yield f"{file_prefix}table {table.name}: jump loop between chains: {' -> '.join(reversed(cycle))}"
-    if max(depth.values(), default=0) > MAX_JUMP_DEPTH:
+        yield f"{file_prefix}table {table.name}: jump loop between chains: {' -> '.join(reversed(error.args[1]))}"
+    else:
         yield f"{file_prefix}table {table.name}: jumps are nested more than {MAX_JUMP_DEPTH} deep"

@@ -88,3 +88,15 @@ def assume_idle(assumption: str) -> bool:
         return False
     branch.assumptions[assumption] = None
     return True
+
+
+def share_of(count: int, total: int) -> Fraction:
+    """Return the fraction that was meant: iptables stores 1/3 as 715827883 out of 2**31."""
+    exact = Fraction(count, total)
+    simple = exact.limit_denominator(10_000)
+    return simple if abs(simple - exact) < Fraction(1, 1 << 31) and 0 < simple < 1 else exact
+
+
+def chance_tokens(count: int, total: int, round_robin: bool) -> tuple[str, ...]:
+    """Return the name of a choice in ``compare``, which is the same for iptables and nftables."""
+    return "statistic", "nth" if round_robin else "random", str(share_of(count, total))

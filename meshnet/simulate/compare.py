@@ -20,7 +20,9 @@ from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address, parse_cidr
 from meshnet.model.flow import Direction, Flow
 from meshnet.model.host import Address, Link, NetworkConfig
 from meshnet.model.value import replace, value
+from meshnet.rules.compound import Steps
 from meshnet.rules.extensions.connmark import RestoreMark
+from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import MaskedValues
 from meshnet.rules.packet import ACK, ICMP, PROTOCOLS_WITH_PORTS, SYN, TCP, UDP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
@@ -77,6 +79,7 @@ class ComparisonResult:
 
     difference: Difference | None
     region_count: int
+    undecided: str = ""  # why some packets could not be compared, if there is no difference for the others
 
     @property
     def equal(self) -> bool:
@@ -86,15 +89,17 @@ class ComparisonResult:
 def compare(left: Side, right: Side) -> ComparisonResult:
     """Compare two sides for all inbound and outbound packets."""
     region_count = 0
+    undecided = ""
     directions: tuple[Direction, ...] = ("in", "out")
     for direction in directions:
         for interface in egress_interfaces(left, right):
             exploration = Exploration(left, right, direction, interface)
             difference = exploration.run()
             region_count += exploration.region_count
+            undecided = undecided or exploration.undecided
             if difference is not None:
                 return ComparisonResult(difference, region_count)
-    return ComparisonResult(difference=None, region_count=region_count)
+    return ComparisonResult(difference=None, region_count=region_count, undecided=undecided)
 
 
 def egress_interfaces(left: Side, right: Side) -> list[str]:
@@ -113,10 +118,13 @@ class Exploration:
     A plain Pod runs the original rules to produce the traces that the user sees.
     """
 
+    follows_logging = False
+
     def __init__(self, left: Side, right: Side, direction: Direction, egress_interface: str) -> None:
         self.direction = direction
         self.family = left.rules.family
         self.region_count = 0
+        self.undecided = ""
         optimised = [self.optimise_rules(side.rules) for side in (left, right)]
         self._networks = [_with_interfaces(side.network, left, right, egress_interface) for side in (left, right)]
         self._original_pods = [
@@ -127,6 +135,12 @@ class Exploration:
         self._opaque_matches = rule_values.opaque_matches
         self._dimensions = self._build_dimensions(rule_values)
         self._tracker = RegionTracker(self._dimensions, _restores_mark(left.rules) or _restores_mark(right.rules))
+        self._tracker.follows_logging = self.follows_logging
+        self._hides_mark_changes = any(
+            isinstance(rule.target, Steps) or (isinstance(rule.target, Tproxy) and rule.target.marks_first)
+            for rules in optimised
+            for rule in rules.rules()
+        )
         self._watched_pods = [
             WatchedPod([rules], network, self._tracker)
             for rules, network in zip(optimised, self._networks, strict=True)
@@ -205,7 +219,13 @@ class Exploration:
         simplest: dict[str, Any] = {}
         lowest_score = (len(self._dimensions) + 1, 0)  # higher than any sample can score
         for sample in self.samples():
-            outcomes = [_outcome(self._simulate(pod, sample)) for pod in self._watched_pods]
+            results = [self._simulate(pod, sample) for pod in self._watched_pods]
+            outcomes = [_outcome(result) for result in results]
+            if results[LEFT].end == "undecided" and not self.undecided:
+                self.undecided = f"{self._to_flow(sample)} {results[LEFT].reason}"
+            # "mark | 1" and "1" agree on an unmarked sample, but not on the rest of its region.
+            if self._hides_mark_changes or _mark_changes(results[LEFT]) != _mark_changes(results[RIGHT]):
+                self._tracker.split_on_connection_mark()
             if outcomes[LEFT] != outcomes[RIGHT] and (score := self._complexity(sample)) < lowest_score:
                 simplest, lowest_score = dict(sample), score
         return self._build_difference(simplest) if simplest else None
@@ -380,7 +400,12 @@ def _collect_rule_values(rule_sets: list[RuleSet], networks: list[NetworkConfig]
 
 def _restores_mark(rules: RuleSet) -> bool:
     """Return whether any rule copies the connection mark to the packet mark."""
-    return any(isinstance(rule.target, RestoreMark) for rule in rules.rules())
+    return any(isinstance(part, RestoreMark) for rule in rules.rules() for part in rule.target.parts())
+
+
+def _mark_changes(result: PacketResult) -> list[object]:
+    targets = (rule.target for _, _, _, _, rule, _, _ in result.packet.hops if rule is not None)
+    return [(type(target), pair) for target in targets for pair in target.relevant_values() if pair[0].endswith("mark")]
 
 
 def _with_interfaces(network: NetworkConfig, left: Side, right: Side, egress_interface: str) -> NetworkConfig:
@@ -435,9 +460,10 @@ def _outcome(result: PacketResult) -> tuple[Any, ...]:
     if is_blocked:
         return (result.end,)
     sock = packet.tproxy_socket
-    socket_state = None if sock is None else (sock.port, sock.peer is not None)
+    socket_state = None if sock is None else (sock.port, sock.peer is not None, sock.address)
     conntrack_entry = None if connection is None else (connection.mark, connection.zones, connection.reply)
-    undecided_reason = Hop(*packet.hops[-1]).verdict if result.end == "undecided" else ""
+    last_hop = Hop(*packet.hops[-1]) if result.end == "undecided" and packet.hops else None
+    undecided_reason = last_hop and (last_hop.verdict, last_hop.rule and last_hop.rule.target)
     endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
     leaves_pod = result.end in ("left", "forwarded")
     interface = packet.out_interface if leaves_pod else ""

@@ -39,7 +39,9 @@ def split_mergeable_match(rule: Rule) -> tuple[tuple[Match, ...], Address | Port
     are merged. With a target such as LOG, a packet can match two rules in a row, but would match the merged rule only
     once.
     """
-    if isinstance(rule.target, (Accept, Drop, Reject, Return)):
+    if isinstance(rule.target, (Accept, Drop, Reject, Return)) and not any(
+        match.is_unpredictable for match in rule.matches
+    ):
         for index in reversed(range(len(rule.matches))):
             match = rule.matches[index]
             if isinstance(match, (Address, Port)) and not match.negated:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from meshnet.model.flow import Direction
 from meshnet.model.host import NetworkConfig
 from meshnet.model.value import replace
+from meshnet.rules.compound import Lookup, Steps
 from meshnet.rules.extensions.log import PassiveTarget
 from meshnet.rules.extensions.tcp_flags import TcpFlags
 from meshnet.rules.extensions.unknown import UnknownTarget
@@ -23,6 +24,7 @@ from meshnet.rules.extensions.verdicts import Jump, Return
 from meshnet.rules.match import Target
 from meshnet.rules.packet import ACK, SYN
 from meshnet.rules.ruleset import Chain, Rule, RuleSet
+from meshnet.simulate.chains import jump_targets
 from meshnet.simulate.compare import Exploration, Side, egress_interfaces
 from meshnet.simulate.hosts import permissive_network
 from meshnet.simulate.merge import merge_similar_rules, split_mergeable_match
@@ -102,10 +104,12 @@ class _Search:
         """Yield the unreachable rules, in no particular order."""
         yield from self._find_shadowed_in_runs()
         unmatched = set(self._rules)
+        self._has_undecided_path = False
         for hops in self._all_paths(self._merged):
             unmatched.difference_update((table, chain, number) for _, table, chain, number, *_ in hops)
             if not unmatched:
                 return
+            self._has_undecided_path |= bool(hops) and hops[-1][5].startswith("undecided")
         jumps_by_chain = self._jumps_by_chain()
         possibly_shadowed: list[RulePosition] = []
         for position, rule in self._rules.items():
@@ -135,8 +139,8 @@ class _Search:
         """Map each (table, chain) to the rules that jump to it."""
         jumps: dict[tuple[str, str], set[RulePosition]] = {}
         for position, rule in self._rules.items():
-            if isinstance(rule.target, Jump):
-                jumps.setdefault((position.table, rule.target.chain), set()).add(position)
+            for chain in jump_targets(rule):
+                jumps.setdefault((position.table, chain), set()).add(position)
         return jumps
 
     def _results_with_blockers(self, unreachable: list[RulePosition]) -> Iterator[UnreachableRule]:
@@ -164,6 +168,8 @@ class _Search:
             reason = "an earlier rule has an unknown target"
         elif not blockers and any(isinstance(rule.target, UnknownTarget) for rule in self._rules.values()):
             reason = "another rule has an unknown target that may modify packets"
+        elif not blockers and self._has_undecided_path:
+            reason = "some packets cannot be followed to the end"
         shadowed_by = tuple(self._original_position(other) for other in self._rules if other in blockers)
         return UnreachableRule(self._original_position(position), shadowed_by, undecided_reason=reason)
 
@@ -330,7 +336,7 @@ def _find_base_chains(rule_set: RuleSet) -> dict[tuple[str, str], set[str]]:
                 reached_chain = table.chain(name)
                 if reached_chain is not None and base.name not in base_chains[table.name, name]:
                     base_chains[table.name, name].add(base.name)
-                    pending += [rule.target.chain for rule in reached_chain.rules if isinstance(rule.target, Jump)]
+                    pending += [name for rule in reached_chain.rules for name in jump_targets(rule)]
     return base_chains
 
 
@@ -368,7 +374,7 @@ def _number_rules(rule_set: RuleSet) -> tuple[RuleSet, list[RulePosition]]:
 
 def _may_jump_to(target: Target, chain: str) -> bool:
     """Return whether a target that meshnet cannot parse, such as an nftables verdict map, mentions the chain."""
-    return isinstance(target, UnknownTarget) and chain in target.tokens
+    return isinstance(target, UnknownTarget) and (chain in target.tokens or "vmap" in target.tokens)
 
 
 def _is_terminal(target: Target) -> bool:
@@ -407,6 +413,8 @@ class _PathExploration(Exploration):
     The base class compares a left and a right rule set. Here both are the same, so only the left one is simulated.
     """
 
+    follows_logging = True
+
     def __init__(self, side: Side, direction: Direction, egress_interface: str) -> None:
         super().__init__(side, side, direction, egress_interface)
 
@@ -428,6 +436,8 @@ class _PathExploration(Exploration):
 
 def _unsupported_reason(rule: Rule) -> str:
     """Return why the simulator can never generate a packet that matches the rule, or "" if it can."""
+    if isinstance(rule.target, (Lookup, Steps)):  # an empty map, for example, is normal
+        return "the rule has a map or several statements"
     for match in rule.matches:
         if feature := match.unsimulated_feature():
             return f"meshnet doesn't simulate {feature}"

@@ -39,6 +39,7 @@ class RegionTracker:
     def __init__(self, dimensions: dict[str, Dimension], restores_mark: bool) -> None:
         self.dimensions = dimensions
         self.restores_mark = restores_mark
+        self.follows_logging = False
         self.region: Region = {}
         self.sample: dict[str, Any] = {}
         self.pending: list[Region] = []

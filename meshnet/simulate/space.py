@@ -18,10 +18,11 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import Field, InterfaceNames, MaskedValues, RangeSet, Values
-from meshnet.rules.match import PacketTest
+from meshnet.rules.match import Match, PacketTest, Target
 from meshnet.rules.packet import ICMP, Packet, Sock
 from meshnet.rules.parsing import MAX_OWNER_ID
 from meshnet.rules.ruleset import RuleSet
+from meshnet.simulate.choices import chance_tokens
 
 NO_SOCKET, PLAIN_SOCKET, TRANSPARENT_SOCKET = 0, 1, 2
 
@@ -47,7 +48,9 @@ class Dimension:
         return mask
 
 
-STATEFUL_MATCHES = frozenset(("connbytes", "connlimit", "hashlimit", "limit", "quota", "recent", "statistic"))
+STATEFUL_MATCHES = frozenset(
+    ("connbytes", "connlimit", "hashlimit", "limit", "meter", "count", "numgen", "quota", "recent", "statistic")
+)
 """Matches that depend on earlier packets, so that two identical rules can give different results."""
 
 
@@ -71,6 +74,9 @@ class MatchedValues:
     to ``field_test``, which records them. No packets are simulated.
     """
 
+    is_exhaustive = True
+    plain_interfaces: tuple[str, ...] = ()
+
     def __init__(self, rule_sets: Iterable[RuleSet], network: NetworkConfig, family: Family) -> None:
         self.family = family
         self.sets = {ipset.name: ipset for ipset in network.sets}
@@ -80,15 +86,22 @@ class MatchedValues:
         self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         for rules in rule_sets:
             self._stateful_match_counts.clear()
+            for match in filter(None, (chain.device_match for table in rules.tables for chain in table.chains)):
+                self._record(match)
             for rule in rules.rules():
-                for match in rule.matches:
-                    match.build_test(self)  # calls self.field_test, which records the match's values
-                for field, values in rule.target.relevant_values():
-                    self.field_test(field, values)
-                self.uses_tproxy |= isinstance(rule.target, Tproxy)
+                for part in (*rule.matches, *rule.target.parts()):
+                    self._record(part)
         for bounds in _special_ranges(network, family):  # loopback, multicast, local subnets and routes
             self.field_test("source", RangeSet((bounds,)))
             self.field_test("destination", RangeSet((bounds,)))
+
+    def _record(self, part: Match | Target) -> None:
+        if isinstance(part, Match):
+            part.build_test(self)  # calls self.field_test, which records the match's values
+            return
+        for field, values in part.relevant_values():
+            self.field_test(field, values)
+        self.uses_tproxy |= isinstance(part, Tproxy)
 
     def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
@@ -105,6 +118,16 @@ class MatchedValues:
         if (name := field_name_for_match(tokens, self._stateful_match_counts)) not in self.opaque_matches:
             self.opaque_matches.append(name)
         return _placeholder_test
+
+    def chance_test(self, count: int, total: int, round_robin: bool) -> PacketTest:
+        return self.custom_test(chance_tokens(count, total, round_robin))
+
+    def history_test(self, tokens: Sequence[str], when_idle: bool) -> PacketTest:
+        del when_idle
+        return self.custom_test(tokens)
+
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool:
+        raise NotImplementedError
 
     def find_socket(self, packet: Packet) -> Sock | None:
         raise NotImplementedError

@@ -156,10 +156,10 @@ class WatchedSockets(Sockets):
         if connected is not None:
             return connected
         self._tracker.pin("listener")  # the result depends on whether the proxy is listening
-        _, proxy_port = proxy
+        proxy_address, proxy_port = proxy
         if not self._tracker.sample.get("listener", True):
             return None
-        return Sock(UNKNOWN_PROCESS, family, protocol, address=None, port=proxy_port, transparent=True)
+        return Sock(UNKNOWN_PROCESS, family, protocol, address=proxy_address or None, port=proxy_port, transparent=True)
 
 
 class WatchedKernel(SimulatedKernel):
@@ -177,6 +177,8 @@ class WatchedKernel(SimulatedKernel):
         self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         super().__init__(network, family, routing, sockets, connections)
         self._tracker = tracker
+        self.is_exhaustive = True
+        self.follows_logging = tracker.follows_logging
 
     def can_use_index(self, packet: Packet) -> bool:
         """Return whether the simulator may save time by skipping the rules for other destination addresses.
@@ -292,6 +294,10 @@ class WatchedKernel(SimulatedKernel):
             return bool(tracker.sample[field]) != negated
 
         return test_from_sample
+
+    def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
+        """Keep ``--on-ip`` as the rule has it, because different addresses can select different listeners."""
+        return self.sockets.find_for_tproxy(packet.family, *packet.five_tuple(), (address, port))
 
     def translate(self, packet: Packet, target: Translate) -> tuple[str, str]:
         """Apply a NAT target.

@@ -10,20 +10,12 @@ from meshnet.model.cidr import Family
 from meshnet.model.host import NetworkConfig
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.fields import Field, Values
-from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest
+from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest, Unsure, all_of
 from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP, Packet, Sock
-from meshnet.simulate import nat
+from meshnet.simulate import choices, nat
 from meshnet.simulate.conntrack import Connections
-from meshnet.simulate.routing import Routing
+from meshnet.simulate.routing import LINK_LOCAL6, Routing, allows_zero_source
 from meshnet.simulate.sockets import Sockets
-
-
-class Unsure:
-    """The result of a match that cannot be simulated.
-
-    It is truthy, so the rule's action still runs and can report the packet as undecided.
-    """
-
 
 UNSURE = Unsure()
 
@@ -66,6 +58,10 @@ OPTIONAL_FIELD_GETTERS: dict[str, Callable[[Packet], Any]] = {
 class SimulatedKernel:
     """The namespace state that the rules of one address family can query: routing, sockets, conntrack and ipsets."""
 
+    is_exhaustive = False
+    follows_logging = False
+    """Whether to evaluate rate limits and similar matches even if they only decide what is logged."""
+
     def __init__(
         self, network: NetworkConfig, family: Family, routing: Routing, sockets: Sockets, connections: Connections
     ) -> None:
@@ -74,6 +70,12 @@ class SimulatedKernel:
         self.sockets = sockets
         self.connections = connections
         self.sets = {ipset.name: ipset for ipset in network.sets}
+        # An assumed network says nothing about interfaces other than a pod's own.
+        self.plain_interfaces = tuple(
+            link.name
+            for link in network.links
+            if not (link.is_bridge or link.master) and (link.name in ("lo", "eth0") or not network.assume_default_rules)
+        )
 
     def can_use_index(self, packet: Packet) -> bool:
         """Return whether the simulator may save time by skipping the rules for other destination addresses.
@@ -111,6 +113,38 @@ class SimulatedKernel:
         """
         del tokens, negated  # only subclasses need these
         return test or (lambda _: UNSURE)
+
+    def chance_test(self, count: int, total: int, round_robin: bool) -> PacketTest:
+        if self.is_exhaustive:
+            return self.custom_test(choices.chance_tokens(count, total, round_robin))
+        share = choices.share_of(count, total)
+        unsure = Unsure(f"the rule chooses {'in turn' if round_robin else 'at random'}")
+
+        def test(packet: Packet) -> bool | Unsure:
+            matches = choices.draw(packet, test, share, round_robin)
+            return unsure if matches is None else matches
+
+        return test
+
+    def history_test(self, tokens: Sequence[str], when_idle: bool) -> PacketTest:
+        if self.is_exhaustive:
+            return self.custom_test(tokens)
+        text = " ".join(tokens)
+        unsure = Unsure(f"'{text}' depends on earlier traffic")
+        assumption = f"'{text}' {'matches' if when_idle else 'does not match'}"
+        return lambda _: when_idle if choices.assume_idle(assumption) else unsure
+
+    def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool | None:
+        link, source = packet.in_interface, packet.source
+        if link == "lo" or (self.family == 4 and source == 0 and allows_zero_source(packet.destination)):
+            return True
+        if self.family == 6 and LINK_LOCAL6.contains(6, source):
+            return True
+        mark = packet.mark if uses_mark else 0
+        route = self.routing.find(source, packet.destination, mark, "lo")
+        if route is not None and route.kind == "undecided":
+            return None
+        return route is not None and route.kind == "unicast" and (not strict or route.link == link)
 
     def find_socket(self, packet: Packet) -> Sock | None:
         """Return the local socket that an incoming packet belongs to, or None, as ``-m socket`` does."""
@@ -157,34 +191,4 @@ class SimulatedKernel:
 
 
 def compile_matches(matches: Iterable[Match], kernel: SimulatedKernel) -> PacketTest | None:
-    """Combine a rule's matches into one test, or return None if the rule matches every packet.
-
-    Matches that the simulator may be unable to evaluate run last, so they only matter if all the others succeed.
-    """
-    tests = [
-        test
-        for match in sorted(matches, key=lambda match: match.may_be_undecided)
-        if (test := match.build_test(kernel)) is not None
-    ]
-    return _all_of(tests)
-
-
-def _all_of(tests: list[PacketTest]) -> PacketTest | None:
-    """Return a test that passes if all of ``tests`` pass, or None if the list is empty.
-
-    The last test may return UNSURE, a truthy value that must reach the caller. The tests are therefore joined with
-    ``and``, because ``all()`` would convert UNSURE to True.
-    """
-    match tests:
-        case []:
-            return None
-        case [first]:
-            return first
-        case [first, second]:
-            return lambda packet: first(packet) and second(packet)
-        case [first, second, third]:
-            return lambda packet: first(packet) and second(packet) and third(packet)
-        case [first, second, third, *rest]:
-            remaining = _all_of(rest)
-            return lambda packet: first(packet) and second(packet) and third(packet) and remaining(packet)  # type: ignore[misc]
-    return None
+    return all_of(matches, kernel)

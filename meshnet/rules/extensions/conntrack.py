@@ -13,6 +13,7 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, 
 
 if TYPE_CHECKING:
     from meshnet.rules.nftables.nft_tokens import NftTokens
+    from meshnet.rules.packet import Packet
 Direction = Literal["", "ORIGINAL", "REPLY"]
 
 STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
@@ -99,6 +100,25 @@ class _MatchingStates:
             return is_reply == (match.direction == "REPLY")
 
         return test
+
+
+@value
+class ConnectionField(Match):
+    """Compares an address or port of the connection's original or reply tuple. ``position`` is its index there."""
+
+    tokens: tuple[str, ...]
+    is_reply: bool
+    position: int
+    bounds: tuple[int, int]
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        def test(packet: Packet) -> bool:
+            if packet.connection is None:
+                return False
+            five_tuple = packet.connection.reply if self.is_reply else packet.connection.original
+            return self.bounds[0] <= five_tuple[self.position] <= self.bounds[1]
+
+        return simulator.custom_test(self.tokens, test=test)
 
 
 def in_state(*states: str, negated: bool = False) -> Conntrack:
@@ -188,6 +208,14 @@ def status_from_nft(tokens: NftTokens) -> Iterable[Match]:
     if nat_state not in NAT_STATES:
         raise UnknownSyntax
     if masked:
-        tokens.expect("==")
-        tokens.expect("0")
-    return [Conntrack(frozenset((nat_state,)), negated or masked, tracked_only=True)]
+        differs = tokens.parse_negation()
+        operand = tokens.next()
+        if operand not in ("0", "0x0", nat_state.lower()):
+            raise UnknownSyntax
+        negated = differs == (operand == nat_state.lower())
+    states = {nat_state}
+    while not masked and tokens.consume(","):
+        states.add(tokens.next().upper())
+    if not states.issubset(NAT_STATES):
+        raise UnknownSyntax
+    return [Conntrack(frozenset(states), negated, tracked_only=True)]

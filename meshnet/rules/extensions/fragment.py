@@ -1,4 +1,4 @@
-"""The IP fragment match: iptables `-f`."""
+"""Fragments and IPv6 routing headers: iptables `-f` and `-m rt`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from meshnet.model.cidr import Family
 from meshnet.model.value import value
+from meshnet.rules.extensions.history import Constant, clause_tokens
 from meshnet.rules.match import IptablesContext, Match, PacketTest, Simulator, SortOrder, iptables_negation
 from meshnet.rules.parsing import Option, parses_iptables_match
 
@@ -40,3 +41,10 @@ class Fragment(Match):
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     return [Fragment(option.negated) for option in options]
+
+
+@parses_iptables_match("rt")
+def routing_header_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    """Simulated packets have no IPv6 routing header, so even negated options don't match."""
+    del family
+    return [Constant(clause_tokens("rt", options), False)]

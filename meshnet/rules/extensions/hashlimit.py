@@ -30,6 +30,7 @@ class HashLimit(Match):
     modes: tuple[str, ...] = ()
 
     may_be_undecided = True
+    is_unpredictable = True
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
@@ -41,7 +42,8 @@ class HashLimit(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a test whose result is "undecided", because the simulator does not know the traffic rate."""
-        return simulator.custom_test(("hashlimit", self.name), test=None)
+        rate = f"{'above' if self.above else 'up to'} {self.rate}/{self.unit} burst {self.burst}"
+        return simulator.history_test(("hashlimit", self.name, rate, *self.modes), not self.above)
 
 
 @parses_iptables_match("hashlimit")

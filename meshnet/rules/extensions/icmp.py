@@ -25,6 +25,7 @@ TYPES_BY_NAME: dict[Family, dict[str, int]] = {
         "echo-reply": 0, "pong": 0, "destination-unreachable": 3, "source-quench": 4, "redirect": 5,
         "echo-request": 8, "ping": 8, "router-advertisement": 9, "router-solicitation": 10, "time-exceeded": 11,
         "ttl-exceeded": 11, "parameter-problem": 12, "timestamp-request": 13, "timestamp-reply": 14,
+        "info-request": 15, "info-reply": 16, "address-mask-request": 17, "address-mask-reply": 18,
     },
     6: {
         "destination-unreachable": 1, "packet-too-big": 2, "time-exceeded": 3, "ttl-exceeded": 3,
@@ -32,7 +33,9 @@ TYPES_BY_NAME: dict[Family, dict[str, int]] = {
         "router-solicitation": 133, "router-advertisement": 134, "neighbour-solicitation": 135,
         "neighbor-solicitation": 135, "neighbour-advertisement": 136, "neighbor-advertisement": 136, "redirect": 137,
         "nd-router-solicit": 133, "nd-router-advert": 134, "nd-neighbor-solicit": 135, "nd-neighbor-advert": 136,
-        "nd-redirect": 137,
+        "nd-redirect": 137, "mld-listener-query": 130, "mld-listener-report": 131, "mld-listener-done": 132,
+        "mld-listener-reduction": 132, "router-renumbering": 138, "ind-neighbor-solicit": 141,
+        "ind-neighbor-advert": 142, "mld2-listener-report": 143,
     },
 }  # fmt: skip
 ANY_CODE = (0, 255)

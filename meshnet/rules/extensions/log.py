@@ -6,7 +6,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.match import NO_VERDICT, Action, NftContext, Simulator, Target, check_safe_name
 from meshnet.rules.nftables.nft_tokens import NftTokens
-from meshnet.rules.parsing import UnknownSyntax, parse_number, parses_iptables_target, parses_nft_statement
+from meshnet.rules.parsing import parse_number, parses_iptables_target, parses_nft_statement
 
 PASSIVE_TARGETS = (
     "AUDIT", "CHECKSUM", "CLASSIFY", "CONNSECMARK", "DSCP", "ECN", "IDLETIMER", "LED", "LOG", "RATEEST", "SECMARK",
@@ -66,11 +66,11 @@ def nflog_from_iptables(options: dict[str, str], family: Family) -> Target:
 def from_nft(tokens: NftTokens) -> Target:
     """Parse a ``log`` statement. Returns a Log if it has the options that meshnet uses, otherwise a PassiveTarget."""
     options: dict[str, str] = {}
-    while tokens.peek() in LOG_OPTIONS:
+    while tokens.peek() in (*LOG_OPTIONS, "flags"):
         name = tokens.next()
         options[name] = tokens.next().strip('"')
-    if tokens.peek() == "flags":
-        raise UnknownSyntax
+        while name == "flags" and tokens.peek() in ("sequence", "options", ","):
+            tokens.next()
     if options.keys() != {"prefix", "snaplen", "group"}:
         return PassiveTarget("log")
     return Log(options["prefix"], parse_number(options["group"]), parse_number(options["snaplen"]))

@@ -175,8 +175,10 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
     if not tokens.consume("to"):
         return None, None
     text = tokens.next()
-    if text.startswith(":"):
-        return None, parse_element("inet_service", text[1:])
+    if text == ":":
+        text += tokens.next()
+    if text.startswith(":") or tokens.keywords == ("redirect",):
+        return None, parse_element("inet_service", text.removeprefix(":"))
     is_ipv6 = text.startswith("[") or text.count(":") > 1
     if text.startswith("["):
         host, _, port = text[1:].partition("]")

@@ -40,6 +40,8 @@ PROTOCOLS = {
 
 NAMES = {number: name for name, number in reversed(PROTOCOLS.items())}
 
+OTHER_PROTOCOLS = {"igmp": 2, "ipencap": 4, "ipv6": 41, "ospf": 89, "pim": 103, "vrrp": 112, "l2tp": 115}
+
 
 @value
 class Protocol(Match):
@@ -82,7 +84,7 @@ def protocol_name(number: int) -> str:
 
 
 def _parse_protocol(token: str) -> int:
-    return PROTOCOLS[token] if token in PROTOCOLS else parse_number(token, maximum=255)
+    return PROTOCOLS[token] if token in PROTOCOLS else OTHER_PROTOCOLS.get(token) or parse_number(token, maximum=255)
 
 
 @parses_iptables_match("-p")

@@ -82,15 +82,23 @@ def flags_from_option(option: Option) -> TcpFlags:
 @parses_nft_match("tcp flags")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
     """Parse ``tcp flags & MASK == FLAGS``, or ``tcp flags FLAGS / MASK`` as nft 1.0 prints it."""
-    flag_bits = {name.lower(): bit for name, bit in TCP_FLAGS.items()} | {"0x0": 0}
+    flag_bits = {name.lower(): bit for name, bit in TCP_FLAGS.items()} | {"0x0": 0, "0": 0}
     if tokens.consume("&"):
         mask = tokens.parse_bits(flag_bits)
         negated = tokens.consume("!=")
         if not negated:
             tokens.expect("==")
         return [TCP, TcpFlags(mask, tokens.parse_bits(flag_bits), negated)]
+    if tokens.consume("!"):
+        return [TCP, TcpFlags(tokens.parse_bits(flag_bits), 0)]
+    start = tokens.position
     negated = tokens.parse_negation()
+    has_operator = tokens.position > start
     flags = tokens.parse_bits(flag_bits)
+    if tokens.peek() != "/" and has_operator:
+        return [TCP, TcpFlags(sum(TCP_FLAGS.values()), flags, negated)]
+    if tokens.peek() != "/" and flags and "|" not in tokens.items[start : tokens.position]:
+        return [TCP, TcpFlags(flags, 0, negated=True)]  # any of the flags
     tokens.expect("/")
     mask = tokens.parse_bits(flag_bits)
     return [TCP, TcpFlags(mask, flags, negated)]

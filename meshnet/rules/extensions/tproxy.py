@@ -40,10 +40,15 @@ class Tproxy(Target):
     mark: int = 0
     mask: int = 0
     continue_if_no_socket: bool = False
+    accepts: bool = True  # nft continues with the next rule unless "accept" follows
+    marks_first: bool = False  # the mark is set even if there is no socket
 
-    ends_chain = True
     affects_later_tables = True
     differs_by_family = True
+
+    @property
+    def ends_chain(self) -> bool:  # type: ignore[override]
+        return self.accepts
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Yield this target's port, mark and address, so that the simulator tests packets with those values."""
@@ -68,8 +73,15 @@ class Tproxy(Target):
         An established socket takes precedence over a listener. The chosen socket must be transparent.
         """
 
+        is_tcp_or_udp = simulator.field_test("protocol", RangeSet(((6, 6), (17, 17))))
+
         def act(packet: Packet) -> tuple[str | None, str] | None:
             port = self.port or packet.port
+            mark = (packet.mark & ~self.mask) ^ self.mark
+            if self.marks_first:
+                packet.mark = mark
+            if self.continue_if_no_socket and not is_tcp_or_udp(packet):
+                return None
             sock = simulator.socket_for_tproxy(packet, self.address, port)
             if sock is None or not sock.transparent:
                 reason = "nothing is listening" if sock is None else "the socket is not transparent"
@@ -77,10 +89,10 @@ class Tproxy(Target):
                     packet.note(f"TPROXY to port {port} skipped: {reason}")
                     return None
                 return DROPPED, f"DROP: TPROXY to port {port}, but {reason}"
-            packet.mark = (packet.mark & ~self.mask) ^ self.mark
+            packet.mark = mark
             packet.tproxy_socket = sock
             packet.redirected = True
-            return ACCEPTED, f"TPROXY to port {port}"
+            return ACCEPTED if self.accepts else None, f"TPROXY to port {port}"
 
         return act
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from meshnet.model.value import value
-from meshnet.rules.match import UNDECIDED, Action, Match, PacketTest, Simulator, Target
+from meshnet.rules.fields import InterfaceNames
+from meshnet.rules.match import UNDECIDED, Action, Match, PacketTest, Simulator, Target, Unsure
 
 
 @value
@@ -13,6 +14,7 @@ class UnknownMatch(Match):
     tokens: tuple[str, ...]
 
     may_be_undecided = True
+    is_unpredictable = True
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         return simulator.custom_test(self.tokens)
@@ -31,3 +33,35 @@ class UnknownTarget(Target):
         del simulator
         result = UNDECIDED, f"undecided: cannot simulate the {self.tokens[0]} target"
         return lambda _: result
+
+
+@value
+class HiddenMatch(Match):
+    """An iptables match that nft lists without its options."""
+
+    name: str
+
+    may_be_undecided = True
+    is_unpredictable = True
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        del simulator
+        unsure = Unsure(f"nft doesn't show the options of the {self.name} match; use the output of iptables-save")
+        return lambda _: unsure
+
+
+@value
+class OnBridge(Match):
+    """Undecided for packets that may pass a hook of a bridge table, and false for all others."""
+
+    incoming: bool
+    outgoing: bool
+
+    may_be_undecided = True
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        unsure = Unsure("the packet may cross a bridge, and meshnet doesn't simulate bridge tables")
+        others = InterfaceNames(simulator.plain_interfaces)
+        enters = simulator.field_test("in_interface", others, negated=True)
+        leaves = simulator.field_test("out_interface", others, negated=True)
+        return lambda packet: (not self.incoming or enters(packet)) and (not self.outgoing or leaves(packet)) and unsure

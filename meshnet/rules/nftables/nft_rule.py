@@ -36,14 +36,28 @@ def parse_rule(text: str, sets: Mapping[str, NftSet], line: int = 0) -> tuple[tu
     ``sets`` holds the table's named sets. Unrecognised syntax becomes UnknownMatch or UnknownTarget, so this never
     fails.
     """
-    tokens = list(tokenise(text))
-    comment = ""
-    if len(tokens) > 1 and tokens[-2] == "comment":
-        comment = tokens[-1].strip('"')
-        del tokens[-2:]
+    tokens, comment = split_comment(text)
     parser = _Parser(NftTokens(tokens, sets))
     target = parser.parse()
     return parser.tokens.families, Rule(tuple(parser.matches), target, comment, line, text)
+
+
+def split_comment(text: str) -> tuple[list[str], str]:
+    """Return a rule's tokens without its comment, and the comment."""
+    tokens = list(tokenise(text))
+    if len(tokens) > 1 and tokens[-2] == "comment" and tokens[-3:-2] != ["match"]:
+        return tokens[:-2], tokens[-1].strip('"')
+    return tokens, ""
+
+
+def find_parser(tokens: NftTokens, parsers: dict[str, R], keyword_count: int) -> R | None:
+    """Look up a parser by the next ``keyword_count`` tokens. The tokens are consumed only if one is found."""
+    keywords = tuple(tokens.items[tokens.position : tokens.position + keyword_count])
+    parser = parsers.get(" ".join(keywords))
+    if parser is not None:
+        tokens.keywords = keywords
+        tokens.position += len(keywords)
+    return parser
 
 
 def tokenise(text: str) -> Iterator[str]:
@@ -105,20 +119,10 @@ class _Parser:
         if self._effects:
             raise UnknownSyntax  # a Rule cannot represent a match that comes after an effect
         tokens.consume("meta")
-        parser = self._find_parser(NFT_MATCHES, keyword_count=2) or self._find_parser(NFT_MATCHES, keyword_count=1)
+        parser = find_parser(tokens, NFT_MATCHES, keyword_count=2) or find_parser(tokens, NFT_MATCHES, keyword_count=1)
         if parser is None:
             raise UnknownSyntax
         self.matches += [match for match in parser(tokens) if match not in self.matches]
-
-    def _find_parser(self, parsers: dict[str, R], keyword_count: int) -> R | None:
-        """Look up a parser by the next ``keyword_count`` tokens. The tokens are consumed only if one is found."""
-        tokens = self.tokens
-        keywords = tuple(tokens.items[tokens.position : tokens.position + keyword_count])
-        parser = parsers.get(" ".join(keywords))
-        if parser is not None:
-            tokens.keywords = keywords
-            tokens.position += len(keywords)
-        return parser
 
     def _parse_verdict(self) -> Target | None:
         """Parse the next token as a verdict, or return None if it is not one. A verdict must end the rule."""
@@ -134,8 +138,8 @@ class _Parser:
 
     def _parse_statement(self) -> Target | None:
         """Parse a statement such as ``meta mark set`` or ``redirect``, or return None if none comes next."""
-        parser = self._find_parser(NFT_STATEMENTS, keyword_count=3)  # such as "meta mark set"
-        parser = parser or self._find_parser(NFT_STATEMENTS, keyword_count=1)  # such as "redirect"
+        parser = find_parser(self.tokens, NFT_STATEMENTS, keyword_count=3)  # such as "meta mark set"
+        parser = parser or find_parser(self.tokens, NFT_STATEMENTS, keyword_count=1)  # such as "redirect"
         return parser(self.tokens) if parser is not None else None
 
     def _combine_targets(self) -> Target:

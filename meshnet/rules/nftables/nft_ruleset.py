@@ -13,26 +13,40 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BaseChain, Kind
 from meshnet.model.nft import NftChain, NftTable
-from meshnet.rules.nftables.nft_rule import parse_rule
+from meshnet.rules.extensions.unknown import OnBridge, UnknownTarget
+from meshnet.rules.extensions.verdicts import Accept
+from meshnet.rules.nftables.lookups import NamedSets
 from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_tables
+from meshnet.rules.nftables.statements import parse_for_family
 from meshnet.rules.parsing import UnknownSyntax, parse_number
-from meshnet.rules.ruleset import Chain, RuleSet, Table
+from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 
-FAMILIES: dict[str, tuple[Family, ...]] = {"inet": (4, 6), "ip": (4,), "ip6": (6,), "arp": ()}
+FAMILIES: dict[str, tuple[Family, ...]] = {
+    "inet": (4, 6),
+    "ip": (4,),
+    "ip6": (6,),
+    "arp": (),
+    "netdev": (4, 6),
+    "bridge": (4, 6),
+}
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
 CHAIN_TYPES: dict[str, Kind] = {"filter": "filter", "route": "route", "nat": "nat"}
-PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "security": 50, "srcnat": 100}
+PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "security": 50, "srcnat": 100, "out": 100}
 """The named priorities for the ip, ip6 and inet families (src/rule.c in nftables)."""
 
+DEVICE_HOOKS = {"ingress": ("PREROUTING", -(1 << 34)), "egress": ("POSTROUTING", 1 << 34)}
+"""The nearest IP hook, and an offset that puts a chain before or after all of that hook's chains."""
+
 CHAIN_HEADER = re.compile(
-    r"type (?P<type>\w+) hook (?P<hook>\w+) priority ([\w-]+)(?: ([+-]) (\d+))?;(?: policy (\w+);)?"
+    r"type (?P<type>\w+) hook (?P<hook>\w+)(?: devices?(?P<devices>[^;]+?))? "
+    r"priority (?P<priority>-?\w+)(?: ?(?P<sign>[+-]) ?(?P<offset>\d{1,10}))?;"
 )
 
 
 def parse_nftables(text: str, name: str = "rules") -> tuple[RuleSet, ...]:
     """Parse nft syntax into one rule set per IP family. ``name`` identifies the input in error messages.
 
-    Raises RulesError if a table is malformed or cannot be simulated.
+    Raises RulesError if a table is malformed.
     """
     return to_rule_sets(parse_tables(text, name), name)
 
@@ -48,81 +62,93 @@ def rule_numbers(listing: ListedTable, family: Family) -> dict[tuple[str, str, i
 
     The keys are ``(table, chain, rule handle)``, such as ``("inet meshnet", "nat_out", 12)``.
     """
-    sets = {nft_set.name: nft_set for nft_set in listing.table.sets}
-    positions: dict[tuple[str, str, int], int] = {}
-    for chain in listing.table.chains:
-        position = 0
-        for index, text in enumerate(chain.rules):
-            families, _ = parse_rule(text, sets)
-            if family in families:
-                position += 1
-                handle = listing.locations.handles.get((chain.name, index), 0)
-                positions[f"inet {listing.table.name}", chain.name, handle] = position
-    return positions
+    return {
+        (table.name, chain.name, rule.handle): number
+        for table_family, table in _split_by_family(listing)
+        if table_family == family
+        for chain in table.chains
+        for number, rule in enumerate(chain.rules, 1)
+    }
 
 
 def to_rule_sets(tables: Iterable[ListedTable], name: str) -> tuple[RuleSet, ...]:
     """Convert tables to one rule set per IP family. ``name`` identifies the input in error messages.
 
-    Raises RulesError, listing each table that cannot be simulated.
+    Raises RulesError, listing each table with an invalid base chain.
     """
     tables_by_family: dict[Family, list[Table]] = {}
     problems: list[str] = []
     for listing in tables:
-        location = f"{name}: table {listing.family} {listing.table.name}"
-        if listing.family not in FAMILIES:
-            problems.append(f"{location}: unsupported table family (only inet, ip and ip6 can be simulated)")
-            continue
         try:
             for family, table in _split_by_family(listing):
                 tables_by_family.setdefault(family, []).append(table)
         except UnknownSyntax as error:
-            problems.append(f"{location}: {error}")
+            problems.append(f"{name}: table {listing.family} {listing.table.name}: {error}")
     if problems:
-        raise RulesError(problems, hint="if the table does not affect your traffic, remove it from the input")
+        raise RulesError(problems, hint="use the unmodified output of 'nft list ruleset'")
     return tuple(RuleSet(family, tuple(family_tables)) for family, family_tables in sorted(tables_by_family.items()))
 
 
 def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
     """Yield ``(family, table)`` for each IP family the table covers, keeping only that family's rules."""
     table = listing.table
-    if any("dormant" in extra for extra in table.extras):
-        return  # the kernel ignores dormant tables
-    sets = {nft_set.name: nft_set for nft_set in table.sets}
-    chains_by_family: dict[Family, list[Chain]] = {family: [] for family in FAMILIES[listing.family]}
-    for chain in table.chains:
-        base, policy = _parse_header(chain)
-        parsed_rules = [
-            parse_rule(text, sets, line=listing.locations.lines.get((chain.name, index), 0))
-            for index, text in enumerate(chain.rules)
-        ]
-        for family, chains in chains_by_family.items():
-            rules = tuple(rule for rule_families, rule in parsed_rules if family in rule_families)
-            chains.append(Chain(chain.name, policy, rules, base))
-    for family, chains in chains_by_family.items():
+    is_dormant = any(extra.startswith("flags ") and "dormant" in extra for extra in table.extras)
+    sets = NamedSets(listing)
+    lines, handles = listing.locations.lines, listing.locations.handles
+    for family in FAMILIES[listing.family]:
+        chains = []
+        for chain in () if is_dormant else table.chains:
+            base, policy = _parse_header(chain)
+            rules = [
+                parse_for_family(
+                    text, sets, family, lines.get((chain.name, index), 0), handles.get((chain.name, index), 0)
+                )
+                for index, text in enumerate(chain.rules)
+            ]
+            chains.append(Chain(chain.name.strip('"'), policy, tuple(filter(None, rules)), base))
+        if listing.family == "bridge":
+            chains = list(_bridge_placeholders(chains))
         yield family, Table(f"{listing.family} {table.name}", tuple(chains))
+
+
+def _bridge_placeholders(chains: Iterable[Chain]) -> Iterator[Chain]:
+    for chain in chains:
+        has_effect = any(not rule.target.is_passive and rule.target != Accept() for rule in chain.rules)
+        if chain.base is None or (chain.policy == "ACCEPT" and not has_effect):
+            continue
+        match = OnBridge(
+            chain.base.hook not in ("OUTPUT", "POSTROUTING"), chain.base.hook not in ("PREROUTING", "INPUT")
+        )
+        hook, priority = DEVICE_HOOKS["egress" if match.outgoing else "ingress"]
+        base = BaseChain("filter", "FORWARD" if chain.base.hook == "FORWARD" else hook, priority // 2)
+        yield Chain(chain.name, "ACCEPT", (Rule((match,), UnknownTarget(("bridge",)), text="(bridge rules)"),), base)
 
 
 def _parse_header(chain: NftChain) -> tuple[BaseChain | None, str]:
     """Parse a base chain's ``type … hook …`` line into ``(BaseChain, policy)``. Other chains give ``(None, "")``.
 
-    Raises UnknownSyntax if the chain type or hook cannot be simulated.
+    Raises UnknownSyntax if the chain type or hook is invalid.
     """
     if not chain.base_declaration:
         return None, ""
-    match = CHAIN_HEADER.fullmatch(chain.base_declaration)
-    if match is None or match["type"] not in CHAIN_TYPES or match["hook"] not in HOOKS:
+    declaration = " ".join(chain.base_declaration.split())
+    match = CHAIN_HEADER.search(declaration)
+    if match is None or match["type"] not in CHAIN_TYPES or match["hook"] not in (*HOOKS, *DEVICE_HOOKS):
         raise UnknownSyntax(f"cannot simulate chain {chain.name}: unsupported type or hook ({chain.base_declaration})")
-    chain_type, hook, priority_text, sign, offset, policy = match.groups()
-    priority = (
-        PRIORITIES[priority_text] if priority_text in PRIORITIES else _parse_numeric_priority(priority_text, chain)
-    )
-    if sign:  # as in "priority mangle + 1"
-        priority += int(f"{sign}{offset}")
-    return BaseChain(CHAIN_TYPES[chain_type], hook.upper(), priority), (policy or "accept").upper()
+    devices = tuple(re.findall(r'[^\s=,{}"]+', (match["devices"] or "").replace("*", "+")))
+    if match["hook"] in DEVICE_HOOKS and not devices:
+        return None, ""  # its interfaces are gone
+    hook, priority = DEVICE_HOOKS.get(match["hook"], (match["hook"].upper(), 0))
+    priority += _parse_priority(match["priority"], chain)
+    if match["sign"]:  # as in "priority mangle + 1"
+        priority += int(match["sign"] + match["offset"])
+    *_, policy = "accept", *re.findall(r"policy (\w+);", declaration)
+    return BaseChain(CHAIN_TYPES[match["type"]], hook, priority, devices=devices), policy.upper()
 
 
-def _parse_numeric_priority(text: str, chain: NftChain) -> int:
+def _parse_priority(text: str, chain: NftChain) -> int:
+    if text in PRIORITIES:
+        return PRIORITIES[text]
     try:
         return -parse_number(text[1:]) if text.startswith("-") else parse_number(text)
     except UnknownSyntax:

@@ -37,7 +37,7 @@ class NftTokens:
 
     def peek(self) -> str:
         """Return the next token without consuming it, or "" at the end."""
-        return self.items[self.position] if self.remaining else ""
+        return self.items[self.position] if self.position < len(self.items) else ""
 
     def next(self) -> str:
         token = self.items[self.position]
@@ -51,6 +51,21 @@ class NftTokens:
         self.position += 1
         return True
 
+    def consume_all(self, *tokens: str) -> bool:
+        if tuple(self.items[self.position : self.position + len(tokens)]) != tokens:
+            return False
+        self.position += len(tokens)
+        return True
+
+    def parse_block(self) -> list[str]:
+        """Return the tokens between the next opening brace and its closing brace."""
+        self.expect("{")
+        start, depth = self.position, 1
+        while depth:
+            token = self.next()
+            depth += (token == "{") - (token == "}")
+        return self.items[start : self.position - 1]
+
     def expect(self, token: str) -> None:
         """Consume ``token``. Raises UnknownSyntax if something else comes next."""
         if not self.consume(token):
@@ -58,10 +73,9 @@ class NftTokens:
 
     def parse_negation(self) -> bool:
         """Consume an optional ``==`` or ``!=``, and return whether it was ``!=``."""
-        if self.consume("!="):
-            return True
-        self.consume("==")
-        return False
+        operator = self.peek()
+        self.position += operator in ("==", "eq", "!=", "ne")
+        return operator in ("!=", "ne")
 
     def parse_values(self) -> list[str]:
         """Parse a single value or an anonymous set ``{ a, b }``. Raises UnknownSyntax for an expression or map."""
@@ -113,6 +127,8 @@ def parse_element(set_type: SetType, token: str) -> tuple[int, int]:
     if set_type == "ifname":
         encoded_name = ifname_to_int(parse_interface_name(token))
         return encoded_name, encoded_name
+    if set_type == "inet_service" and token in SERVICES:  # the name may contain a dash
+        return SERVICES[token], SERVICES[token]
     first, dash, last = token.strip('"').partition("-")
     low = _parse_port_or_id(set_type, first)
     high = _parse_port_or_id(set_type, last) if dash else low
@@ -126,7 +142,7 @@ def parse_interface_name(token: str) -> str:
     ``eth+``).
     """
     name = token.strip('"')
-    if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or token[0] == "@":
+    if not name or not is_quotable(name) or len(name) >= NAME_BYTES or name[-1] in "+*" or token[0] in "@$":
         raise UnknownSyntax
     return name
 

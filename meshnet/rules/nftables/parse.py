@@ -1,7 +1,7 @@
 """Parse nftables tables, as printed by ``nft list`` or ``meshnet compile --backend nftables``.
 
-This module splits a table into sets and chains, and leaves the rules as text for ``nft_rule`` to parse. Sets of
-unsupported types are skipped, so rules that use them are treated as unknown.
+This module splits a table into sets and chains, and leaves the rules as text for ``nft_rule`` to parse. The members
+of maps, and of sets that meshnet never writes, stay text too.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ SET_TYPES: dict[str, SetType] = {
     "gid": "gid",
     "ifname": "ifname",
 }
+XT_PREFIXES = ("recent:", "match-set ", "! match-set ", "statistic ", "nfacct-name ", "rpfilter", "policy match")
 EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
 TOKEN = re.compile(r'"[^"\n]*"|#[^\n]*|[{};\n]|[^\s{};"#]+|"')
 
@@ -50,6 +51,7 @@ class ListedTable:
     family: str
     table: NftTable
     locations: RuleLocations
+    elements: tuple[tuple[str, str], ...] = ()  # the name and unparsed members of each set and map
 
 
 def is_nft(text: str) -> bool:
@@ -79,7 +81,29 @@ def parse_tables(text: str, name: str = "rules") -> tuple[ListedTable, ...]:
 
     Raises RulesError at the first syntax error.
     """
-    return _Parser(extract_nft_section(text), name).parse()
+    return _Parser(_reveal_extensions(extract_nft_section(text)), name).parse()
+
+
+def _reveal_extensions(text: str) -> str:
+    """Rewrite the iptables extensions that older versions of nft print as comments, in the middle of a rule."""
+    if "counter packets " not in text:
+        return text
+
+    def reveal(line: str) -> str:
+        before, _, comment = line.partition("# ")
+        if not comment or before.count('"') % 2 or "counter packets " not in line:
+            return line
+        if comment.startswith("xt_"):
+            return re.sub(r"# xt_(\w+)", lambda m: f"xt {'target' if m[1].isupper() else 'match'} {m[1]}", line)
+        name = re.match(r"\w*", comment)[0] or "unnamed"  # type: ignore[index]
+        if "counter packets " in comment and (before.strip() or name.isupper() or comment.startswith(XT_PREFIXES)):
+            rest, _, comment = comment[comment.index("counter packets ") :].partition("# ")
+            before = f"{before}xt match {name} {rest}"
+            line, name = f"{before}# {comment}", comment.partition(" ")[0]
+        is_target = name.isupper() and re.search(r" bytes \d+ +$", before)
+        return f"{before}xt target {name}" if is_target else line
+
+    return "\n".join(map(reveal, text.split("\n")))
 
 
 class _Parser:
@@ -163,6 +187,8 @@ class _Parser:
         if depth:
             raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
         text = self._text[begin:end]
+        if "#" in text:
+            text = re.sub(r'("[^"\n]*")|#.*', lambda match: match[1] or "", text)
         return " ".join(text.split()) if "\n" in text else text
 
     def _rule_handle(self) -> int:
@@ -203,26 +229,28 @@ class _Parser:
         chains: dict[str, NftChain] = {}
         locations = RuleLocations(lines={}, handles={})
         extras: list[str] = []
+        members: dict[str, str] = {}
         for keyword in self._block_keywords():
             if keyword == "chain":
                 chain = self._parse_chain(locations)
                 if chain.name in chains:
                     raise RuleSyntaxError(f"duplicate chain {chain.name}")
                 chains[chain.name] = chain
-            elif keyword == "set":
-                set_or_name = self._parse_set()  # only the name if the set is unsupported
+            elif keyword in ("set", "map"):
+                set_or_name = self._parse_set(members)  # only the name if the set is unsupported
                 if isinstance(set_or_name, NftSet):
                     sets.append(set_or_name)
                 else:
-                    extras.append(f"set {set_or_name}")
+                    extras.append(f"{keyword} {set_or_name}")
             elif keyword == "comment":
                 self._next("a comment")
             elif keyword == "flags":
                 extras.append(f"flags {self._rest_of_statement()}")
-            else:  # an unsupported object, such as a map, counter or flowtable
+            else:  # an unsupported object, such as a counter or flowtable
                 object_name, _, _ = self._rest_of_statement().partition(" ")
                 extras.append(f"{keyword} {object_name}")
-        return ListedTable(family, NftTable(name, tuple(sets), tuple(chains.values()), tuple(extras)), locations)
+        table = NftTable(name, tuple(sets), tuple(chains.values()), tuple(extras))
+        return ListedTable(family, table, locations, tuple(members.items()))
 
     def _parse_chain(self, locations: RuleLocations) -> NftChain:
         """Parse a chain's name and body, recording each rule's line number and handle in ``locations``."""
@@ -243,7 +271,7 @@ class _Parser:
             rules.append(rule_text)
         return NftChain(name, " ".join(header), tuple(rules))
 
-    def _parse_set(self) -> NftSet | str:
+    def _parse_set(self, members: dict[str, str]) -> NftSet | str:
         """Parse a set definition. For a dynamic or otherwise unsupported set, return just the name."""
         name = self._next("a set name")
         type_name = ""
@@ -254,10 +282,11 @@ class _Parser:
                 type_name = self._rest_of_statement()
             elif keyword == "flags":
                 flags += self._rest_of_statement().replace(",", " ").split()
-            elif keyword == "elements":
+            elif keyword in ("elements", "elements="):
                 elements = self._rest_of_statement().removeprefix("=").strip().removeprefix("{").removesuffix("}")
             else:
                 self._rest_of_statement()
+        members[name] = elements
         set_type = SET_TYPES.get(type_name)
         if set_type is None or "dynamic" in flags or "timeout" in flags:
             return name

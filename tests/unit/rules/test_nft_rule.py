@@ -133,7 +133,6 @@ def test_targets_that_restrict_the_family() -> None:
     [
         "meta mark set meta mark | 1 & 2",
         "meta mark set ct mark | 1",
-        "log flags all",
         "reject with nothing",
         "tproxy to :1-9",
         "dnat",

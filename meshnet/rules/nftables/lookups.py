@@ -1,0 +1,153 @@
+"""Parse comparisons with sets, and lookups in maps, including concatenations and random numbers."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from meshnet.model.cidr import Family
+from meshnet.model.marks import FULL_MASK
+from meshnet.model.ranges import merge_ranges
+from meshnet.model.value import replace
+from meshnet.rules.compound import AnyOf, Key, Lookup
+from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.history import History
+from meshnet.rules.extensions.ports import Port
+from meshnet.rules.extensions.statistic import Chance
+from meshnet.rules.match import Match, Target
+from meshnet.rules.nftables.elements import Element, split_elements
+from meshnet.rules.nftables.nft_rule import tokenise
+from meshnet.rules.nftables.nft_tokens import NftTokens
+from meshnet.rules.nftables.parse import ListedTable
+from meshnet.rules.nftables.selectors import MAXIMUMS, NEVER, Selector, matches_for, parse_selectors
+from meshnet.rules.parsing import UnknownSyntax, parse_number, parse_range
+
+RELATIONS = {"<": "<", "lt": "<", "<=": "<=", "le": "<=", ">": ">", "gt": ">", ">=": ">=", "ge": ">="}
+SET_UPDATE = re.compile(r"\b(?:add|update|delete) (?:[\w. ]{1,80} )?@([^\s{]+)")
+
+
+class NamedSets:
+    """A table's sets and maps. Rules change those in ``dynamic``, so their listed members may be out of date."""
+
+    def __init__(self, listing: ListedTable) -> None:
+        rules = (text for chain in listing.table.chains for text in chain.rules if "@" in text)
+        self.dynamic = {name for text in rules for name in SET_UPDATE.findall(text)}
+        self.simple = {nft_set.name: nft_set for nft_set in listing.table.sets if nft_set.name not in self.dynamic}
+        self._texts = dict(listing.elements)
+        self._elements: dict[str, list[Element]] = {}
+
+    def elements(self, name: str) -> list[Element]:
+        if name not in self._texts or name in self.dynamic:
+            raise UnknownSyntax
+        if name not in self._elements:
+            self._elements[name] = split_elements(list(tokenise(self._texts[name])))
+        return self._elements[name]
+
+    def identify(self, tokens: Iterable[str]) -> tuple[str, ...]:
+        """Add a digest of the members to each set name, because ``compare`` takes equal text for equal meaning."""
+        return tuple(
+            f"{token}#{hashlib.sha256(self._texts[token[1:]].encode(errors='replace')).hexdigest()[:12]}"
+            if token.startswith("@") and self._texts.get(token[1:])
+            else token
+            for token in tokens
+        )
+
+
+class _Generator(NamedTuple):
+    first: int
+    size: int
+    round_robin: bool
+
+    def coverage(self, elements: Iterable[Element]) -> int:
+        """Return how many of the generated numbers are among the elements."""
+        ranges = merge_ranges(parse_range(" ".join(element.key) or "-", "-", FULL_MASK) for element in elements)
+        return sum(max(0, min(high + 1, self.first + self.size) - max(low, self.first)) for low, high in ranges)
+
+    def keys(self, elements: Iterable[Element]) -> Iterator[Key]:
+        remaining = self.size
+        for element in elements:
+            count = min(self.coverage([element]), remaining)
+            yield (Chance(count, remaining, self.round_robin),)
+            remaining -= count
+
+
+class Operand:
+    """The left side of a comparison or lookup. The constructor reads it, and the methods read the right side."""
+
+    def __init__(self, tokens: NftTokens, sets: NamedSets, family: Family) -> None:
+        self._tokens, self._sets, self._family = tokens, sets, family
+        self._start = tokens.position
+        self._generator = _parse_generator(tokens)
+        self._selectors: tuple[Selector, ...] = () if self._generator else parse_selectors(tokens)
+        for selector in self._selectors:
+            if selector.family:
+                tokens.restrict_family(selector.family)
+        self.requirements = [match for selector in self._selectors for match in selector.requirements()]
+
+    def lookup(self, parse_data: Callable[[Sequence[str]], Target]) -> Lookup:
+        elements = self._elements()
+        keys = self._generator.keys(elements) if self._generator else map(self._key, elements)
+        return Lookup(tuple(keys), tuple(parse_data(element.data) for element in elements))
+
+    def comparison(self) -> Sequence[Match]:
+        tokens = self._tokens
+        negated = tokens.parse_negation()
+        if tokens.peek().startswith("@") and tokens.peek()[1:] in self._sets.dynamic:
+            tokens.next()
+            return [History(self._sets.identify(tokens.items[self._start : tokens.position]), negated)]
+        elements = self._relation() if tokens.peek() in RELATIONS else self._elements()
+        if generator := self._generator:
+            count = generator.coverage(elements)
+            return [Chance(generator.size - count if negated else count, generator.size, generator.round_robin)]
+        keys = tuple(map(self._key, elements))
+        if not keys:
+            return [] if negated else [NEVER]
+        singles = [key[0] for key in keys if len(key) == 1 and isinstance(key[0], (Address, Port))]
+        if len(singles) == len(keys):
+            ranges = merge_ranges(bounds for match in singles for bounds in match.ranges)
+            return [replace(singles[0], ranges=ranges, negated=negated)]
+        return keys[0] if len(keys) == 1 and not negated else [AnyOf(keys, negated)]
+
+    def _key(self, element: Element) -> Key:
+        if element.key and len(element.key) != len(self._selectors):
+            raise UnknownSyntax
+        pairs = zip(self._selectors, element.key, strict=False)
+        matches = (match for selector, text in pairs for match in matches_for(selector, text, self._family))
+        return tuple(match for match in matches if match not in self.requirements)
+
+    def _relation(self) -> list[Element]:
+        maximum = FULL_MASK if self._generator else MAXIMUMS.get(self._selectors[0].words[-1])
+        if maximum is None:
+            raise UnknownSyntax
+        relation, bound = RELATIONS[self._tokens.next()], parse_number(self._tokens.next(), maximum)
+        low, high = {"<": (0, bound - 1), "<=": (0, bound), ">": (bound + 1, maximum), ">=": (bound, maximum)}[relation]
+        return [Element((f"{low}-{high}",), ())] if low <= high else []
+
+    def _elements(self) -> list[Element]:
+        tokens = self._tokens
+        if tokens.peek().startswith("@"):
+            return self._sets.elements(tokens.next()[1:])
+        if tokens.peek() == "{":
+            return split_elements(tokens.parse_block())
+        words = [tokens.next()]
+        while tokens.peek() in (".", "-"):
+            words += tokens.next(), tokens.next()
+        return split_elements(words)
+
+
+def _parse_generator(tokens: NftTokens) -> _Generator | None:
+    if tokens.consume_all("meta", "random"):
+        size = 1 + (parse_number(tokens.next()) if tokens.consume("&") else FULL_MASK)
+        if size.bit_count() != 1:
+            raise UnknownSyntax
+        return _Generator(0, size, False)
+    if not tokens.consume("numgen"):
+        return None
+    mode = tokens.next()
+    tokens.expect("mod")
+    size = parse_number(tokens.next())
+    if mode not in ("inc", "random") or not size:
+        raise UnknownSyntax
+    return _Generator(parse_number(tokens.next()) if tokens.consume("offset") else 0, size, mode == "inc")
