@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from meshnet.api.inputs import BACKENDS, as_namespace_ref
 from meshnet.diagnosis import comparison, explanation
 from meshnet.diagnosis.comparison import Comparison
@@ -10,15 +12,14 @@ from meshnet.diagnosis.explanation import Explanation
 from meshnet.diagnosis.finding import Diagnosis
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.saved_network import with_saved_network
 from meshnet.kernel.netlink.sockets import listening_sockets
 from meshnet.kernel.netns import Namespace, open_namespace, require_capabilities
 from meshnet.model import arguments
-from meshnet.model.cidr import Family, parse_address
+from meshnet.model.cidr import Family
 from meshnet.model.errors import UsageError
-from meshnet.model.value import replace
-from meshnet.observe.files import File, reject_double_stdin
+from meshnet.observe.files import File, read_text, reject_double_stdin
 from meshnet.observe.namespace import observe_pod, read_namespace
-from meshnet.observe.processes import find_listeners
 from meshnet.observe.rule_files import Rules, load_rules
 from meshnet.reconciler.session import BackendOption as Backend
 
@@ -32,11 +33,13 @@ def explain(
     pid: int | None = None,
     backend: Backend = "auto",
     pod: PodSettings | None = None,
+    network: File | Sequence[File] = (),
 ) -> Explanation:
     """Simulate a packet, and return the rules it matches and its outcome.
 
     ``rules`` is a spec, or a file of iptables-save or ``nft list`` output. By default, the namespace's active rules are
     used. With ``conversation``, simulate the whole connection, including the sidecar and the replies.
+    ``network`` names files with the output of ``ip addr``, ``ip route``, ``ip rule`` and ``sysctl net`` for ``rules``.
 
         explanation = meshnet.explain(spec, meshnet.Packet(dst="10.0.0.9", dport=80))
         print(explanation.result, [hop.rule for hop in explanation.hops])
@@ -46,22 +49,19 @@ def explain(
     pod = arguments.as_instance("pod", pod, PodSettings)
     arguments.check_choice("backend", backend, BACKENDS)
     simulate = explanation.explain_connection if conversation else explanation.explain
+    files = list(network) if isinstance(network, list | tuple) else [network]
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return simulate(load_rules(rules, (packet.family,), backend), packet, pod)
+        loaded_rules = load_rules(rules, (packet.family,), backend)
+        if files:
+            loaded_rules = with_saved_network(loaded_rules, [read_text(file, "network") for file in files], pod)
+        return simulate(loaded_rules, packet, pod)
+    if files:
+        raise UsageError("--network needs saved rules", hint="add --rules FILE, or omit --network for a live namespace")
     with _open_for_inspection("explain", netns, pid, pod) as namespace:
         loaded_rules, _ = read_namespace(namespace)
         sockets = listening_sockets(namespace)
-    result = simulate(loaded_rules, packet, pod)
-    # The simulator assumes that every port has a listener. Add a note if the real namespace has none.
-    first_step = result.steps[0]
-    if first_step.end != "delivered":
-        return result
-    _, address = parse_address(first_step.destination)
-    if find_listeners(sockets, result.flow, first_step.port, address):
-        return result
-    note = f"nothing listens on port {first_step.port} in this namespace, so the connection fails (see meshnet doctor)"
-    return replace(result, notes=(*result.notes, note))
+    return simulate(loaded_rules, packet, pod, sockets)
 
 
 def doctor(

@@ -9,6 +9,8 @@ from contextlib import AbstractContextManager, nullcontext
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref
 from meshnet.diagnosis.explanation import describe_trace
 from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.prediction import Predictor
 from meshnet.kernel.netlink.sockets import listening_sockets
 from meshnet.kernel.netns import Namespace, namespace_ref, open_namespace, require_capabilities
 from meshnet.model import arguments
@@ -18,7 +20,6 @@ from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.observe.files import File, as_spec
 from meshnet.observe.namespace import read_namespace
-from meshnet.observe.processes import find_listeners
 from meshnet.probe import trace as tracing
 from meshnet.probe.trace import LivePacket, TraceResult
 from meshnet.probe.verify import UntouchedRule, Verification
@@ -27,7 +28,6 @@ from meshnet.probe.verify_traced import verify_by_tracing
 from meshnet.reconciler.session import BackendOption as Backend
 from meshnet.reconciler.session import Session
 from meshnet.reconciler.unreadable import UnknownStateError
-from meshnet.simulate.walk import Pod
 
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
 _FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"
@@ -108,26 +108,30 @@ def trace(
         loaded_rules, active_rules = read_namespace(namespace, for_tracing=True)
         assert loaded_rules.network is not None
         flow = packet.flow(loaded_rules.network)
-        predicted = Pod(loaded_rules.rules, loaded_rules.network).walk(flow)
-        events = tracing.send_and_trace(namespace, flow, peer_namespace, active_rules.rule_numbers(flow.family))
-        kernel_matches = tracing.matched_rules(events, loaded_rules.ruleset(flow.family))
-        sockets = listening_sockets(namespace) if predicted.end == "delivered" else ()
-    predicted_path = describe_trace(predicted, loaded_rules)
-    result = tracing.TraceResult(
-        flow,
-        predicted_path.result,
-        predicted_path.summary,
-        tracing.predicted_rules(predicted),
-        kernel_matches,
-        loaded_rules.notes,
-    )
-    if predicted.end != "delivered":
-        return result
-    # The packet stays in the pod, so report which process, if any, listens at its final destination.
-    listeners = find_listeners(sockets, flow, predicted.port, predicted.destination)
-    if not listeners:
-        return replace(result, refused_port=predicted.port)
-    return replace(result, listener=f"{listeners[0].process or 'an unknown process'} on {listeners[0]}")
+        sockets = listening_sockets(namespace)
+        answers: list[bool | None] = []
+        rule_numbers = active_rules.rule_numbers(flow.family)
+        events = tracing.send_and_trace(namespace, flow, peer_namespace, rule_numbers, answers.append)
+    rules = loaded_rules.ruleset(flow.family)
+    kernel_matches = tracing.matched_rules(events, rules)
+    results = []
+    for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
+        predicted, listener = branch.result.trace, branch.result.listener
+        path = describe_trace(predicted, loaded_rules)
+        results.append(
+            TraceResult(
+                flow,
+                path.result,
+                path.summary,
+                tracing.mark_optional(tracing.predicted_rules(predicted), rules),
+                tracing.mark_optional(kernel_matches, rules),
+                loaded_rules.notes,
+                listener=f"{listener.process or 'an unknown process'} on {listener}" if listener else "",
+                refused_port=predicted.port if predicted.end == "delivered" and not listener else 0,
+                accepted=answers[0] if answers and listener else None,
+            )
+        )
+    return next((result for result in results if result.agree), results[0])  # the kernel took one of the paths
 
 
 def watch(

@@ -30,6 +30,12 @@ from meshnet.observe.rule_files import Rules, load_saved_rules
 @click.argument("arguments", metavar="[SPEC]", nargs=-1)
 @rules_options
 @click.option(
+    "--network",
+    metavar="FILE",
+    multiple=True,
+    help="File with the host's `ip addr`, `ip route`, `ip rule` or `sysctl net` output. Can be repeated.",
+)
+@click.option(
     "--scenario",
     metavar="FILE",
     help="Check meshnet's predictions against the test cases in FILE. "
@@ -63,6 +69,7 @@ def explain(
       meshnet explain pod.yaml --out --uid 1000 --dst 10.96.0.10 --dport 53 --proto udp
       meshnet explain --rules saved.txt --conversation --in --dport 80
       meshnet explain --netns pod --out --uid 1000 --dst 203.0.113.9 --dport 443
+      meshnet explain --rules node.rules --network node.txt --src 10.77.0.1 --dport 30080
       meshnet explain --scenario cases.json
     """
     if scenario is not None:

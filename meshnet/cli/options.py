@@ -197,9 +197,9 @@ pod_options = with_options(
         help="Assume that the src_valid_mark sysctl is on (reverse path filtering uses the mark).",
     ),
     click.option("--forward/--no-forward", default=True, show_default=True, help="Whether the pod forwards packets."),
-    click.option("--inbound-port", type=PORT, help="Inbound proxy port.  [default: from the spec, or 15006]"),
-    click.option("--outbound-port", type=PORT, help="Outbound proxy port.  [default: from the spec, or 15001]"),
-    click.option("--dns-port", type=PORT, help="DNS proxy port.  [default: from the spec, or 15053]"),
+    click.option("--inbound-port", type=PORT, help="Inbound proxy port.  [default: from the spec or the rules]"),
+    click.option("--outbound-port", type=PORT, help="Outbound proxy port.  [default: from the spec or the rules]"),
+    click.option("--dns-port", type=PORT, help="DNS proxy port.  [default: from the spec or the rules]"),
     click.option(
         "--sidecar",
         type=click.Choice(["original-source", "passthrough", "loopback"]),

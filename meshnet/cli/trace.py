@@ -28,7 +28,7 @@ def trace(peer: str | None, follow: bool, nft_filter: str, family: str, output_f
     """Send one packet, and compare its real path through the rules with the predicted path.
 
     The output also names the process that receives the packet. The exit code is 1 if the two paths differ, or if
-    nothing listens where the packet arrives.
+    the packet arrives at a port that doesn't accept the connection.
 
     The real path comes from the kernel, as nftables trace events or the iptables-legacy trace log. meshnet enables
     tracing with a temporary table, which it removes afterwards, even on Ctrl-C. Existing rules are not changed.
@@ -60,7 +60,7 @@ def trace(peer: str | None, follow: bool, nft_filter: str, family: str, output_f
     result = meshnet.trace(packet, peer=peer, **options)
     output.print_notes(result.notes)
     output.print_result(result, output_format)
-    return EXIT_OK if result.agree and not result.refused_port else EXIT_NEGATIVE
+    return EXIT_OK if result.agree and not result.refused_port and result.accepted is not False else EXIT_NEGATIVE
 
 
 def _print_lost(count: int) -> None:

@@ -2,130 +2,74 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from typing import TypeVar
 
 from meshnet.diagnosis.packet import Packet
+from meshnet.diagnosis.packet_path import RESULT_DESCRIPTIONS as RESULT_DESCRIPTIONS
+from meshnet.diagnosis.packet_path import Hop as Hop
+from meshnet.diagnosis.packet_path import HopText as HopText
+from meshnet.diagnosis.packet_path import PacketPath as PacketPath
+from meshnet.diagnosis.packet_path import describe_trace as describe_trace
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, sidecar_behaviour, simulated_network
+from meshnet.diagnosis.prediction import Arrival, Predictor
+from meshnet.diagnosis.proxy_ports import find_proxy_ports
+from meshnet.diagnosis.source_address import (
+    FAILURES,
+    SourceChange,
+    find_connection_change,
+    find_port_forwarder,
+    find_source_change,
+    published_address,
+)
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.flow import Disposition, Flow
 from meshnet.model.host import Listener, NetworkConfig
-from meshnet.model.layout import paragraph, table
+from meshnet.model.layout import paragraph
+from meshnet.model.sockets import ListeningSocket
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
-from meshnet.rules.trace import End, ProxyPorts, Trace
+from meshnet.rules.trace import ProxyPorts
+from meshnet.simulate.choices import Outcome
 from meshnet.simulate.conversation import simulate_connection
+from meshnet.simulate.routing import Routing
 from meshnet.simulate.walk import Pod
 
-RESULT_DESCRIPTIONS = {
-    "inbound-proxy": "intercepted",
-    "outbound-proxy": "intercepted",
-    "dns-proxy": "intercepted",
-    "redirected": "not sent to the proxy",
-    "direct": "not intercepted",
-    "dropped": "not delivered",
-    "rejected": "the sender gets an error",
-    "undecided": "result unknown",
-}
-FAILURES_WORST_FIRST = ("loop", "lost-reply", "dropped", "rejected", "undecided")
+FAILURES_WORST_FIRST = FAILURES
+MAX_PATHS_SHOWN = 4
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Hop:
-    """One step on a packet's path: a rule that matched, or a kernel decision such as routing (``rule`` is then empty).
+class PacketOutcome:
+    """What happens to a ``share`` of the packets, from 0 to 1.
 
-    ``number`` is the rule's position in its chain, and ``mark`` is the packet mark after this step. ``origin`` is the
-    spec field that produced the rule, and ``location`` is that field's file and line.
+    ``receiver_sees`` is the source address after this host's rules. It is None if it is unknown or nothing arrives.
     """
 
-    hook: str
-    table: str
-    chain: str
-    number: int
-    rule: str
-    verdict: str
-    mark: int
-    comment: str = ""
-    origin: str = ""
-    location: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class HopText:
-    """A hop, ready to display: a label such as ``nat OUTPUT:1``, and lines with the rule and its effect."""
-
-    hook: str
-    label: str
-    lines: tuple[str, ...]
-
-
-def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
-    """Return the text for a hop. Omit the verdict if it repeats the rule, and the mark if it is unchanged."""
-    position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
-    label = f"{hop.table} {position}".strip() or "kernel"
-    # Compare the last words. For example, the verdict "to MESHNET_PRE" repeats the rule "-j MESHNET_PRE".
-    repeats_rule = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
-    effects = [hop.verdict] if hop.verdict and not repeats_rule else []
-    mark_text = f"mark {hop.mark:#x}"
-    if hop.mark != previous_mark and mark_text not in effects:
-        effects.append(mark_text)
-    lines = []
-    if hop.rule:
-        lines.append(f"{hop.rule}  ({hop.location})" if hop.location else hop.rule)
-    if effects:
-        lines.append(("=> " if hop.rule else "") + ", ".join(effects))
-    # A pod can put terminal control characters in its chain names and rules.
-    return HopText(hop.hook, printable(label), tuple(printable(line, MAX_DISPLAY_LENGTH) for line in lines))
-
-
-@dataclass(frozen=True, slots=True)
-class PacketPath:
-    """The path of one packet and its result.
-
-    ``app_sees`` is the source address that the application sees. It is None if the packet ends up elsewhere.
-    ``reason`` completes the sentence "the packet ...", for example with "leaves via eth0".
-    """
-
-    title: str
+    share: float
     result: Disposition
-    port: int
-    app_sees: str | None
-    end: End
-    reason: str
+    summary: str
     destination: str
-    interface: str
-    mark: int
-    hops: tuple[Hop, ...]
+    port: int
+    receiver_sees: str | None
+    source_change: SourceChange | None
 
-    @property
-    def summary(self) -> str:
-        """The result in plain English."""
-        reaches_app_directly = self.app_sees is not None
-        is_redirected = self.end == "delivered" and not reaches_app_directly
-        port_suffix = f" (port {self.port})" if is_redirected and f"port {self.port}" not in self.reason else ""
-        return f"{RESULT_DESCRIPTIONS[self.result]}{port_suffix}; the packet {self.reason}"
 
-    def describe_hops(self) -> list[HopText]:
-        """Return the display text of each hop."""
-        previous_marks = [0, *(hop.mark for hop in self.hops)]
-        return [_describe_hop(hop, mark) for hop, mark in zip(self.hops, previous_marks, strict=False)]
-
-    def format_hops(self, indent: str = "") -> str:
-        """Return the hops as a table, with a heading for each hook."""
-        rows = []
-        for hook, hops in groupby(self.describe_hops(), key=lambda hop: hop.hook):
-            rows.append((hook, ""))
-            for hop in hops:
-                first_line, *other_lines = hop.lines or ("",)
-                rows.append((f"  {hop.label}", first_line))
-                rows += [("", line) for line in other_lines]
-        return table((), rows, indent) if rows else f"{indent}no rule matches"
-
-    def __str__(self) -> str:
-        return self.format_hops()
+def _describe_source(result: PacketOutcome | Explanation, indent: str = "") -> list[str]:
+    change = result.source_change
+    if change is None:
+        is_of_interest = result.receiver_sees and result.result == "redirected"
+        return [f"{indent}source: the receiver sees {result.receiver_sees}, unchanged"] if is_of_interest else []
+    lines = [paragraph(change.summary, f"{indent}source: ")]
+    if change.rule:
+        marked = f", after the mark from {change.marked_at}" if change.marked_at else ""
+        lines.append(paragraph(f"{change.position} ({change.rule}){marked}", f"{indent}rule:   "))
+    return lines
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +77,9 @@ class Explanation:
     """What happens to a single packet or to a whole connection. ``steps`` lists the path of each packet.
 
     ``rules`` names the source of the rules. ``app_sees`` is the client address that the application sees.
+
+    For a single packet, ``outcomes`` has one entry per step. There are several if a rule chooses at random, and the
+    other fields then hold only what all outcomes share.
     """
 
     flow: Flow
@@ -143,6 +90,9 @@ class Explanation:
     summary: str
     steps: tuple[PacketPath, ...]
     notes: tuple[str, ...] = ()
+    receiver_sees: str | None = None
+    source_change: SourceChange | None = None
+    outcomes: tuple[PacketOutcome, ...] = ()
 
     @property
     def hops(self) -> tuple[Hop, ...]:
@@ -152,8 +102,18 @@ class Explanation:
         """Return the result code followed by its explanation."""
         return printable(f"{self.result}: {self.summary}", MAX_DISPLAY_LENGTH)
 
+    def _describe_outcomes(self) -> Iterator[str]:
+        for index, (outcome, step) in enumerate(zip(self.outcomes, self.steps, strict=True)):
+            yield from ("", paragraph(f"{outcome.result}: {outcome.summary}", f"{step.title} "))
+            yield from _describe_source(outcome, "   ")
+            if index < MAX_PATHS_SHOWN:
+                yield step.format_hops("   ")
+
     def __str__(self) -> str:
         lines = [paragraph(self.headline()), paragraph(str(self.flow), "packet: ")]
+        if len(self.outcomes) > 1:
+            return "\n".join([*lines, *self._describe_outcomes()])
+        lines += _describe_source(self)
         if len(self.steps) == 1:
             return "\n".join([*lines, "", self.steps[0].format_hops()])
         for number, step in enumerate(self.steps, 1):
@@ -162,17 +122,99 @@ class Explanation:
         return "\n".join(lines)
 
 
-def explain(loaded_rules: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
-    """Simulate one packet and return its path. ``loaded_rules`` holds the rules of a spec, file or namespace."""
+def explain(
+    loaded_rules: LoadedRules, packet: Packet, settings: PodSettings, sockets: Sequence[ListeningSocket] | None = None
+) -> Explanation:
+    """Simulate one packet and return its path. ``sockets`` are the real listeners, if they are known."""
     network = simulated_network(loaded_rules, packet, settings, route_localnet=bool(settings.route_localnet))
     flow = packet.flow(network)
-    pod = Pod(loaded_rules.rules, network, proxy_ports(loaded_rules, settings))
-    path = describe_trace(pod.walk(flow), loaded_rules)
-    notes = _notes(loaded_rules, packet.family)
-    return Explanation(flow, loaded_rules.name, path.result, path.port, path.app_sees, path.summary, (path,), notes)
+    sent = replace(flow, source=flow.destination) if packet.lacks_source(network) else flow
+    predictor = Predictor(loaded_rules, network, sent, settings, sockets)
+    branches = predictor.predict()
+    notes = [*_notes(loaded_rules, packet.family), *_interface_notes(loaded_rules, flow)]
+    steps, outcomes = [], []
+    for branch in branches:
+        title = f"{100 * float(branch.share):.3g}%" if len(branches) > 1 else ""
+        steps.append(describe_trace(branch.result.trace, loaded_rules, title))
+        outcomes.append(_describe_outcome(flow, branch, steps[-1], loaded_rules))
+        notes += _arrival_notes(flow, branch.result, loaded_rules, has_sockets=sockets is not None)
+    if any(step.result == "undecided" for step in steps):
+        notes += _undecided_notes(predictor, loaded_rules)
+    if loaded_rules.network is None and any(one.source_change and not one.receiver_sees for one in outcomes):
+        notes.append("to see the new source address, pass the output of `ip addr` and `ip route` with --network")
+    return Explanation(
+        flow,
+        loaded_rules.name,
+        _shared([step.result for step in steps]) or "undecided",
+        _shared([step.port for step in steps]) or 0,
+        _shared([step.app_sees for step in steps]),
+        steps[0].summary if len(steps) == 1 else f"the rules choose one of {len(steps)} paths for each connection",
+        tuple(steps),
+        tuple(dict.fromkeys(notes)),
+        _shared([outcome.receiver_sees for outcome in outcomes]),
+        _shared([outcome.source_change for outcome in outcomes]),
+        tuple(outcomes),
+    )
 
 
-def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodSettings) -> Explanation:
+def _shared(values: Sequence[T]) -> T | None:
+    return values[0] if len(set(values)) == 1 else None
+
+
+def _describe_outcome(flow: Flow, branch: Outcome[Arrival], path: PacketPath, rules: LoadedRules) -> PacketOutcome:
+    trace = branch.result.trace
+    seen = change = None
+    if path.result not in FAILURES:
+        change = find_port_forwarder(flow, trace, rules)
+        change = change or find_source_change(flow, trace, has_addresses=rules.network is not None)
+        seen = change.seen if change else format_address(flow.family, trace.source)
+    return PacketOutcome(float(branch.share), path.result, path.summary, path.destination, path.port, seen, change)
+
+
+def _arrival_notes(flow: Flow, arrival: Arrival, rules: LoadedRules, *, has_sockets: bool) -> Iterator[str]:
+    trace = arrival.trace
+    if trace.end != "delivered" or flow.transport == "icmp" or arrival.listener is not None:
+        return
+    if has_sockets:
+        yield f"nothing listens on port {trace.port} in this namespace, so the connection fails (see meshnet doctor)"
+    elif published_address(flow, rules) is not None and (
+        change := find_port_forwarder(flow, replace(trace, socket="docker-proxy"), rules)
+    ):
+        yield f"if `ss -lnp` shows docker-proxy on this port, {change.summary}"
+
+
+def _undecided_notes(predictor: Predictor, rules: LoadedRules) -> Iterator[str]:
+    """Yield the result without earlier traffic, or else a command that gets the answer."""
+    for branch in predictor.predict(idle=True):
+        trace = branch.result.trace
+        if trace.end != "undecided" and branch.assumptions:
+            yield f"if {' and '.join(branch.assumptions)}: {describe_trace(trace, rules).summary}"
+        elif trace.end == "undecided" and ";" not in trace.reason:  # a remedy follows a semicolon
+            yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
+
+
+def _interface_notes(rules: LoadedRules, flow: Flow) -> Iterator[str]:
+    if rules.network is not None and flow.direction == "in" and flow.interface == "eth0":
+        route = Routing(rules.network, flow.family).find(flow.source, 0, 0, "lo")
+        if route is not None and route.kind == "unicast" and route.link != flow.interface:
+            yield f"the route to the source uses {printable(route.link)}; if the packet arrives there, pass --iface"
+
+
+def _with_proxy_ports(
+    rules: LoadedRules, settings: PodSettings, first_packet: Arrival, sockets: Sequence[ListeningSocket]
+) -> PodSettings:
+    """Fill in the ports that neither a spec nor the user has named."""
+    trace = first_packet.trace
+    if rules.spec is None:
+        for role, ports in find_proxy_ports(rules.ruleset(trace.family), sockets).items():
+            if ports and getattr(settings, f"{role}_port") is None:
+                settings = replace(settings, **{f"{role}_port": trace.port if trace.port in ports else ports[0]})
+    return settings
+
+
+def explain_connection(
+    loaded_rules: LoadedRules, packet: Packet, settings: PodSettings, sockets: Sequence[ListeningSocket] | None = None
+) -> Explanation:
     """Simulate a connection through the sidecar, until the reply reaches the client or a step fails.
 
     If the route_localnet sysctl is unknown, both values are simulated. The worse result is returned, and a note
@@ -182,6 +224,12 @@ def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodS
         raise UsageError(
             "--conversation supports only TCP and UDP", hint="remove --conversation to explain an ICMP packet"
         )
+    network = simulated_network(loaded_rules, packet, settings)
+    branches = Predictor(loaded_rules, network, packet.flow(network), settings, sockets).predict()
+    first_packet = branches[0].result
+    if len(branches) > 1 or (sockets is not None and first_packet.trace.end == "dropped"):
+        return explain(loaded_rules, packet, settings, sockets)
+    settings = _with_proxy_ports(loaded_rules, settings, first_packet, sockets or ())
     sidecar, sidecar_note = sidecar_behaviour(loaded_rules, packet, settings, packet.family)
     localnet_unknown = (
         settings.route_localnet is None and loaded_rules.network is None and not loaded_rules.route_localnet
@@ -200,13 +248,14 @@ def explain_connection(loaded_rules: LoadedRules, packet: Packet, settings: PodS
     worst = traces[worst_localnet]
     best = traces[best_localnet]
     notes = [*_notes(loaded_rules, packet.family), sidecar_note]
+    notes += _arrival_notes(flow, first_packet, loaded_rules, has_sockets=sockets is not None)
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
         notes.append(f"with route_localnet={int(best_localnet)}, {best.summary} (the result is {best.disposition})")
     steps = tuple(describe_trace(step.trace, loaded_rules, step.title) for step in worst.steps)
     app_sees = None if worst.app_sees is None else format_address(flow.family, worst.app_sees)
-    return Explanation(
-        flow, loaded_rules.name, worst.disposition, worst.port, app_sees, worst.summary, steps, tuple(notes)
-    )
+    change = find_connection_change(flow, worst, loaded_rules)
+    result = Explanation(flow, loaded_rules.name, worst.disposition, worst.port, app_sees, worst.summary, steps)
+    return replace(result, notes=tuple(notes), receiver_sees=change.seen if change else app_sees, source_change=change)
 
 
 def _result_rank(result: Disposition) -> int:
@@ -230,29 +279,3 @@ def pod_with_sidecar(
         for port in (sidecar.inbound_port, sidecar.outbound_port)
     )
     return Pod(loaded_rules.rules, replace(network, listeners=listeners), proxies)
-
-
-def describe_trace(trace: Trace, loaded_rules: LoadedRules, title: str = "") -> PacketPath:
-    """Convert a simulator trace to a printable path, adding the spec location of each rule."""
-    hops = []
-    for traced in trace.hops:
-        hop = Hop(
-            traced.hook, traced.table, traced.chain, traced.number, rule="", verdict=traced.verdict, mark=traced.mark
-        )
-        if (rule := traced.rule) is not None:
-            origin, location = loaded_rules.origin(rule)
-            hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
-        hops.append(hop)
-    is_delivered_directly = trace.end == "delivered" and not trace.redirected
-    return PacketPath(
-        title=title,
-        result=trace.disposition,
-        port=trace.port,
-        app_sees=format_address(trace.family, trace.source) if is_delivered_directly else None,
-        end=trace.end,
-        reason=trace.reason,
-        destination=format_address(trace.family, trace.destination),
-        interface=trace.link,
-        mark=trace.mark,
-        hops=tuple(hops),
-    )

@@ -9,7 +9,7 @@ from meshnet.model.flow import Direction, Flow, FlowTransport, State
 from meshnet.model.host import NetworkConfig
 from meshnet.model.value import value
 from meshnet.rules.packet import ICMP, PROTOCOL_NUMBERS
-from meshnet.simulate.routing import Routing
+from meshnet.simulate.routing import Routing, TransportKey
 
 DEFAULT_SERVER: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 DEFAULT_CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
@@ -85,18 +85,38 @@ class Packet:
             return self.dport
         return ECHO_REQUEST[self.family] if self.proto == "icmp" else DEFAULT_DPORT
 
+    def _transport_key(self) -> TransportKey:
+        if self.proto == "icmp":
+            return ICMP[self.family], 0, 0
+        return PROTOCOL_NUMBERS[self.proto], self.sport, self.port
+
+    def _arrival_interface(self, routing: Routing) -> str:
+        """Return ``iface``. On a host without eth0, the default is the interface that leads to the source."""
+        if self.iface != "eth0" or self.iface in routing.links:
+            return self.iface
+        route = routing.find(address_to_int(self.src or DEFAULT_CLIENT[self.family]), 0, 0, "lo")
+        return route.link if route is not None and route.link else self.iface
+
+    def lacks_source(self, network: NetworkConfig) -> bool:
+        """Return whether a route such as ``local default`` leaves this unbound sender without a local address."""
+        if self.direction == "in" or self.src:
+            return False
+        routing = Routing(network, self.family)
+        destination = address_to_int(self.dst or DEFAULT_SERVER[self.family])
+        source = routing.default_source(destination, self.mark, self.uid or 0, self._transport_key())
+        return source == destination and not routing.is_local(destination)
+
     def flow(self, network: NetworkConfig) -> Flow:
         """Return this packet as a flow, filling in omitted addresses and the output interface from ``network``."""
         family = self.family
         direction = self.direction
         uid = self.uid or 0
-        link = network.link(self.iface)
+        routing = Routing(network, family)
+        iface = self._arrival_interface(routing) if direction == "in" else self.iface
+        link = network.link(iface)
         interface_address = link.primary_address(family) if link is not None else None
         pod_address = interface_address or address_to_int(DEFAULT_POD[family])
-        routing = Routing(network, family)
-        transport = (
-            (ICMP[family], 0, 0) if self.proto == "icmp" else (PROTOCOL_NUMBERS[self.proto], self.sport, self.port)
-        )
+        transport = self._transport_key()
         if direction == "in":
             source = address_to_int(self.src or DEFAULT_CLIENT[family])
             destination = address_to_int(self.dst) if self.dst else pod_address
@@ -105,6 +125,8 @@ class Packet:
             preferred_source = (
                 address_to_int(self.src) if self.src else routing.default_source(destination, self.mark, uid, transport)
             )
+            if self.lacks_source(network):
+                preferred_source = routing.select_source("lo", destination)
             source = pod_address if preferred_source is None else preferred_source
         # For policy routing, a locally sent packet has the input interface lo.
         route = routing.find(destination, source, self.mark, in_interface="lo", uid=uid, transport=transport)
@@ -116,7 +138,7 @@ class Packet:
             source,
             destination,
             self.port,
-            interface=self.iface if direction == "in" else output_interface,
+            interface=iface if direction == "in" else output_interface,
             uid=uid if direction == "out" else None,
             gid=(self.gid or 0) if direction == "out" else None,
             mark=self.mark,

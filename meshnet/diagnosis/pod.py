@@ -22,6 +22,7 @@ from meshnet.model.routing import (
     unicast_route,
 )
 from meshnet.model.sockets import ListeningSocket
+from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
@@ -118,7 +119,7 @@ def with_listeners(network: NetworkConfig, sockets: Iterable[ListeningSocket]) -
     """Return the network with a namespace's real listeners, which take precedence over assumed ones."""
     listeners = tuple(
         Listener(
-            sock.process.name if sock.process else "",
+            printable(sock.process.name) if sock.process else "",
             sock.transport,
             sock.port,
             None if sock.dual_stack else sock.family,
@@ -267,7 +268,8 @@ def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[PolicyRule, ...], 
 
 def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
     """Return the distinct marks that TPROXY targets set, in rule order."""
-    targets = [rule.target for rule in ruleset.rules() if isinstance(rule.target, Tproxy) and rule.target.mask]
+    parts = (part for rule in ruleset.rules() for part in rule.target.parts())
+    targets = [part for part in parts if isinstance(part, Tproxy) and part.mask]
     return list(dict.fromkeys(Mark(target.mark & target.mask, target.mask) for target in targets))
 
 

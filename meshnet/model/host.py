@@ -11,6 +11,9 @@ from meshnet.model.ranges import Ranges
 from meshnet.model.routing import PolicyRule, Route
 from meshnet.model.value import value
 
+FORWARDING_SYSCTLS: dict[Family, str] = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
+BRIDGE_SYSCTLS: dict[Family, str] = {4: "net.bridge.bridge-nf-call-iptables", 6: "net.bridge.bridge-nf-call-ip6tables"}
+
 
 @value
 class Address:

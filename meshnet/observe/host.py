@@ -9,7 +9,7 @@ from meshnet.kernel.netlink.interfaces import Interface, read_interfaces
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, NetworkConfig
+from meshnet.model.host import BRIDGE_SYSCTLS, FORWARDING_SYSCTLS, LOOPBACK_LINK, Address, Link, NetworkConfig
 
 
 def read_network_config(namespace: Namespace) -> NetworkConfig:
@@ -46,10 +46,6 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
             family for family in families if _is_sysctl_enabled(namespace, FORWARDING_SYSCTLS[family])
         ),
     )
-
-
-FORWARDING_SYSCTLS: dict[Family, str] = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
-BRIDGE_SYSCTLS: dict[Family, str] = {4: "net.bridge.bridge-nf-call-iptables", 6: "net.bridge.bridge-nf-call-ip6tables"}
 
 
 def _read_interface(namespace: Namespace, interface: Interface, addresses: tuple[Address, ...]) -> Link:

@@ -65,6 +65,14 @@ class ProbeClient:
             return "" if error.errno in (errno.ENOTCONN, errno.EAGAIN) else "refused"
         return reply.decode("ascii", "replace") or "refused"
 
+    def was_accepted(self) -> bool:
+        """Return whether the TCP handshake has completed, even if the server has closed the connection since."""
+        try:
+            self.socket.getpeername()
+        except OSError:
+            return self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
+        return True
+
     def close(self) -> None:
         self.socket.close()
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
+import struct
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 
 from meshnet.kernel import links
@@ -19,25 +20,34 @@ from meshnet.model.flow import Disposition, Flow
 from meshnet.model.layout import paragraph, table
 from meshnet.probe.client import ProbeClient
 from meshnet.probe.craft import first_packet
+from meshnet.probe.frames import parse_frame
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.reject import Reject
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.rules.extensions.verdicts import Drop
+from meshnet.rules.extensions.verdicts import Drop, Jump, Return
 from meshnet.rules.match import Target
-from meshnet.rules.ruleset import RuleSet
+from meshnet.rules.ruleset import RuleSet, Table
 from meshnet.rules.trace import Trace
 
 IDLE_TIMEOUT_SECONDS = 0.3
 """A trace is complete after this long without a new event."""
 
 POLL_SECONDS, LOSS_REPORT_SECONDS = 0.05, 0.5
+ETH_P_ALL, SOL_PACKET, PACKET_STATISTICS = 3, 263, 6
+MAX_FRAMES = 10_000
+LISTENER_LINES = {
+    True: "accepted by {}",
+    False: "THE CONNECTION FAILS, although {} is listening (see meshnet doctor)",
+    None: "the listener is {}; no answer was observed",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class MatchedRule:
     """A rule that matched a packet. ``number`` is its 1-based position in the chain.
 
-    ``mark`` is the packet mark after the rule, or None if unknown.
+    ``mark`` is the packet mark after the rule, or None if unknown. An ``optional`` rule only logs or counts, and does
+    so for some packets only, as under a rate limit.
     """
 
     table: str
@@ -46,6 +56,7 @@ class MatchedRule:
     verdict: str
     mark: int | None
     rule: str = ""
+    optional: bool = False
 
     @property
     def position(self) -> tuple[str, str, int]:
@@ -63,6 +74,7 @@ class TraceResult:
     ``prediction``: an explanation of that outcome.
     ``listener``: the process and socket that receive the packet, or "" if there is none.
     ``refused_port``: the closed port that the packet was delivered to, or 0 if there is none.
+    ``accepted``: whether the listener answered the TCP handshake, or None if that could not be observed.
     """
 
     flow: Flow
@@ -73,6 +85,7 @@ class TraceResult:
     notes: tuple[str, ...] = ()
     listener: str = ""
     refused_port: int = 0
+    accepted: bool | None = None
 
     @property
     def agree(self) -> bool:
@@ -80,8 +93,8 @@ class TraceResult:
 
         If the simulator stopped at a rule it could not evaluate ("undecided"), only the earlier rules are compared.
         """
-        predicted = [rule.position for rule in self.predicted]
-        real = [rule.position for rule in self.real]
+        predicted = [rule.position for rule in self.predicted if not rule.optional]
+        real = [rule.position for rule in self.real if not rule.optional]
         if self.result != "undecided":
             return predicted == real
         decided = predicted[:-1]
@@ -99,7 +112,7 @@ class TraceResult:
             if self.agree
             else "THE REAL PATH DIFFERS FROM THE PREDICTION"
         )
-        listener_line = f"\naccepted by {self.listener}" if self.listener else ""
+        listener_line = "\n" + paragraph(LISTENER_LINES[self.accepted].format(self.listener)) if self.listener else ""
         if self.refused_port:
             listener_line = f"\nNOTHING LISTENS on port {self.refused_port}: the connection fails (see meshnet doctor)"
         prediction = paragraph(f"predicted {self.result}: {self.prediction}")
@@ -220,6 +233,34 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
     return tuple(matched)
 
 
+def mark_optional(matched: Iterable[MatchedRule], rules: RuleSet) -> tuple[MatchedRule, ...]:
+    optional = {position for rule_table in rules.tables for position in _optional_positions(rule_table)}
+    return tuple(replace(rule, optional=rule.position in optional) for rule in matched)
+
+
+def _optional_positions(rule_table: Table) -> Iterator[tuple[str, str, int]]:
+    """Yield the unpredictable rules without an effect, and the rules of the logging chains that they jump to."""
+    chains = {chain.name: chain.rules for chain in rule_table.chains}
+    logging_chains = {
+        name
+        for name, rules in chains.items()
+        if all(rule.target.is_passive or isinstance(rule.target, Return) for rule in rules)
+    }
+    skippable = set()
+    for name, rules in chains.items():
+        for number, rule in enumerate(rules, 1):
+            if not any(match.may_be_undecided for match in rule.matches):
+                continue
+            if isinstance(rule.target, Jump) and not rule.target.goto and rule.target.chain in logging_chains:
+                skippable.add(rule.target.chain)
+            elif name in logging_chains and isinstance(rule.target, Return):
+                skippable.add(name)
+            elif not rule.target.is_passive:
+                continue
+            yield rule_table.name, name, number
+    yield from ((rule_table.name, name, index + 1) for name in skippable for index in range(len(chains[name])))
+
+
 def first_packet_filter(flow: Flow) -> str:
     """Return an nft expression that matches only the first packet of a flow."""
     family = "ip6" if flow.family == 6 else "ip"
@@ -231,12 +272,18 @@ def first_packet_filter(flow: Flow) -> str:
 
 
 def send_and_trace(
-    namespace: Namespace, flow: Flow, peer: Namespace | None, rule_numbers: RuleNumbers
+    namespace: Namespace,
+    flow: Flow,
+    peer: Namespace | None,
+    rule_numbers: RuleNumbers,
+    on_answer: Callable[[bool | None], None] = lambda _: None,
 ) -> tuple[Event, ...]:
     """Send a flow's first packet and return the kernel's trace events for it.
 
     Inbound packets are sent from ``peer``. ``rule_numbers`` gives each nftables rule's position in its chain. Tracing
     is turned off afterwards, even on Ctrl-C. Raises UsageError if the packet can't be sent.
+
+    ``on_answer`` is told whether a TCP handshake was answered, or None if that could not be observed.
     """
     nft_filter = first_packet_filter(flow)
     is_inbound = flow.direction == "in"
@@ -248,8 +295,10 @@ def send_and_trace(
                     "tracing an inbound packet requires --peer",
                     hint="add --peer NAMESPACE to choose where the packet is sent from",
                 )
-            _inject(namespace, flow, peer)
-            return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
+            with _inject(namespace, flow, peer) as raw_socket:
+                events = tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
+                on_answer(_read_answer(raw_socket, flow, peer) if flow.transport == "tcp" else None)
+            return events
         client = ProbeClient(flow, flow.source_port)  # sends the packet
         try:
             if client.error:
@@ -257,18 +306,37 @@ def send_and_trace(
                     f"cannot send the packet: {client.error}",
                     hint="run `meshnet explain` with the same options to see why",
                 )
-            return tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
+            events = tuple(tracer.events(IDLE_TIMEOUT_SECONDS))
+            on_answer(client.was_accepted() if flow.transport == "tcp" else None)
+            return events
         finally:
             client.close()
 
 
-def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> None:
+@contextmanager
+def _inject(namespace: Namespace, flow: Flow, peer: Namespace) -> Iterator[socket.socket]:
     """Send the first packet of an inbound flow as a raw frame from the peer namespace."""
     interface = _find_peer_interface(namespace, flow, peer)
     macs = links.mac_address(peer, interface), links.mac_address(namespace, flow.interface)
     with peer.entered(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw_socket:
-        raw_socket.bind((interface, 0))
+        raw_socket.bind((interface, ETH_P_ALL))
         raw_socket.send(first_packet(flow, flow.source_port, macs))
+        yield raw_socket
+
+
+def _read_answer(raw_socket: socket.socket, flow: Flow, peer: Namespace) -> bool | None:
+    """Return whether a SYN-ACK came back. Silence proves nothing if the reply may have gone elsewhere or been lost."""
+    reply = (flow.destination, flow.port, flow.source, flow.source_port)
+    for _ in range(MAX_FRAMES):
+        try:
+            segment = parse_frame(raw_socket.recv(2048, socket.MSG_DONTWAIT))
+        except BlockingIOError:
+            break
+        if segment and (segment.source, segment.source_port, segment.destination, segment.port) == reply:
+            return "S" in segment.flags
+    _, lost_frames = struct.unpack("II", raw_socket.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))
+    is_from_peer = any((one.family, one.number) == (flow.family, flow.source) for one in links.addresses(peer))
+    return False if is_from_peer and not lost_frames else None
 
 
 def _find_peer_interface(namespace: Namespace, flow: Flow, peer: Namespace) -> str:

@@ -63,6 +63,9 @@ class RouteResult:
 
 
 def _route_result(route: Route) -> RouteResult:
+    if route.kind == "undecided":
+        reason = "a route is missing from the input or unsupported; pass the output of `ip route show table all`"
+        return RouteResult("undecided", "", route.table, selected_by=reason)
     if route.kind == "unicast" and not route.device:
         reason = f"the route to {route.destination} has several next hops; ask the kernel with `ip route get`"
         return RouteResult("undecided", "", route.table, route.source, reason)
@@ -281,8 +284,8 @@ class Routing:
             return None
         if route.source is not None:
             return route.source
-        if route.kind == "local" and self.is_local(destination):
-            return destination
+        if route.kind == "local" and (self.family == 4 or self.is_local(destination)):
+            return destination  # IPv4 does this even for a foreign address, and connect() then fails
         return self.select_source(route.link, destination, route.gateway)
 
     def select_source(self, link: str, destination: int, gateway: int | None = None) -> int | None:

@@ -140,6 +140,8 @@ class Pod:
         packet.sender = sock
         routing = self._routing[packet.family]
         if not sock.transparent and packet.source and not routing.is_local(packet.source):
+            if packet.source == packet.destination:
+                return _unsent(packet, "its local route gives an unbound socket no usable source; add `src` to it")
             return _unsent(packet, "the source address isn't local and the socket isn't transparent")
         error = self._route_out(packet, sock, routing)
         if error:
@@ -314,14 +316,8 @@ class Pod:
         interface = routing.links.get(link)
         if interface is None:
             return f"the namespace has no interface {link}"
-        if packet.family == 4:
-            allows_loopback = interface.route_localnet or link == "lo"
-            if martian := routing.martian_reason(packet.source, packet.destination):
-                return martian
-            if not allows_loopback and routing.is_loopback(packet.destination):
-                return f"martian destination: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
-            if not allows_loopback and routing.is_loopback(packet.source):
-                return f"martian source: 127.0.0.0/8 is not allowed on {link} because route_localnet is 0"
+        if packet.family == 4 and (martian := _martian_reason(packet, interface, routing)):
+            return martian
         if packet.family == 6 and link != "lo" and routing.is_loopback(packet.destination):
             packet.note("no route")  # the route to ::1 applies only on lo (route.c, rt6_need_strict)
             return f"there is no route to ::1 from {link}"
@@ -432,6 +428,16 @@ class Pod:
                 return self.proxies.classify(port) if result.packet.redirected else "direct"
             case _:  # the packet left the pod
                 return "redirected" if result.packet.redirected else "direct"
+
+
+def _martian_reason(packet: Packet, interface: Link, routing: Routing) -> str:
+    if martian := routing.martian_reason(packet.source, packet.destination):
+        return martian
+    if not interface.route_localnet and interface.name != "lo":
+        for side, address in (("destination", packet.destination), ("source", packet.source)):
+            if routing.is_loopback(address):
+                return f"martian {side}: 127.0.0.0/8 is not allowed on {interface.name} because route_localnet is 0"
+    return ""
 
 
 def _unknown_route(packet: Packet, routing_error: str) -> PacketResult | None:

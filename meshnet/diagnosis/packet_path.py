@@ -1,0 +1,152 @@
+"""One packet's path, ready to display."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from itertools import groupby
+
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import format_address
+from meshnet.model.flow import Disposition
+from meshnet.model.layout import table
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+from meshnet.model.value import replace
+from meshnet.rules.trace import End, Trace
+
+FAILED_TPROXY = re.compile(r"br_netfilter on |DROP: TPROXY|TPROXY to port \d+ skipped")
+RESULT_DESCRIPTIONS = {
+    "inbound-proxy": "intercepted",
+    "outbound-proxy": "intercepted",
+    "dns-proxy": "intercepted",
+    "redirected": "not sent to the proxy",
+    "direct": "not intercepted",
+    "dropped": "not delivered",
+    "rejected": "the sender gets an error",
+    "undecided": "result unknown",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Hop:
+    """One step on a packet's path: a rule that matched, or a kernel decision such as routing (``rule`` is then empty).
+
+    ``number`` is the rule's position in its chain, and ``mark`` is the packet mark after this step. ``origin`` is the
+    spec field that produced the rule, and ``location`` is that field's file and line.
+    """
+
+    hook: str
+    table: str
+    chain: str
+    number: int
+    rule: str
+    verdict: str
+    mark: int
+    comment: str = ""
+    origin: str = ""
+    location: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HopText:
+    """A hop, ready to display: a label such as ``nat OUTPUT:1``, and lines with the rule and its effect."""
+
+    hook: str
+    label: str
+    lines: tuple[str, ...]
+
+
+def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
+    """Return the text for a hop. Omit the verdict if it repeats the rule, and the mark if it is unchanged."""
+    position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
+    label = f"{hop.table} {position}".strip() or "kernel"
+    # Compare the last words. For example, the verdict "to MESHNET_PRE" repeats the rule "-j MESHNET_PRE".
+    repeats_rule = hop.rule.lower().split()[-1:] == hop.verdict.lower().split()[-1:]
+    effects = [hop.verdict] if hop.verdict and not repeats_rule else []
+    mark_text = f"mark {hop.mark:#x}"
+    if hop.mark != previous_mark and mark_text not in effects:
+        effects.append(mark_text)
+    lines = []
+    if hop.rule:
+        lines.append(f"{hop.rule}  ({hop.location})" if hop.location else hop.rule)
+    if effects:
+        lines.append(("=> " if hop.rule else "") + ", ".join(effects))
+    # A pod can put terminal control characters in its chain names and rules.
+    return HopText(hop.hook, printable(label), tuple(printable(line, MAX_DISPLAY_LENGTH) for line in lines))
+
+
+@dataclass(frozen=True, slots=True)
+class PacketPath:
+    """The path of one packet and its result.
+
+    ``app_sees`` is the source address that the application sees. It is None if the packet ends up elsewhere.
+    ``reason`` completes the sentence "the packet ...", for example with "leaves via eth0".
+    """
+
+    title: str
+    result: Disposition
+    port: int
+    app_sees: str | None
+    end: End
+    reason: str
+    destination: str
+    interface: str
+    mark: int
+    hops: tuple[Hop, ...]
+
+    @property
+    def summary(self) -> str:
+        """The result in plain English."""
+        if self.result == "redirected" and self.end != "delivered":
+            return f"sent to {self.destination} port {self.port}; the packet {self.reason}"
+        reaches_app_directly = self.app_sees is not None
+        is_redirected = self.end == "delivered" and not reaches_app_directly
+        port_suffix = f" (port {self.port})" if is_redirected and f"port {self.port}" not in self.reason else ""
+        causes = (hop.verdict.removeprefix("DROP: ") for hop in self.hops if FAILED_TPROXY.match(hop.verdict))
+        cause = next((f" ({text})" for text in causes if not self.result.endswith("-proxy")), "")
+        return f"{RESULT_DESCRIPTIONS[self.result]}{port_suffix}; the packet {self.reason}{cause}"
+
+    def describe_hops(self) -> list[HopText]:
+        """Return the display text of each hop."""
+        previous_marks = [0, *(hop.mark for hop in self.hops)]
+        return [_describe_hop(hop, mark) for hop, mark in zip(self.hops, previous_marks, strict=False)]
+
+    def format_hops(self, indent: str = "") -> str:
+        """Return the hops as a table, with a heading for each hook."""
+        rows = []
+        for hook, hops in groupby(self.describe_hops(), key=lambda hop: hop.hook):
+            rows.append((hook, ""))
+            for hop in hops:
+                first_line, *other_lines = hop.lines or ("",)
+                rows.append((f"  {hop.label}", first_line))
+                rows += [("", line) for line in other_lines]
+        return table((), rows, indent) if rows else f"{indent}no rule matches"
+
+    def __str__(self) -> str:
+        return self.format_hops()
+
+
+def describe_trace(trace: Trace, loaded_rules: LoadedRules, title: str = "") -> PacketPath:
+    """Convert a simulator trace to a printable path, adding the spec location of each rule."""
+    hops = []
+    for traced in trace.hops:
+        hop = Hop(
+            traced.hook, traced.table, traced.chain, traced.number, rule="", verdict=traced.verdict, mark=traced.mark
+        )
+        if (rule := traced.rule) is not None:
+            origin, location = loaded_rules.origin(rule)
+            hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
+        hops.append(hop)
+    is_delivered_directly = trace.end == "delivered" and not trace.redirected
+    return PacketPath(
+        title=title,
+        result=trace.disposition,
+        port=trace.port,
+        app_sees=format_address(trace.family, trace.source) if is_delivered_directly else None,
+        end=trace.end,
+        reason=trace.reason,
+        destination=format_address(trace.family, trace.destination),
+        interface=trace.link,
+        mark=trace.mark,
+        hops=tuple(hops),
+    )

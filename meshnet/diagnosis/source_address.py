@@ -1,0 +1,185 @@
+"""Say where a client's address is lost, who is responsible, and how to keep it."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+
+from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.cidr import format_address
+from meshnet.model.flow import Flow
+from meshnet.rules.conversation import ConversationTrace
+from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.ports import Port
+from meshnet.rules.trace import Hop, Trace
+from meshnet.simulate.routing import Routing, is_loopback
+
+SERVICE_NAME = re.compile(r"(?:^| )([a-z0-9-]+/[a-z0-9-]+)")
+SERVICE_CHAIN = re.compile(r"(?:service|external|endpoint|local)-[A-Z0-9]{8}-([a-z0-9-]+/[a-z0-9-]+)")
+FAILURES = ("loop", "lost-reply", "dropped", "rejected", "undecided")  # worst first
+MARK_CHAINS = ("KUBE-MARK-MASQ", "mark-for-masquerade")
+ENGINES = {"netavark": "podman", "podman": "podman", "cni-": "a CNI plugin", "docker": "Docker"}
+PORT_FORWARDERS = {
+    "docker-proxy": "connect from another host, in an IP family that the container has, or use --network host",
+    "rootlessport": "use --network pasta, or --network slirp4netns:port_handler=slirp4netns",
+    "rootlesskit": "set DOCKERD_ROOTLESS_ROOTLESSKIT_PORT_DRIVER=slirp4netns",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SourceChange:
+    """The ``receiver`` sees the address ``seen`` instead of ``original``. ``seen`` is None if it is unknown.
+
+    ``rule`` changed the address, and ``position`` is its table, chain and number. ``marked_at`` is the position of the
+    rule that selected the packet for it, and ``service`` is the Kubernetes Service.
+    """
+
+    original: str
+    seen: str | None
+    receiver: str
+    reason: str
+    fix: str
+    position: str = ""
+    rule: str = ""
+    marked_at: str = ""
+    service: str = ""
+
+    @property
+    def summary(self) -> str:
+        seen = self.seen or "an address of this host"
+        return f"the {self.receiver} sees {seen} instead of {self.original}: {self.reason}; {self.fix}"
+
+
+def find_source_change(flow: Flow, trace: Trace, *, has_addresses: bool) -> SourceChange | None:
+    """Return the source NAT on a packet's path. Without the host's addresses, MASQUERADE's choice is unknown."""
+    translations = [(hop, target) for hop, target in _translations(trace) if target.changes_source]
+    if not translations or trace.source == flow.source:
+        return None
+    hop, target = translations[-1]
+    assert hop.rule is not None
+    change = SourceChange(
+        format_address(flow.family, flow.source),
+        format_address(flow.family, trace.source) if has_addresses or target.addresses else None,
+        "receiver",
+        f"a {target.kind} rule rewrites the source",
+        "exempt this traffic from the rule, if the receiver routes its replies through this host",
+        _position(hop),
+        hop.rule.display_text,
+    )
+    service = _service(trace)
+    if service and (hop.chain == "KUBE-POSTROUTING" or hop.table.endswith(" kube-proxy")):
+        return _blame_kube_proxy(replace(change, receiver="pod", service=service), flow, trace)
+    return _blame_engine(change, flow, trace) if not service else replace(change, service=service)
+
+
+def _translations(trace: Trace) -> list[tuple[Hop, Translate]]:
+    return [(hop, hop.rule.target) for hop in trace.hops if hop.rule and isinstance(hop.rule.target, Translate)]
+
+
+def _position(hop: Hop) -> str:
+    return f"{hop.table} {hop.chain}:{hop.number}"
+
+
+def _service(trace: Trace) -> str:
+    """Return the Service's name. In large clusters, kube-proxy omits most comments, but not the first one."""
+    for hop in trace.hops:
+        comment = hop.rule.comment if hop.rule and hop.chain.startswith("KUBE-") else ""
+        if match := SERVICE_CHAIN.match(hop.chain) or SERVICE_NAME.search(comment):
+            return match[1]
+    return ""
+
+
+def _blame_kube_proxy(change: SourceChange, flow: Flow, trace: Trace) -> SourceChange:
+    hops = trace.hops
+    index = next((index for index, hop in enumerate(hops) if hop.chain in MARK_CHAINS), None)
+    marker = hops[index - 1] if index else next((hop for hop in hops if hop.mark != flow.mark), hops[-1])
+    reason = f"kube-proxy masquerades Service {change.service}"
+    if flow.source == trace.destination:
+        reason += " when a pod reaches itself"
+        fix = "connect to the pod's own address, or use a headless Service"
+    elif flow.direction == "out":
+        reason += " for clients on the node"
+        fix = "connect from a pod, or to the pod's address"
+    elif marker.chain.startswith(("KUBE-EXT-", "KUBE-FW-", "KUBE-NODEPORTS", "external-")):
+        fix = "set externalTrafficPolicy: Local"
+    elif marker.rule is not None and "!" in marker.rule.display_text:
+        reason += " for clients outside the pod network"
+        fix = "use a NodePort or LoadBalancer with externalTrafficPolicy: Local, or correct kube-proxy's clusterCIDR"
+    else:
+        fix = "turn off kube-proxy's masqueradeAll; for clients outside the cluster, set externalTrafficPolicy: Local"
+    return replace(change, reason=reason, fix=fix, marked_at=_position(marker))
+
+
+def _blame_engine(change: SourceChange, flow: Flow, trace: Trace) -> SourceChange:
+    """Name the container engine, if the source NAT rule is one of its own."""
+    translations = _translations(trace)
+    hop, _ = translations[-1]
+    clues = f"{hop.table} {hop.chain} {change.rule}".lower()
+    is_hairpin = flow.source == trace.destination and any(one.chain == "DOCKER" for one, _ in translations)
+    if is_hairpin or re.search(r"\bbr-[0-9a-f]{12}\b", clues):
+        clues += " docker"
+    if hop.chain.startswith("CNI-"):
+        clues += " ".join((trace.link, flow.interface, *(one.rule.comment for one in trace.hops if one.rule)))
+    engine = next((name for clue, name in ENGINES.items() if clue in clues), "")
+    if not engine:
+        return change
+    if not trace.redirected:
+        fix = "use the host's network, or route the container's subnet and turn off masquerading"
+        return replace(change, reason=f"{engine} masquerades traffic that leaves the container network", fix=fix)
+    client = "localhost" if is_loopback(flow.family, flow.source) else "this host and its containers"
+    return replace(
+        change,
+        receiver="container",
+        reason=f"{engine} masquerades connections from {client} to published port {flow.port}",
+        fix="connect to the container's own address, or from another host",
+    )
+
+
+def find_port_forwarder(flow: Flow, trace: Trace, rules: LoadedRules) -> SourceChange | None:
+    """Return the change made by a process that relays a published port, which no rule on the path shows."""
+    if trace.end != "delivered" or trace.redirected or trace.socket not in PORT_FORWARDERS:
+        return None
+    container = published_address(flow, rules)
+    seen = None
+    if container is not None and rules.network is not None:
+        seen = Routing(rules.network, flow.family).default_source(container, mark=0, uid=0)
+    return SourceChange(
+        format_address(flow.family, flow.source),
+        None if seen is None else format_address(flow.family, seen),
+        "container",
+        f"{trace.socket} relays published port {flow.port} over a new connection",
+        PORT_FORWARDERS[trace.socket],
+    )
+
+
+def published_address(flow: Flow, rules: LoadedRules) -> int | None:
+    """Return the address of the container for which Docker publishes the flow's port."""
+    chains = (table.chain("DOCKER") for table in rules.ruleset(flow.family).tables)
+    port = Port("destination", ((flow.port, flow.port),))
+    for rule in (rule for chain in chains if chain is not None for rule in chain.rules):
+        if isinstance(rule.target, Translate) and port in rule.matches and flow.transport in rule.text:
+            return rule.target.addresses[0] if rule.target.addresses else None
+    return None
+
+
+def find_connection_change(flow: Flow, connection: ConversationTrace, rules: LoadedRules) -> SourceChange | None:
+    """Return where a whole connection loses the client's address: in a NAT rule, or in the sidecar."""
+    upstream = [step.trace for step in connection.steps if step.by_sidecar]
+    first = connection.steps[0].trace
+    if connection.app_sees == flow.source or connection.disposition in FAILURES:
+        return None
+    for trace in upstream[-1:] or [first]:
+        if change := find_source_change(flow, trace, has_addresses=rules.network is not None):
+            return change
+    if connection.app_sees is None or not upstream:
+        return None
+    if rules.spec is not None:
+        fix = "set inbound.mode: tproxy and inbound.originalSource: true"
+    elif any("istio" in hop.chain.lower() for hop in first.hops):
+        fix = "annotate the pod with sidecar.istio.io/interceptionMode: TPROXY"
+    else:
+        fix = "let the proxy bind the client's address, or pass it on with the PROXY protocol or X-Forwarded-For"
+    captures = (hop for hop in first.hops if hop.verdict.startswith(("REDIRECT", "TPROXY", "DNAT")))
+    position, rule = next(((_position(hop), hop.rule.display_text) for hop in captures if hop.rule), ("", ""))
+    original, seen = (format_address(flow.family, address) for address in (flow.source, connection.app_sees))
+    return SourceChange(original, seen, "application", "the sidecar opens a new connection", fix, position, rule)
