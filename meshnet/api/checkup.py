@@ -7,11 +7,13 @@ from meshnet.api.inputs import BACKENDS
 from meshnet.diagnosis.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.finding import Diagnosis
 from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model import arguments
 from meshnet.model.errors import UsageError
 from meshnet.observe.files import File
 from meshnet.observe.namespace import observe_namespace, to_snapshot
-from meshnet.observe.rule_files import Rules, load_rules
+from meshnet.observe.processes import add_envoy_file
+from meshnet.observe.rule_files import Rules, load_source
 from meshnet.observe.saved.file import write_snapshot
 from meshnet.reconciler.session import BackendOption as Backend
 
@@ -49,7 +51,11 @@ def doctor(
         raise UsageError("cannot save to standard output, where the findings go", hint="pass the path of a file")
     if rules is not None:
         _require_no_namespace(netns, pid)
-        return diagnose(load_rules(rules, backend=backend), pod, thorough=thorough)
+        source = load_source(rules, backend=backend)
+        if not isinstance(source, Snapshot):
+            return diagnose(source, pod, thorough=thorough)
+        snapshot = source if envoy_config is None else add_envoy_file(source, envoy_config)
+        return diagnose_snapshot(snapshot, pod, thorough=thorough)
     with _open_for_inspection("doctor", netns, pid, pod) as namespace:
         observation = observe_namespace(namespace, envoy_config)
     if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it

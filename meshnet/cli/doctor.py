@@ -66,5 +66,5 @@ def doctor(
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
     if diagnosis.with_severity("unknown") and not diagnosis.with_severity("error"):
         return EXIT_FAILED
-    has_failed = (not diagnosis.healthy) if strict else bool(diagnosis.with_severity("error"))
+    has_failed = not (diagnosis.healthy and diagnosis.complete) if strict else bool(diagnosis.with_severity("error"))
     return EXIT_NEGATIVE if has_failed else EXIT_OK

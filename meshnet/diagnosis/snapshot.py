@@ -38,7 +38,6 @@ class Snapshot:
     envoy_listeners: tuple[EnvoyListener, ...] = ()
     conntrack_usage: tuple[int, int] = (0, 0)
     interception_counts: Mapping[Family, Mapping[str, int | None]] = field(default_factory=dict)
-    unparsed_tables: tuple[str, ...] = ()
     unseen: tuple[Unseen, ...] = ()
     command_prefix: str = ""
     iptables_variants: Mapping[tuple[Family, str], str] = field(default_factory=dict)  # "nft" or "legacy", by table

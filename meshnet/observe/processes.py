@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -13,7 +12,6 @@ from meshnet.kernel.netlink.sockets import find_all_owners, processes_in, read_c
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import ToolError, UsageError
-from meshnet.model.flow import Flow
 from meshnet.model.host import NetworkConfig
 from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.observe.envoy_admin import ADMIN_PORTS, fetch_config_dump
@@ -22,14 +20,6 @@ from meshnet.observe.files import File, read_text
 OWNER_SEARCH_SECONDS = 3.0
 MAX_SIMILAR_CONNECTIONS, MAX_CONNECTIONS = 50, 10_000
 ENVOY_REMEDY = "save /config_dump from Envoy's admin interface, and pass it with --envoy-config FILE"
-
-
-def find_listeners(sockets: Iterable[ListeningSocket], flow: Flow, port: int, address: int) -> list[ListeningSocket]:
-    """Return the listening sockets that would receive a flow delivered to ``address`` and ``port``."""
-    on_port = [listener for listener in sockets if (listener.transport, listener.port) == (flow.transport, port)]
-    return [
-        listener for listener in on_port if flow.family in listener.families and listener.address in (None, address)
-    ]
 
 
 @dataclass(frozen=True, slots=True)

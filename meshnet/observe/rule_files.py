@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.diagnosis.subject import (
     LoadedRules,
     check_size,
@@ -10,15 +11,18 @@ from meshnet.diagnosis.subject import (
     rules_from_text,
 )
 from meshnet.model.cidr import Family
+from meshnet.model.errors import UsageError
 from meshnet.model.spec import Spec
 from meshnet.observe.facts import local_facts
 from meshnet.observe.files import File, as_spec, read_text, reject_double_stdin
+from meshnet.observe.namespace import to_snapshot
+from meshnet.observe.saved.file import is_snapshot, parse_snapshot
 from meshnet.reconciler.session import BackendOption as Backend
 from meshnet.rules.pasted.reader import is_saved_rules
 from meshnet.spec.load import load_text
 from meshnet.spec.tree import MAX_SIZE_MIB
 
-Rules = Spec | LoadedRules | File
+Rules = Spec | LoadedRules | Snapshot | File
 
 
 def load_rules(
@@ -28,11 +32,21 @@ def load_rules(
 
     ``families`` and ``backend`` are used to compile a spec. ``file_family`` tells whether saved rules are IPv4 or IPv6.
     """
-    if isinstance(rules, LoadedRules):
+    source = load_source(rules, families, backend, file_family)
+    return source.loaded_rules if isinstance(source, Snapshot) else source
+
+
+def load_source(
+    rules: Rules, families: tuple[Family, ...] = (4, 6), backend: Backend = "auto", file_family: Family | None = None
+) -> LoadedRules | Snapshot:
+    """Like ``load_rules``, but return all of a saved snapshot."""
+    if isinstance(rules, LoadedRules | Snapshot):
         return rules
     if not isinstance(rules, Spec):
         # Rule comments can contain invalid UTF-8, which iptables-save prints unchanged.
         text, name = read_text(rules, "spec or rule set", errors="replace")
+        if is_snapshot(text):
+            return to_snapshot(parse_snapshot(text, name))
         if len(text) > MAX_SIZE_MIB << 20:  # too large for a spec, and even detecting the format would be slow
             check_size(text, name)
         if is_saved_rules(text):
@@ -42,7 +56,7 @@ def load_rules(
     return rules_from_spec(rules, families, backend, local_facts(rules))
 
 
-def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules:
+def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRules | Snapshot:
     """Load and merge an iptables-save file and an ip6tables-save file. Either may be None."""
     reject_double_stdin(ipv4_file, ipv6_file)
     files: tuple[tuple[Family, File | None], ...] = ((4, ipv4_file), (6, ipv6_file))
@@ -50,5 +64,9 @@ def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRu
     for family, file in files:
         if file is not None:
             text, name = read_text(file, "rule set", errors="replace")
+            if is_snapshot(text):
+                if None not in (ipv4_file, ipv6_file):
+                    raise UsageError(f"{name} is a snapshot, which holds both families", hint="omit the other file")
+                return to_snapshot(parse_snapshot(text, name))
             rule_sources.append(rules_from_text(text, name, family))
     return merge_loaded_rules(rule_sources)

@@ -116,9 +116,7 @@ def run_trials(setup_name, seed, numbers, *, idle=False, keep=None):
             if idle:
                 site.dial()
             trial = Trial(name, change, _damage(site, baseline), findings)
-            trial.commands = tuple(
-                dict.fromkeys(command for finding in findings for command in getattr(finding, "commands", ()))
-            )
+            trial.commands = tuple(dict.fromkeys(command for finding in findings for command in finding.commands))
             if trial.commands:
                 trial.fix_problem = _try_commands(site, baseline, trial)
             yield trial

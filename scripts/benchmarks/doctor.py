@@ -1,0 +1,61 @@
+"""How long doctor takes on a live pod, and on a live node with 5,000 Services."""
+
+import os
+import socket
+import statistics
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+from benchmarks import _kube_proxy
+from benchmarks._harness import ROOT, install_checkout, time_command
+
+from meshnet.kernel.netns import Namespace
+from meshnet.testbed.network import Network
+
+SERVICES, POD_LIMIT_SECONDS, NODE_LIMIT_SECONDS = 5_000, 1, 10
+
+
+def run(rounds: int) -> bool:
+    with tempfile.TemporaryDirectory() as directory:
+        python = install_checkout(Path(directory, "checkout")) / "python"
+        results = [
+            bench_pod(python, Path(directory), min(rounds, 7)),
+            bench_node(python, "iptables", _kube_proxy.iptables(SERVICES), "iptables-nft-restore"),
+            bench_node(python, "nftables", _kube_proxy.nftables(SERVICES), "nft", "-f", "-"),
+        ]
+    return all(results)
+
+
+def bench_pod(python: Path, directory: Path, rounds: int) -> bool:
+    sys.path.append(str(ROOT))
+    from tests.netns.faults.hosts import Site
+    from tests.netns.faults.setups import SETUPS
+
+    setup = SETUPS["istio_tproxy"]()
+    with Network() as network, closing(Site(network, setup, directory)) as site:
+        site.load(setup)
+        site.dial()
+        return report("a dual-stack pod with Envoy", python, site.box, rounds, POD_LIMIT_SECONDS)
+
+
+def bench_node(python: Path, mode: str, rules: str, *load: str) -> bool:
+    with Network((4,)) as network:
+        node, router, pod = (network.add_host() for _ in range(3))
+        network.connect("eth0", (node, {4: "10.77.0.11"}), (router, {4: "10.77.0.1"}))
+        network.route(node, via={4: "10.77.0.1"})
+        network.add_bridge(node, "cni0", {4: "10.244.1.1"}, {"veth0": (pod, {4: "10.244.1.2"})})
+        with node.entered():
+            time_command(*load, stdin=rules)
+            kubelet = socket.create_server(("", 10250))
+        with kubelet:
+            return report(f"a node with {SERVICES} Services in {mode}", python, node, 1, NODE_LIMIT_SECONDS)
+
+
+def report(label: str, python: Path, namespace: Namespace, rounds: int, limit: int) -> bool:
+    path = f"/proc/{os.getpid()}/fd/{namespace.fd}"
+    timings = [time_command(python, "-I", "-m", "meshnet", "doctor", "--netns", path) for _ in range(rounds)]
+    wall, cpu = (float(statistics.median(column)) / 1e3 for column in zip(*timings, strict=True))
+    print(f"doctor on {label}: {wall:.2f} s, CPU {cpu:.2f} s (limit {limit} s)")
+    return wall < limit
