@@ -207,6 +207,7 @@ class Conversation:
         protocol, source, source_port, destination, port = client.five_tuple
         packet = Packet(self._family, protocol, source, source_port, destination, port, ACK)
         if client.sock is None:  # the client is outside the pod
+            packet.mark = self._flow.mark
             result = self._pod.receive(packet, client.interface)
         else:
             packet.mark = client.sock.mark

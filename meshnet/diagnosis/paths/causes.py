@@ -53,6 +53,10 @@ def find_cause(system: System, failure: Answer) -> Cause:
         "TPROXY" in hop.verdict and hop.verdict.endswith(("nothing is listening", "not transparent"))
         for hop in failure.first.hops
     )
+    bridged = next((hop.verdict for hop in failure.first.hops if hop.verdict.startswith("br_netfilter on")), "")
+    if bridged and question.hop and not lacks_socket and not failure.blocker:
+        summary = f"br_netfilter keeps {question.direction} traffic from reaching the proxy"
+        return Cause("dropped", summary, (bridged,), "turn off bridge-nf-call-iptables", question.hop)
     if question.hop and (lacks_socket or (is_refused and len(steps) == 1)):
         return _proxy_socket(system, failure, question.hop)
     if cause := _envoy_mark(system, failure):

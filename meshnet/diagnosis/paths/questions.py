@@ -18,6 +18,7 @@ from meshnet.diagnosis.paths.witnesses import (
     is_external,
     matched_ranges,
     neighbours,
+    outbound_flow,
 )
 from meshnet.model.flow import Flow
 from meshnet.model.sockets import Connection, ListeningSocket, Process
@@ -80,7 +81,7 @@ def derive_questions(system: System) -> tuple[list[Question], list[str]]:
     for capture in (*captures, *published[:MAX_PUBLISHED]):
         for question in _about_capture(system, capture):
             questions.setdefault((question.flow, question.sender, None), question)
-    for question in (*_about_listeners(system), *_about_front_proxies(system)):
+    for question in (*_about_listeners(system), *_ordinary(system), *_about_front_proxies(system)):
         questions.setdefault((question.flow, None, question.upstream), question)
     limits = (
         (system.captures, MAX_CAPTURES, "capture rules"),
@@ -161,6 +162,18 @@ def _variants(system: System, direction: str, flow: Flow) -> Iterator[tuple[Flow
         is_behind_link = egress(system, address) in (flow.interface, "")
         if is_external(system, address) and is_behind_link and address != flow.destination:
             yield replace(flow, source=address), None
+
+
+def _ordinary(system: System) -> Iterator[Question]:
+    """Ask about everyday traffic too: a rule that meshnet doesn't understand may be a capture rule."""
+    flow = outbound_flow(system, "tcp", system.remote, 443, APPLICATION_ID, APPLICATION_ID)
+    yield _ask(system, "outbound", flow, None, None)
+    for name, own in list(system.addresses.items())[:2]:
+        for client in neighbours(system, name)[:1]:
+            for direction, server in (("inbound", own.number), ("forwarded", system.remote)):
+                flow = Flow("in", system.family, "tcp", client, server, 80, name)
+                if system.pod.walk(flow).end == "undecided":
+                    yield Question(direction, flow)
 
 
 def _about_listeners(system: System) -> Iterator[Question]:
