@@ -12,6 +12,7 @@ from meshnet.diagnosis.paths.answers import Answer
 from meshnet.diagnosis.paths.captures import capturing_hop, proxy_target, target_ports
 from meshnet.diagnosis.paths.edits import Edit
 from meshnet.diagnosis.paths.proxy import envoy_listener, is_privileged, own_connections
+from meshnet.diagnosis.paths.questions import is_public_in_other_family
 from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.paths.witnesses import is_external, outbound_flow
 from meshnet.model.sockets import ListeningSocket, Process
@@ -21,6 +22,7 @@ from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.trace import Hop, Trace
+from meshnet.simulate.routing import is_loopback
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,16 +133,17 @@ def _application_socket(system: System, failure: Answer) -> Cause:
     is_private = any(
         socket.process == listener.process
         and socket.transport == listener.transport
-        and not system.routing.is_loopback(socket.address or 0)
+        and not is_loopback(socket.family, socket.address or 0)
         for socket in system.snapshot.sockets
     )
+    is_private = (is_private or not failure.proxy) and not is_public_in_other_family(system, listener)
     return Cause(
         "application-address",
         f"{listener.process or 'the application'} listens on {listener} only, but connections arrive at {dialled}",
         (f"inbound connections to port {last.port} are refused",),
         advice,
         candidates=[edits.add_listener(system, replace(listener, address=None), advice)],
-        severity="note" if is_private or last.port in ADMIN_PORTS or not failure.proxy else "warning",
+        severity="note" if is_private or last.port in ADMIN_PORTS else "warning",
     )
 
 
@@ -194,6 +197,7 @@ def _loop_severity(system: System, failure: Answer) -> Severity:
     flows = [
         outbound_flow(system, entry.transport, entry.peer_address, entry.peer_port, behaviour.uid, behaviour.gid)
         for entry in own_connections(system, failure.proxy)[:32]
+        if is_external(system, entry.peer_address)
     ]
     if flows:
         return "error" if any(capturing_hop(system.pod.walk(flow)) for flow in flows) else "unknown"
@@ -238,8 +242,9 @@ def _lost_packet(system: System, failure: Answer) -> Cause:
         if not (is_reply and near):
             return unrouted_mark(system, last.mark, details)
         details += (f"the reply has mark {last.mark:#x} but the policy rule matches {near[0]:#x}",)
-    if "no route" in last.reason:
+    if "there is no route" in last.reason and not is_reply:
         advice = "add a route to the destination, usually a default route"
+        return Cause("dropped", f"there is no route for {question.direction} traffic", details, advice)
     if "martian source" in last.reason and any(link.src_valid_mark for link in system.network.links):
         details += ("src_valid_mark=1 makes the kernel use the packet's mark when it checks the source address",)
     if is_reply:

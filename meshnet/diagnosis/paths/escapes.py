@@ -138,6 +138,7 @@ def missing_captures(system: System, answers: Sequence[Answer], other_family: Se
             severity="error" if is_pod else "warning",
         )
         return
+    yield from _ports_of_one_family(system, answers, other_family)
     idle, orphan = _idle_listeners(system, [*answers, *other_family]), _orphan_chain(system)
     advice = "load the complete rules again" + (", for example by recreating the pod" if is_pod else "")
     evidence = tuple(f"{s.process or 'a proxy'} listens on port {s.port}, but gets no traffic" for s in idle[:1])
@@ -153,6 +154,22 @@ def missing_captures(system: System, answers: Sequence[Answer], other_family: Se
         direction = "some" if not is_pod else "outbound" if "inbound" in directions else "inbound"
         summary = f"{direction} traffic isn't redirected"
         yield Cause("half-rules", summary, evidence, advice, severity="error" if orphan and is_pod else "warning")
+
+
+def _ports_of_one_family(system: System, answers: Sequence[Answer], other_family: Sequence[Answer]) -> Iterator[Cause]:
+    def traffic(answer: Answer) -> str:
+        flow = answer.question.flow
+        return f"{answer.question.direction} {flow.transport} traffic to port {flow.port}"
+
+    expected = {traffic(answer) for answer in other_family if captured_directions([answer], general=True)}
+    expected -= {traffic(answer) for answer in answers if answer.question.hop}
+    for answer in answers if captured_directions(answers) else ():
+        if traffic(answer) in expected and answer.result == "works" and not answer.question.sender:
+            hop = _diverting_hop(answer) if answer.question.capture else None
+            summary = f"{traffic(answer)} is redirected only for IPv{10 - system.family}"
+            details = (f"over IPv{system.family}, it bypasses the proxy",)
+            yield Cause("one-family", summary, details, "use the same rules for both families", hop, severity="warning")
+            return
 
 
 def _idle_listeners(system: System, answers: Sequence[Answer]) -> list[ListeningSocket]:
@@ -205,6 +222,5 @@ def half_excluded(system: System, answer: Answer) -> Cause | None:
                     (f"traffic that arrives on {interface} is still redirected to port {answer.first.port}",),
                     f"exclude the interface in {hop.table} PREROUTING too, or delete this rule",
                     other,
-                    severity="warning",
                 )
     return None

@@ -15,6 +15,7 @@ from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.connmark import restores_mark, saves_mark
+from meshnet.rules.extensions.ports import Port
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,9 @@ def ways_to_dial(system: System, question: Question, socket: ListeningSocket) ->
         behaviour = _as_observed(system, _identities(system, socket)[0], upstream)
         return [Dialling(replace(behaviour, connect_to=(upstream.peer_address, upstream.peer_port)), True)]
     is_inbound = question.direction in ("inbound", "local")
+    rule = question.hop.rule if question.hop else None
+    if is_inbound and question.flow.port == 53 and rule and any(isinstance(match, Port) for match in rule.matches):
+        return []  # a DNS proxy answers for the host
     ways = []
     for identity in _identities(system, socket):
         if system.snapshot.loaded_rules.spec is not None:

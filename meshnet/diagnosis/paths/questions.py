@@ -29,6 +29,7 @@ from meshnet.rules.extensions.reject import Reject
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.verdicts import Drop
 from meshnet.rules.trace import Hop
+from meshnet.simulate.routing import is_loopback
 
 MAX_VARIANTS = 24
 MAX_LISTENERS = 100
@@ -166,8 +167,9 @@ def _variants(system: System, direction: str, flow: Flow) -> Iterator[tuple[Flow
 
 def _ordinary(system: System) -> Iterator[Question]:
     """Ask about everyday traffic too: a rule that meshnet doesn't understand may be a capture rule."""
-    flow = outbound_flow(system, "tcp", system.remote, 443, APPLICATION_ID, APPLICATION_ID)
-    yield _ask(system, "outbound", flow, None, None)
+    for port in (80, 443):
+        flow = outbound_flow(system, "tcp", system.remote, port, APPLICATION_ID, APPLICATION_ID)
+        yield _ask(system, "outbound", flow, None, None)
     for name, own in list(system.addresses.items())[:2]:
         for client in neighbours(system, name)[:1]:
             for direction, server in (("inbound", own.number), ("forwarded", system.remote)):
@@ -176,16 +178,26 @@ def _ordinary(system: System) -> Iterator[Question]:
                     yield Question(direction, flow)
 
 
+def is_public_in_other_family(system: System, socket: ListeningSocket) -> bool:
+    """Return whether a socket is bound to loopback, although its program serves the port in the other family."""
+    return is_loopback(socket.family, socket.address or 0) and any(
+        (other.process, other.transport, other.port) == (socket.process, socket.transport, socket.port)
+        for other in system.snapshot.sockets
+        if other.family != socket.family and other.address is None
+    )
+
+
 def _about_listeners(system: System) -> Iterator[Question]:
     applications = set(application_sockets(system))
     for socket in system.sockets[:MAX_LISTENERS] if system.is_live else ():
-        if socket.port in system.proxy_ports or system.routing.is_loopback(socket.address or 0):
+        address = None if is_public_in_other_family(system, socket) else socket.address
+        if socket.port in system.proxy_ports or system.routing.is_loopback(address or 0):
             continue
         for name, own in list(system.addresses.items())[:MAX_INTERFACES]:
             link = system.network.link(name)
-            if link and socket.address in (None, *(address.number for address in link.addresses)):
+            if link and address in (None, *(entry.number for entry in link.addresses)):
                 for client in neighbours(system, name)[:1]:
-                    server = socket.address or own.number
+                    server = address or own.number
                     flow = Flow("in", system.family, socket.transport, client, server, socket.port, name)
                     question = _ask(system, "inbound", flow, None, None)
                     if not LINK_LOCAL.contains(system.family, server) and (socket in applications or not question.hop):

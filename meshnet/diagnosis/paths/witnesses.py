@@ -100,8 +100,6 @@ class Witnesses:
         nearby = [address for link in list(system.addresses)[:3] for address in neighbours(system, link)[:1]]
         destinations = self._values(Address, "destination", (system.remote, *nearby))
         servers = list(islice((address for address in destinations if is_external(system, address)), 5))
-        if not system.mesh:
-            servers.sort(key=lambda address: not egress(system, address))
         protocols = [match for match in self._matches if isinstance(match, Protocol)]
         for transport in TRANSPORTS:
             if any((PROTOCOL_NUMBERS[transport] in match.numbers) == match.negated for match in protocols):
@@ -126,6 +124,7 @@ class Witnesses:
         is_named = any(not match.negated for match in tests)
         is_pod = system.mesh is not None and system.mesh.is_in_pod
         can_forward = system.family in system.network.forwarding_families or len(system.addresses) > 1
+        can_forward |= bool(system.delivery_marks) and not system.return_marks  # TPROXY needs no forwarding
         # Clients of a gateway are not on its uplink, unless it has no other interface.
         inner_links = [link for link in links if not servers or link != egress(system, servers[0])] or links
         for link in links[:MAX_INTERFACES]:
@@ -135,7 +134,7 @@ class Witnesses:
             local = [address for address in local if address < 1 << ADDRESS_BITS[system.family]]
             if not (is_pod and is_named):
                 yield "inbound", self._arriving(link, transport, local, ports)
-            if is_named if is_pod else link in inner_links and (can_forward or not system.return_marks):
+            if is_named if is_pod else link in inner_links and (can_forward or not local):
                 yield "forwarded", self._arriving(link, transport, servers, ports)
 
     def _arriving(self, link: str, transport: FlowTransport, servers: list[int], ports: list[int]) -> Iterator[Flow]:

@@ -1,20 +1,16 @@
-"""Build check contexts from iptables text, for a pod with one interface and a default sidecar."""
+"""Build check contexts from iptables text, for a pod with one interface."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from meshnet.diagnosis.context import CheckContext
-from meshnet.rules.conversation import SidecarBehaviour
 from meshnet.rules.iptables.parse import parse_iptables
-from tests.unit.simulate.pods import host, number
-
-ORIGINAL_SOURCE_SIDECAR = SidecarBehaviour(uses_client_address=True, mark=0x539)
-PLAIN_SIDECAR = SidecarBehaviour(bind=number("127.0.0.6"))
+from tests.unit.simulate.pods import host
 
 
-def context(text: str, sidecar: SidecarBehaviour = PLAIN_SIDECAR, **host_options: Any) -> CheckContext:
-    return CheckContext(parse_iptables(text, 4), (("", host(**host_options)),), (sidecar,))
+def context(text: str, **host_options: Any) -> CheckContext:
+    return CheckContext(parse_iptables(text, 4), host(**host_options))
 
 
 REDIRECT_RULES = """\

@@ -1,12 +1,13 @@
-"""Build ObservedPod values from rules and sockets, without a kernel."""
+"""Build Snapshot values from rules and sockets, without a kernel."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshnet.diagnosis.observed import ObservedPod, is_intercepted
+from meshnet.diagnosis.examine import diagnose_snapshot
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, simulated_network
+from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
@@ -82,12 +83,12 @@ def socket(port: int, process: Process | None = ENVOY, address: int | None = Non
 LISTENERS = (socket(15001), socket(15006), socket(8080, WEBAPP))
 
 
-def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> ObservedPod:
+def pod_with(rules: str = ISTIO, *sockets: ListeningSocket) -> Snapshot:
     """Return an IPv4 pod with the given rules and sockets. The defaults make a healthy Istio pod."""
     return build_pod(rules_from_text(rules, "rules", 4), *(sockets or LISTENERS))
 
 
-def build_pod(subject: LoadedRules, *sockets: ListeningSocket) -> ObservedPod:
+def build_pod(subject: LoadedRules, *sockets: ListeningSocket) -> Snapshot:
     """Return a pod that has addresses only in the families that ``subject`` has rules for."""
     host = simulated_network(subject, Packet(), PodSettings())
     families = {rules.family for rules in subject.rules if any(True for _ in rules.rules())}
@@ -95,22 +96,12 @@ def build_pod(subject: LoadedRules, *sockets: ListeningSocket) -> ObservedPod:
         replace(link, addresses=tuple(address for address in link.addresses if address.family in families))
         for link in host.links
     )
-    return ObservedPod(replace(subject, network=replace(host, links=tuple(links))), sockets)
+    return Snapshot(replace(subject, network=replace(host, links=tuple(links))), sockets)
 
 
-def healthy_pod(subject: LoadedRules, identities: tuple[int, ...]) -> ObservedPod:
-    """Return a pod whose proxy listens on every redirect port and runs as the first exempt uid in ``identities``."""
-    pod = build_pod(subject)
-    redirects = [(family, redirect) for family in pod.families for redirect in pod.interceptions(family)]
+def with_network(pod: Snapshot, **changes) -> Snapshot:
+    return replace(pod, loaded_rules=replace(pod.loaded_rules, network=replace(pod.network, **changes)))
 
-    def is_exempt(uid: int) -> bool:
-        traces = [pod.trace_outbound(family, uid, uid) for family in pod.families]
-        return not any(trace is not None and is_intercepted(trace) for trace in traces)
 
-    uid = next(filter(is_exempt, identities), 1337)
-    proxy = replace(ENVOY, uid=uid, gid=uid)
-    sockets = [
-        ListeningSocket("tcp", family, None, redirect.port, uid, 0, True, process=proxy)
-        for family, redirect in redirects
-    ]
-    return build_pod(subject, *dict.fromkeys(sockets), socket(8080, WEBAPP))
+def problems(pod: Snapshot):
+    return diagnose_snapshot(pod, PodSettings()).with_severity("error", "warning")

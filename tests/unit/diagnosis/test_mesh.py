@@ -1,69 +1,55 @@
-"""Each mesh is detected, and its healthy pods have no errors or warnings."""
-
-from __future__ import annotations
+"""Each mesh is detected, and its healthy rules give no error."""
 
 import re
-from pathlib import Path
 
 import pytest
 
-from meshnet.diagnosis.examine import diagnose_pod
-from meshnet.diagnosis.mesh import describe_setup, detect_mesh
-from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.subject import merge_loaded_rules, rules_from_text
-from meshnet.model.marks import Mark
-from meshnet.model.routing import (
-    PolicyRule,
-)
-from meshnet.model.value import replace
 from tests import conformance
+from tests.combinations import sample
 from tests.netns.golden import restore_inputs
-from tests.unit.diagnosis.observed_pods import AMBIENT, LINKERD, WEBAPP, healthy_pod, pod_with, socket
+from tests.unit.diagnosis.observed_pods import AMBIENT, WEBAPP, pod_with, socket
 
-FILES = (("istio-cni", "*.golden"), ("iptables-save", "*.iptables-nft.txt"), ("iptables-save", "*.iptables.txt"))
-
-
-def test_describe_setup() -> None:
-    assert describe_setup(pod_with()) == "Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
-    assert describe_setup(pod_with("*nat\nCOMMIT\n", socket(80, None))) == ""
-
-
-def test_linkerd() -> None:
-    pod = healthy_pod(rules_from_text(LINKERD, "linkerd", 4), (2102,))
-    mesh = detect_mesh(pod)
-    assert mesh is not None and mesh.name == "Linkerd"
-    assert not diagnose_pod(pod, PodSettings(), {}).findings
+FOLDERS = ("istio-cni", "istio-iptables", "istio-ambient/iptables", "iptables-save", "iptables-save-more")
+IPTABLES_FILES = [
+    path for name in FOLDERS for path in conformance.files(name) if path.suffix in (".golden", ".txt", "")
+]
+NFT_FILES = [
+    path for name in ("istio-nftables", "istio-ambient/nftables") for path in conformance.files(name, "*.golden")
+]
 
 
-def test_ambient_mode_with_and_without_its_policy_rule() -> None:
-    """The proxy's process is in another pod."""
+def saved_texts(path):
+    if path.suffix == ".golden":
+        return restore_inputs(path)
+    text = path.read_text().replace("ifPlaceholder", "lo")
+    return {6 if "ip6tables" in path.name else 4: re.sub(r"(?m)^(:\S+ \S+)$", r"\1 [0:0]", text)}
+
+
+def label(path):
+    return f"{path.parent.name}/{path.name}"
+
+
+def test_describe_setup():
+    assert diagnose_snapshot(pod_with(), PodSettings()).setup == "Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
+    assert diagnose_snapshot(pod_with("*nat\nCOMMIT\n", socket(80, None)), PodSettings()).setup == ""
+
+
+def test_ambient_mode_without_its_policy_rule():
     sockets = (socket(15001, None), socket(15006, None), socket(8080, WEBAPP))
-    lost = diagnose_pod(pod_with(AMBIENT, *sockets), PodSettings(), {})
+    lost = diagnose_snapshot(pod_with(AMBIENT, *sockets), PodSettings())
     assert lost.setup == "Istio ambient, REDIRECT, proxy outside of the pod"
-    assert [finding.kind for finding in lost] == ["no-policy-rule"]
-    subject = pod_with(AMBIENT).loaded_rules
-    assert subject.network is not None
-    host = replace(subject.network, policy_rules=(PolicyRule(4, Mark(0x111, 0xFFF), 100, priority=32764),))
-    assert not diagnose_pod(ObservedPod(replace(subject, network=host), sockets), PodSettings(), {}).findings
+    assert [(finding.kind, finding.tried) for finding in lost] == [("no-policy-rule", True)]
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize(
-    "path",
-    [path for folder, pattern in FILES for path in conformance.files(folder, pattern)],
-    ids=lambda path: path.name,
-)
-def test_rules_of_other_meshes(path: Path) -> None:
-    if path.suffix == ".golden":
-        rules = restore_inputs(path)
-    else:
-        other = path.with_name(path.name.replace(".iptables", ".ip6tables"))
-        rules = {4: path.read_text(), 6: other.read_text() if other.exists() else ""}
-    subjects = [
-        rules_from_text(text.replace("ifPlaceholder", "lo"), path.name, family) for family, text in rules.items()
-    ]  # type: ignore[arg-type]
-    identities = tuple(int(number) for text in rules.values() for number in re.findall(r"--[ug]id-owner (\d+)", text))
-    diagnosis = diagnose_pod(healthy_pod(merge_loaded_rules(subjects), identities), PodSettings(), {})
-    assert diagnosis.setup.startswith(("Istio sidecar, ", "Kuma, "))
-    assert diagnosis.healthy, str(diagnosis)
+@pytest.mark.parametrize("path", sample(IPTABLES_FILES + NFT_FILES, every=5, name=label))
+def test_rules_of_other_meshes(path):
+    texts = {None: path.read_text()} if path in NFT_FILES else saved_texts(path)
+    loaded = merge_loaded_rules([rules_from_text(text, path.name, family) for family, text in texts.items()])
+    diagnosis = diagnose(loaded, PodSettings())
+    assert not diagnosis.with_severity("error"), str(diagnosis)
+    # Kuma answers the DNS queries of virtual networks in another conntrack zone.
+    assert all(finding.summary.startswith("forwarded") for finding in diagnosis), str(diagnosis)

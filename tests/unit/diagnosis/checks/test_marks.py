@@ -1,8 +1,8 @@
 from __future__ import annotations
 
-from meshnet.diagnosis.checks.marks import check_marks
-from meshnet.diagnosis.envoy import EnvoyListener
-from meshnet.diagnosis.observed import ObservedPod
+from meshnet.diagnosis.examine import diagnose_snapshot
+from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model.value import replace
 from tests.unit.diagnosis.observed_pods import ISTIO, pod_with
 
@@ -16,26 +16,19 @@ COMMIT
 """
 
 
-def kinds(pod: ObservedPod) -> list[str]:
+def check_marks(pod: Snapshot):
+    return [
+        entry for entry in diagnose_snapshot(pod, PodSettings()) if entry.kind in ("mark-collision", "duplicate-rule")
+    ]
+
+
+def kinds(pod: Snapshot) -> list[str]:
     return [finding.kind for finding in check_marks(pod)]
 
 
 def test_healthy() -> None:
     assert not kinds(pod_with())
     assert not kinds(pod_with(MANGLE + ISTIO))
-
-
-def test_without_a_policy_rule() -> None:
-    pod = pod_with(MANGLE + ISTIO)
-    host = replace(pod.network, policy_rules=())
-    assert kinds(ObservedPod(replace(pod.loaded_rules, network=host))) == ["no-policy-rule"]
-
-
-def test_envoy_mark_must_match_rules() -> None:
-    subject = pod_with(MANGLE + ISTIO).loaded_rules
-    for mark, expected in ((0x539, []), (0x53A, ["envoy-mark"])):
-        envoy = (EnvoyListener("in", "0.0.0.0", 15006, original_source=True, mark=mark),)
-        assert kinds(ObservedPod(subject, envoy_listeners=envoy)) == expected
 
 
 def test_collision_with_foreign_marks() -> None:
@@ -49,7 +42,7 @@ def test_duplicate_policy_rule() -> None:
     pod = pod_with(MANGLE + ISTIO)
     duplicates = tuple(replace(item, priority=item.priority - 1) for item in pod.network.policy_rules)
     host = replace(pod.network, policy_rules=pod.network.policy_rules + duplicates)
-    assert kinds(ObservedPod(replace(pod.loaded_rules, network=host))) == ["duplicate-rule"]
+    assert kinds(Snapshot(replace(pod.loaded_rules, network=host))) == ["duplicate-rule"]
 
 
 def test_suggested_mask_avoids_cilium_bits() -> None:

@@ -1,0 +1,89 @@
+"""Weigh the evidence that a failing connection is wanted. A firewall is meant to block some traffic."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from meshnet.diagnosis.finding import Severity
+from meshnet.diagnosis.paths.answers import Answer
+from meshnet.diagnosis.paths.questions import Question
+from meshnet.diagnosis.paths.system import System
+from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.ports import Port
+
+
+class Weights:
+    def __init__(self, system: System, answers: Sequence[Answer]) -> None:
+        self._system = system
+        self._is_pod = system.mesh is not None and system.mesh.is_in_pod
+        questions = [entry.question for entry in answers]
+        self._captured = {(id(question.capture), question.flow.transport) for question in questions if question.hop}
+        passing = [entry for entry in answers if entry.result != "fails" and entry.question.direction != "local"]
+        self._reachable = {entry.question.listener for entry in passing}
+        self._working = {_purpose(entry.question) for entry in passing if entry.first.redirected}
+        self._is_gateway = not self._is_pod and any(q.hop and q.direction == "forwarded" for q in questions)
+
+    def is_never_captured(self, question: Question) -> bool:
+        return (id(question.capture), question.flow.transport) not in self._captured
+
+    def limit(self, failure: Answer) -> Severity | None:
+        """Return the highest severity that a failure deserves, or None if it is no problem."""
+        question, rule = failure.question, failure.blocker.rule if failure.blocker else None
+        if rule and rule.comment.startswith("meshnet:") and not question.hop:
+            return None  # the spec blocks it
+        if question.upstream:
+            return "error"
+        if question.direction == "local":
+            return "error" if failure.recaptured else "warning" if question.listener else None
+        if question.capture and question.capture.purpose == "publish":
+            return None if _purpose(question) in self._working else "warning"
+        return self._captured_limit(failure) if question.hop else self._uncaptured_limit(failure)
+
+    def _uncaptured_limit(self, failure: Answer) -> Severity | None:
+        question, system = failure.question, self._system
+        if question.capture and question.capture.purpose == "proxy":
+            if not failure.blocker and failure.first.end == "unsent":
+                return "warning"
+            is_early = failure.blocker is not None and failure.blocker.hook == question.capture.last.hook
+            if is_early and len(failure.conversation.steps) == 1:
+                if self.is_never_captured(question):
+                    return "error"
+                if question.sender or (selects_by(failure, Port) and question.flow.port in (80, 443)):
+                    return "warning" if question.flow.transport == "tcp" else None  # QUIC is often blocked
+        if question.listener is None or question.listener in self._reachable:
+            return None
+        is_wanted = self._is_pod or question.listener.process in system.proxies
+        is_firewalled = failure.blocker is not None and len(failure.conversation.steps) == 1
+        return "warning" if question.flow.transport == "tcp" and (is_wanted or not is_firewalled) else "note"
+
+    def _captured_limit(self, failure: Answer) -> Severity | None:
+        question, blocker = failure.question, failure.blocker
+        is_inbound = question.direction == "inbound"
+        if self._is_gateway and is_inbound and self._system.is_live:
+            if not question.listener or (blocker and len(failure.conversation.steps) == 1):
+                return None
+        if self._is_pod and question.direction == "forwarded" and not self._system.is_live:
+            return "warning"  # the interface that the rule names may not exist
+        if _purpose(question) not in self._working:
+            return "error"
+        if is_inbound and not selects_by(failure, Address):
+            if question.listener:
+                return "warning" if question.listener in self._reachable else "error"
+            is_unlikely = question.flow.port == 53 or (blocker and not selects_by(failure, Port))
+            return None if is_unlikely else "error"
+        if blocker:
+            return "warning" if question.sender or selects_by(failure, Port) or selects_by(failure, Address) else None
+        return "warning" if failure.last.end == "unsent" else "error"
+
+
+def _purpose(question: Question) -> object:
+    """Return a key shared by the questions about the same traffic."""
+    capture = question.capture
+    if capture and capture.purpose == "publish":
+        return id(capture.last.rule)
+    return question.direction, question.flow.transport, id(question.hop and question.hop.rule)
+
+
+def selects_by(failure: Answer, kind: type[Address | Port]) -> bool:
+    rule = failure.blocker.rule if failure.blocker else None
+    return rule is not None and any(isinstance(match, kind) for match in rule.matches)
