@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Sequence
 
 from meshnet.compiler.pipeline import compile_spec
@@ -124,9 +125,15 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
     ``family`` applies to iptables rules that don't show their own family.
     """
     check_size(text, name)
-    pasted = read_pasted(text, name, family)
-    for ruleset in pasted.rules:
-        validate_rules(ruleset, name)
+    was_collecting = gc.isenabled()
+    gc.disable()  # a large node's rules are a million live objects, which the collector would scan again and again
+    try:
+        pasted = read_pasted(text, name, family)
+        for ruleset in pasted.rules:
+            validate_rules(ruleset, name)
+    finally:
+        if was_collecting:
+            gc.enable()
     notes = (*dict.fromkeys(pasted.notes), *(f"{name}: {unread}" for unread in pasted.unread))
     return LoadedRules(name, pasted.rules, notes=notes, sets=pasted.sets, unread=pasted.unread)
 

@@ -163,9 +163,10 @@ def random_packets(host, text, count):
 
 
 def predictions(explanation):
-    for path in [outcome.steps[0] for outcome in explanation.outcomes] or explanation.steps:
+    for path, outcome in zip(explanation.steps, explanation.outcomes, strict=True):
         if path.end in ("delivered", "left", "forwarded"):
-            yield path.end if path.end == "delivered" else path.interface, path.source, path.destination, path.port
+            end = path.end if path.end == "delivered" else path.interface
+            yield end, outcome.receiver_sees, path.destination, path.port
         else:
             yield ("dropped" if path.end == "unsent" else path.end,)
 

@@ -228,6 +228,7 @@ MATCH_PATTERNS: list[Conversion] = [
         r"statistic mode random (! )?probability (\S+)",
         lambda m: f"-m statistic --mode random {_negation(m[1])}--probability {m[2]}",
     ),
+    (r"\brt type:(\d+)", lambda m: f"-m rt --rt-type {m[1]}"),
     (r"nfacct-name (\S+)", lambda m: f"-m nfacct --nfacct-name {m[1]}"),
     (r"(?<!\S)icmp ([a-z]+-[a-z-]+)", lambda m: f"-m icmp --icmp-type {m[1]}"),
     (

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 Line = tuple[int, str]  # line number in the input, text
 
-ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-9;?]{0,40}[A-Za-z]|\][^\x07\n]{0,200}\x07)")
+ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-9;?]{0,40}[mKhl]|\][^\x07\n]{0,200}\x07)")
 TYPOGRAPHY = str.maketrans({"\xa0": " ", "\u202f": " ", "\ufeff": None, "\u200b": None})
 CURLY_QUOTES = str.maketrans("\u201c\u201d\u2018\u2019", "\"\"''")
 LONG_DASH = re.compile(r"(?<!\S)[\u2013\u2014]([A-Za-z]+)")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
@@ -14,7 +14,16 @@ from meshnet.rules.iptables.parse import UNKNOWN_LINE_MESSAGE, IptablesParser, s
 from meshnet.rules.nftables.nft_ruleset import to_rule_sets
 from meshnet.rules.pasted.lines import clean_lines
 from meshnet.rules.pasted.nft_script import parse_script
-from meshnet.rules.pasted.sections import HINT, NFT_START, RULE_FRAGMENT, RULE_OPTION, TABLE_HEADER, Section, Sections
+from meshnet.rules.pasted.sections import (
+    HINT,
+    NFT_START,
+    RULE_FRAGMENT,
+    RULE_OPTION,
+    TABLE_HEADER,
+    Section,
+    Sections,
+    Source,
+)
 from meshnet.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.rules.unread import Unread, unread_table
 
@@ -84,40 +93,48 @@ def _parse_iptables(sections: Sections, name: str, family: Family | None) -> dic
     elif "legacy" in variants and not sections.legacy_warnings:
         legacy_variants.add("")
     parsers: dict[tuple[Family, bool], IptablesParser] = {}
-    for section, section_family in zip(sections.iptables, _families(sections.iptables, family), strict=True):
+    tables = [table for section in sections.iptables for table in _split_tables(section, name)]
+    for (section, _), section_family in zip(tables, _families(tables, family), strict=True):
         key = section_family, section.source.variant in legacy_variants
         parser = parsers.setdefault(key, IptablesParser(section_family, name))
-        is_listing = section.kind in ("-S", "-L")
-        lines = to_save_format(section.lines, name, section.source.table) if is_listing else section.lines
-        parser.feed(lines, flush=not section.source.noflush, is_listing=is_listing)
+        parser.feed(section.lines, flush=not section.source.noflush, is_listing=section.kind in ("-S", "-L"))
     return parsers
 
 
-def _families(sections: list[Section], default: Family | None) -> list[Family]:
-    """Return each section's family. A table without addresses takes the family of the dump that it is part of."""
-    labels = {section.source.family for section in sections}
-    dumps: list[dict[str, Section]] = []
-    previous = None
-    for section in sections:
+def _split_tables(section: Section, name: str) -> Iterator[tuple[Section, Family | None]]:
+    """Yield each table in the format of iptables-save, with the family of its addresses."""
+    if section.kind not in ("-S", "-L"):
+        yield section, _family_of_addresses(line for _, line in section.lines) if section.kind == "save" else None
+        return
+    originals = dict(section.lines)  # the conversion drops addresses such as ::/0
+    lines = []
+    for number, line in to_save_format(section.lines, name, section.source.table):
+        lines.append((number, line))
+        if line == "COMMIT":
+            yield replace(section, lines=lines), _family_of_addresses(originals[number] for number, _ in lines)
+            lines = []
+
+
+def _families(tables: list[tuple[Section, Family | None]], default: Family | None) -> list[Family]:
+    """Return each table's family. A table without addresses takes the family of the dump that it is part of."""
+    labels = {section.source.family for section, _ in tables}
+    dumps: list[tuple[Source, dict[str, Family | None]]] = []
+    for section, sign in tables:
         _, header = section.lines[0]
-        if section.source != previous or header in dumps[-1]:
-            dumps.append({})
-        dumps[-1][header], previous = section, section.source
+        if not dumps or section.source != dumps[-1][0] or header in dumps[-1][1]:
+            dumps.append((section.source, {}))
+        dumps[-1][1][header] = sign
     families: list[Family] = []
-    for dump in dumps:
-        signs = [_family_of_addresses(section) for section in dump.values()]
-        for section, sign in zip(dump.values(), signs, strict=True):
-            if section.kind == "command" or len(dumps) == 1:
-                families.append(section.source.family or sign or next(filter(None, signs), default or 4))
-            else:
-                families.append(sign or next(filter(None, signs), section.source.family or default or 4))
+    for source, signs in dumps:
+        dump_family = next(filter(None, signs.values()), None) or source.family or default or 4
+        families += [sign or dump_family for sign in signs.values()]
     if default and default not in families and 6 not in labels:
         return [default] * len(families)
     return families
 
 
-def _family_of_addresses(section: Section) -> Family | None:
-    for _, line in section.lines:
+def _family_of_addresses(lines: Iterable[str]) -> Family | None:
+    for line in lines:
         if not line.startswith((":", "#")):
             for family, sign in FAMILY_SIGNS.items():
                 if sign.search(line.partition('"')[0].partition("/*")[0]):

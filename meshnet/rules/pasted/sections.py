@@ -135,7 +135,11 @@ class Sections:
         if is_listing or tool.endswith(("-save", "-restore")):
             self._is_filtered = bool(FILTER.search(line))
             self._listing = None
-            self._source = _describe_source(tool, arguments)
+            source = _describe_source(tool, arguments)
+            if is_listing and source.family and not source.table:
+                source = replace(source, table="filter")
+            # The output of several commands on one line can't be attributed to one of them.
+            self._source = source if len(re.findall(r"ip6?tables[\w-]*+(?![./])", line)) < 2 else Source()
 
     def _require_unfiltered(self) -> None:
         if self._is_filtered:

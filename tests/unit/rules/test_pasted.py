@@ -12,6 +12,9 @@ import meshnet
 from meshnet import Packet
 from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.errors import RulesError
+from meshnet.observe.rule_files import load_rules
+from meshnet.rules.iptables.clause_cache import ClauseCache
+from meshnet.rules.iptables.iptables_rule import parse_rules
 from tests.seed import SEED
 
 DATA = Path(__file__).parents[2] / "data"
@@ -29,7 +32,7 @@ IN_SET = "iptables -A INPUT -m set --match-set s src -j DROP\n"
 def load(tmp_path):
     def load(text, encoding="utf-8"):
         (tmp_path / "paste").write_bytes(text.encode(encoding))
-        return meshnet.load_rules(tmp_path / "paste")
+        return load_rules(tmp_path / "paste")
 
     return load
 
@@ -90,6 +93,10 @@ def test_encodings(load, encoding):
         (f"{DROP}$ ip6tables-save\n*filter\nCOMMIT\n", "dropped"),
         (f"{DROP}*filter\n-A INPUT -s ::1/128 -j ACCEPT\nCOMMIT\n", "dropped"),
         (f"{SAVED}{NFT}add rule inet t c tcp dport 15006 drop", "dropped"),
+        (
+            "$ iptables -S; ip6tables -S\n-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n-P INPUT ACCEPT\n-A INPUT -s ::1 -j DROP",
+            "dropped",
+        ),
         (f"time=1 level=info msg={json.dumps(DROP)}", "dropped"),
         (f"{NFT}nft add rule inet t c drop\nnft 'insert rule inet t c accept'", "direct"),
         (f"{NFT}add rule inet t c drop\nflush table inet t", "direct"),
@@ -176,10 +183,17 @@ def test_line_numbers_are_those_of_the_paste(load, form):
     ],
 )
 def test_json_gives_the_rules_of_the_listing(load, text, document):
-    (table,) = meshnet.load_rules(DATA / text).ruleset(4).tables
+    (table,) = load_rules(DATA / text).ruleset(4).tables
     indented = json.dumps(json.loads((DATA / document).read_text()), indent=2)
     for chain, expected in zip(load(indented).ruleset(4).table(table.name).chains, table.chains, strict=True):
         assert chain == expected
+
+
+def test_cached_clauses_give_the_same_rules():
+    cache = ClauseCache(4)
+    for file in (DATA / "kube-proxy/iptables/node1.iptables-save", *DATA.glob("firewalls/*.iptables")):
+        for text in re.findall(r"\n-A \S+ (.*)", file.read_text()):
+            assert cache.parse_rules(text, 1) == parse_rules(text, 4)
 
 
 @pytest.mark.parametrize("count", [400, pytest.param(10_000, marks=pytest.mark.long)])
