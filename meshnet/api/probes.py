@@ -113,18 +113,20 @@ def trace(
         rule_numbers = active_rules.rule_numbers(flow.family)
         events = tracing.send_and_trace(namespace, flow, peer_namespace, rule_numbers, answers.append)
     rules = loaded_rules.ruleset(flow.family)
-    kernel_matches = tracing.matched_rules(events, rules)
+    kernel_matches = tracing.mark_optional(tracing.matched_rules(events, rules), rules)
     results = []
     for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
         predicted, listener = branch.result.trace, branch.result.listener
         path = describe_trace(predicted, loaded_rules)
+        expected = tracing.mark_optional(tracing.predicted_rules(predicted), rules)
+        real = tracing.interleave(kernel_matches, expected) if active_rules.has_legacy_rules else kernel_matches
         results.append(
             TraceResult(
                 flow,
                 path.result,
                 path.summary,
-                tracing.mark_optional(tracing.predicted_rules(predicted), rules),
-                tracing.mark_optional(kernel_matches, rules),
+                expected,
+                tuple(real),
                 loaded_rules.notes,
                 listener=f"{listener.process or 'an unknown process'} on {listener}" if listener else "",
                 refused_port=predicted.port if predicted.end == "delivered" and not listener else 0,

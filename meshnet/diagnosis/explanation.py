@@ -177,6 +177,8 @@ def _arrival_notes(flow: Flow, arrival: Arrival, rules: LoadedRules, *, has_sock
         return
     if has_sockets:
         yield f"nothing listens on port {trace.port} in this namespace, so the connection fails (see meshnet doctor)"
+    elif trace.disposition == "redirected":
+        yield f"if a proxy listens on port {trace.port}, pass --{flow.direction}bound-port {trace.port}"
     elif published_address(flow, rules) is not None and (
         change := find_port_forwarder(flow, replace(trace, socket="docker-proxy"), rules)
     ):
@@ -248,7 +250,8 @@ def explain_connection(
     worst = traces[worst_localnet]
     best = traces[best_localnet]
     notes = [*_notes(loaded_rules, packet.family), sidecar_note]
-    notes += _arrival_notes(flow, first_packet, loaded_rules, has_sockets=sockets is not None)
+    if sockets is not None:
+        notes += _arrival_notes(flow, first_packet, loaded_rules, has_sockets=True)
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):
         notes.append(f"with route_localnet={int(best_localnet)}, {best.summary} (the result is {best.disposition})")
     steps = tuple(describe_trace(step.trace, loaded_rules, step.title) for step in worst.steps)

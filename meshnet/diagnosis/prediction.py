@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, with_listeners
-from meshnet.diagnosis.proxy_ports import find_proxy_ports
+from meshnet.diagnosis.proxy_ports import USUAL_PORTS, find_proxy_ports
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.flow import Flow
 from meshnet.model.host import NetworkConfig
@@ -83,9 +83,17 @@ class Predictor:
     def _ports(self) -> dict[str, list[int]]:
         return find_proxy_ports(self._rules.ruleset(self._flow.family), self._sockets or ())
 
+    def _may_be_proxy(self, trace: Trace) -> bool:
+        if self._sockets is None:  # on its own, an inbound REDIRECT may just forward a port
+            return bool(self._ports["outbound"]) or any("TPROXY" in hop.verdict for hop in trace.hops)
+        listening = {sock.port for sock in self._sockets}
+        return trace.port in listening or listening.isdisjoint(USUAL_PORTS.values())
+
     def _classify(self, trace: Trace) -> Trace:
         """Recognise a proxy on other ports than the usual ones, unless a spec or the user has named its port."""
         if self._rules.spec is not None or trace.end != "delivered" or trace.disposition != "redirected":
+            return trace
+        if not self._may_be_proxy(trace):
             return trace
         roles = ("outbound", "inbound") if self._flow.direction == "out" else ("inbound",)
         role = roles[0]

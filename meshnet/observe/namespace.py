@@ -22,7 +22,8 @@ def read_namespace(namespace: Namespace, *, for_tracing: bool = False) -> tuple[
     if for_tracing and active_rules.order_warnings:
         hint = "keep all rules in one backend; `meshnet doctor` shows which backends are in use"
         raise UnsupportedError([f"cannot trace: {warning}" for warning in active_rules.order_warnings], hint=hint)
-    if for_tracing and active_rules.tables and active_rules.has_legacy_rules:
+    has_mesh_tables = any(counts["nftables"] for counts in active_rules.interception_counts.values())
+    if for_tracing and has_mesh_tables and active_rules.has_legacy_rules:
         raise UnsupportedError(
             "cannot trace a namespace that has rules in both iptables-legacy and nftables",
             hint="use `meshnet explain` to simulate the packet instead",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
@@ -233,6 +234,19 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
     return tuple(matched)
 
 
+def interleave(real: Sequence[MatchedRule], predicted: Iterable[MatchedRule]) -> list[MatchedRule]:
+    """Merge nftables and iptables-legacy events, which arrive separately, in the predicted order of the two."""
+    queues = {is_nft: deque(rule for rule in real if (" " in rule.table) == is_nft) for is_nft in (True, False)}
+    merged = []
+    for expected in predicted:
+        queue = queues[" " in expected.table]
+        while queue and not expected.optional:
+            merged.append(queue.popleft())
+            if not merged[-1].optional:
+                break
+    return [*merged, *queues[True], *queues[False]]
+
+
 def mark_optional(matched: Iterable[MatchedRule], rules: RuleSet) -> tuple[MatchedRule, ...]:
     optional = {position for rule_table in rules.tables for position in _optional_positions(rule_table)}
     return tuple(replace(rule, optional=rule.position in optional) for rule in matched)
@@ -246,7 +260,8 @@ def _optional_positions(rule_table: Table) -> Iterator[tuple[str, str, int]]:
         for name, rules in chains.items()
         if all(rule.target.is_passive or isinstance(rule.target, Return) for rule in rules)
     }
-    skippable = set()
+    # Link-layer chains have priorities beyond the kernel's range, and are not traced.
+    skippable = {chain.name for chain in rule_table.chains if chain.base and abs(chain.base.priority) > 1 << 31}
     for name, rules in chains.items():
         for number, rule in enumerate(rules, 1):
             if not any(match.may_be_undecided for match in rule.matches):

@@ -85,28 +85,25 @@ def test_rules_are_numbered_per_family(pod: FakePod) -> None:
     assert active.rule_numbers(6) == {("inet meshnet", "out", 7): 1, ("inet meshnet", "out", 9): 2}
 
 
-def test_only_nftables_is_used_when_priorities_conflict(pod: FakePod) -> None:
+def test_chains_of_equal_priority_are_all_kept(pod: FakePod) -> None:
     pod.variants[4] = (VariantState("nft", True, foreign_rules=1, text=table("mangle", "-A OUTPUT -j ACCEPT")),)
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, MESHNET_TABLE)
     active = pod.read()
-    assert table_names(active, 4) == ["inet meshnet"]
-    (warning,) = active.order_warnings
-    assert warning.startswith("IPv4: ") and warning.endswith("only inet meshnet was analysed")
+    assert table_names(active, 4) == ["mangle", "inet meshnet"]
 
 
-def test_variant_with_meshnet_rules_is_preferred(pod: FakePod) -> None:
+def test_both_variants_are_read(pod: FakePod) -> None:
     pod.variants[6] = (
         VariantState("nft", True, foreign_rules=9, text=NAT_RULES),
         VariantState("legacy", True, managed_rules=1, text=table("raw", "-A OUTPUT -j ACCEPT")),
     )
     active = pod.read()
-    assert table_names(active, 6) == ["raw"]
+    assert table_names(active, 6) == ["nat", "raw"]
     assert active.has_legacy_rules
-    (warning,) = active.order_warnings
-    assert "only those of iptables-legacy were analysed" in warning
+    assert (active.variant(6, "nat"), active.variant(6, "raw")) == ("nft", "legacy")
 
 
-def test_unreadable_and_foreign_tables_are_reported(pod: FakePod) -> None:
+def test_unreadable_tables_are_reported(pod: FakePod) -> None:
     pod.variants[4] = (
         VariantState(
             "legacy", False, problem="tables exist, but iptables-legacy-save is missing", has_unreadable_tables=True
@@ -115,8 +112,8 @@ def test_unreadable_and_foreign_tables_are_reported(pod: FakePod) -> None:
     pod.variants[6] = (VariantState("legacy", False, problem="not installed"),)
     pod.tables["firewall"] = ("", "")
     assert pod.read().notes == (
+        "table inet firewall: nft cannot list this table",
         "cannot read the IPv4 rules of iptables-legacy: tables exist, but iptables-legacy-save is missing",
-        "table inet firewall belongs to another program and was not analysed",
     )
 
 
