@@ -13,12 +13,14 @@ from pathlib import Path
 import pytest
 
 from meshnet.kernel.process.run import find_program
+from meshnet.model.errors import MissingToolError
 from meshnet.testbed.installed import ZOOKEEPER_JARS, has_envoy
 from tests import conformance
 
 ROOT = "root with full capabilities"
 CONFORMANCE = "MESHNET_CONFORMANCE"
 NETFILTER = ("iptables-nft-restore", "iptables-legacy-restore", "nft", "ipset", "ip", "sysctl")
+SERVERS = ("envoy", "haproxy", "java", "nginx", "openssl", "zookeeper")
 # CHOWN, DAC_OVERRIDE, KILL, SETGID, SETUID, SETPCAP, NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN
 CAPABILITIES = sum(1 << bit for bit in (0, 1, 5, 6, 7, 8, 12, 13, 19, 21))
 
@@ -73,6 +75,15 @@ def pytest_runtest_setup(item):
         needs(*marker.args)
     if "libiptc" in item.name:
         needs("python-iptables")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    try:
+        return (yield)
+    except MissingToolError as error:  # the testbed looks its servers up itself
+        needs(*(server for server in SERVERS if error.message == f"{server} is not installed"))
+        raise
 
 
 def _reason(report):
