@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.api.diagnose import _open_for_inspection, _require_no_namespace
+from meshnet.api.diagnose import _open_for_inspection, _require_no_namespace, _require_no_overrides
 from meshnet.api.inputs import BACKENDS
 from meshnet.diagnosis.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.finding import Diagnosis
@@ -54,6 +54,7 @@ def doctor(
         source = load_source(rules, backend=backend)
         if not isinstance(source, Snapshot):
             return diagnose(source, pod, thorough=thorough)
+        _require_no_overrides(pod, "a snapshot")
         snapshot = source if envoy_config is None else add_envoy_file(source, envoy_config)
         return diagnose_snapshot(snapshot, pod, thorough=thorough)
     with _open_for_inspection("doctor", netns, pid, pod) as namespace:

@@ -11,6 +11,7 @@ from meshnet.diagnosis.explanation import Explanation
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.saved_network import with_saved_network
+from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.kernel.netlink.sockets import listening_sockets
 from meshnet.kernel.netns import Namespace, open_namespace, require_capabilities
 from meshnet.model import arguments
@@ -18,7 +19,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import UsageError
 from meshnet.observe.files import File, read_text, reject_double_stdin
 from meshnet.observe.namespace import read_namespace
-from meshnet.observe.rule_files import Rules, load_rules
+from meshnet.observe.rule_files import Rules, load_rules, load_source
 from meshnet.reconciler.session import BackendOption as Backend
 
 
@@ -50,7 +51,12 @@ def explain(
     files = list(network) if isinstance(network, list | tuple) else [network]
     if rules is not None:
         _require_no_namespace(netns, pid)
-        loaded_rules = load_rules(rules, (packet.family,), backend)
+        loaded_rules = load_source(rules, (packet.family,), backend)
+        if isinstance(loaded_rules, Snapshot):
+            if files:
+                raise UsageError("a snapshot already holds its network", hint="omit --network")
+            _require_no_overrides(pod, "a snapshot")
+            return simulate(loaded_rules.loaded_rules, packet, pod, loaded_rules.sockets)
         if files:
             loaded_rules = with_saved_network(loaded_rules, [read_text(file, "network") for file in files], pod)
         return simulate(loaded_rules, packet, pod)
@@ -92,6 +98,14 @@ def _open_for_inspection(command: str, netns: File | None, pid: int | None, pod:
 
     Raises UsageError if ``pod`` sets addresses, sysctls or policy routing, since the namespace's real values are used.
     """
+    _require_no_overrides(pod, "a live namespace")
+    ref = as_namespace_ref(netns, pid)
+    capabilities = ("CAP_NET_ADMIN",) if ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
+    require_capabilities(capabilities, command)
+    return open_namespace(ref)
+
+
+def _require_no_overrides(pod: PodSettings, source: str) -> None:
     overrides = {
         "addresses": pod.addresses,
         "route_localnet": pod.route_localnet is not None,
@@ -101,13 +115,9 @@ def _open_for_inspection(command: str, netns: File | None, pid: int | None, pod:
     conflicts = [name for name, is_set in overrides.items() if is_set]
     if conflicts:
         raise UsageError(
-            f"cannot set {' and '.join(conflicts)} for a live namespace: meshnet reads the actual values from it",
+            f"cannot set {' and '.join(conflicts)} for {source}: meshnet reads the actual values from it",
             hint="omit these settings, or pass a spec or a rules file instead of a namespace",
         )
-    ref = as_namespace_ref(netns, pid)
-    capabilities = ("CAP_NET_ADMIN",) if ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
-    require_capabilities(capabilities, command)
-    return open_namespace(ref)
 
 
 def _require_no_namespace(netns: File | None, pid: int | None) -> None:
