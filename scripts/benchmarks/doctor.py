@@ -1,6 +1,7 @@
 """How long doctor takes on a live pod, and on a live node with 5,000 Services."""
 
 import os
+import re
 import socket
 import statistics
 import sys
@@ -47,7 +48,9 @@ def bench_node(python: Path, mode: str, rules: str, *load: str) -> bool:
         network.route(node, via={4: "10.77.0.1"})
         network.add_bridge(node, "cni0", {4: "10.244.1.1"}, {"veth0": (pod, {4: "10.244.1.2"})})
         with node.entered():
-            time_command(*load, stdin=rules)
+            time_command(
+                *load, stdin=re.sub(r"-m nfacct --nfacct-name +\S+", "", rules)
+            )  # the counters don't exist here
             kubelet = socket.create_server(("", 10250))
         with kubelet:
             return report(f"a node with {SERVICES} Services in {mode}", python, node, 1, NODE_LIMIT_SECONDS)

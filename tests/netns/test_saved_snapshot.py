@@ -38,20 +38,24 @@ def test_file_gives_the_same_answers(site, tmp_path):
     assert live.with_severity("error")
     assert meshnet.doctor(path) == live
     inbound = meshnet.Packet(direction="in", src=CLIENT[6], dst=BOX[6], dport=8080)
-    for packet in (inbound, meshnet.Packet(dst=FAR[4], dport=80), meshnet.Packet(dst="127.0.0.1", dport=1)):
+    for packet in (
+        inbound,
+        meshnet.Packet(direction="out", dst=FAR[4], dport=80),
+        meshnet.Packet(direction="out", dst="127.0.0.1", dport=1),
+    ):
         assert str(meshnet.explain(path, packet)) == str(meshnet.explain(packet=packet, netns=site.name))
 
 
 def test_whole_network_is_saved(namespace):
     script = """
-        ip link add br0 up type bridge; ip link add a up master br0 type veth peer name b; ip link set b up
-        ip addr add 10.0.0.1/24 dev br0; ip addr add 169.254.1.1/16 dev b scope link; ip route add throw 10.9.0.0/16
+        ip link add br0 up type bridge; ip link add v0 up master br0 type veth peer name v1; ip link set v1 up
+        ip addr add 10.0.0.1/24 dev br0; ip addr add 169.254.1.1/16 dev v1 scope link; ip route add throw 10.9.0.0/16
         ip route add 10.8.0.0/16 nexthop via 10.0.0.2 nexthop via 10.0.0.3
-        ip route add 10.7.0.0/16 via inet6 fe80::1 dev b src 10.0.0.1 metric 5
-        ip rule add not from 10.0.0.0/8 fwmark 3/1 iif a uidrange 1-2 ipproto tcp dport 80 goto 32766
+        ip route add 10.7.0.0/16 via inet6 fe80::1 dev v1 src 10.0.0.1 metric 5
+        ip rule add not from 10.0.0.0/8 fwmark 3/1 iif v0 uidrange 1-2 ipproto tcp dport 80 goto 32766
         ip rule add lookup main suppress_prefixlength 0; ip rule add tun_id 5 prohibit
         ipset create s hash:net,port; ipset add s 10.0.0.0/8,udp:53
-        nft 'add table netdev t; add chain netdev t c { type filter hook ingress device b priority 0; }'
+        nft 'add table netdev t; add chain netdev t c { type filter hook ingress device v1 priority 0; }'
         nft 'add table arp t; add chain arp t c { type filter hook output priority 0; }'
     """
     with namespace.entered():

@@ -37,7 +37,9 @@ def paths(node, prefix=()):
 def test_version_1_opens():
     """The pod has Istio's TPROXY mode, and has lost its IPv6 policy rule."""
     assert {finding.family for finding in meshnet.doctor(VERSION_1).with_severity("error")} == {6}
-    explanation = meshnet.explain(load_saved_rules(VERSION_1, None), meshnet.Packet(dst="10.9.9.9", dport=80))
+    explanation = meshnet.explain(
+        load_saved_rules(VERSION_1, None), meshnet.Packet(direction="out", dst="10.9.9.9", dport=80)
+    )
     assert explanation.steps[0].port == 15001
     observation = parse_snapshot(TEXT, "file")
     assert parse_snapshot(format_snapshot(observation), "file") == observation
@@ -54,7 +56,7 @@ def test_version_1_opens():
         (("programs", "listeners", 0, "address"), "::1", "expected an IPv4 address"),
         (("programs", "connections"), [0] * 10_001, "expected a list of 0 to 10000"),
         (("rules", "iptables", 1, "family"), 4, "both families"),
-        (("rules", "nft_output"), [""] * 300_000, "more than 200000 lines"),
+        (("rules", "nft_output"), ["x" * (2 << 20)], "longer than"),
     ],
 )
 def test_invalid_value_is_named(path, value, message):
