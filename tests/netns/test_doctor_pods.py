@@ -297,10 +297,10 @@ def test_istio_with_native_nftables(sidecar: Sidecar) -> None:
     assert diagnosis.setup == "Istio sidecar with nftables, REDIRECT, proxy envoy (uid 1337)"
 
 
-def test_unparsed_table_may_redirect(sidecar: Sidecar) -> None:
-    run(sidecar.pod.pod, "nft", "add table inet mesh")
+def test_a_foreign_table_that_redirects(sidecar: Sidecar) -> None:
+    run(sidecar.pod.pod, "nft", "-f", "-", text=ISTIO_NFT_RULES.replace("istio-proxy-nat", "mesh"))
     sidecar.start_envoy()
-    assert "'inet mesh' was not checked and may redirect traffic" in sidecar.findings("warning")["not-redirected"]
+    assert not sidecar.findings()
 
 
 class ExternalListeners:
@@ -325,7 +325,7 @@ def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
     sidecar.start_envoy()
     run(sidecar.pod.pod, "iptables", "-t", "nat", "-I", "OUTPUT", "-p", "tcp", "-j", "ACCEPT")
     text = sidecar.findings()["earlier-rule"]
-    assert f"ip netns exec {sidecar.pod.name} iptables -t nat -D OUTPUT 1" in text
+    assert f"ip netns exec {sidecar.pod.name} iptables-nft -t nat -D OUTPUT 1" in text
 
 
 def test_one_family_is_redirected(sidecar: Sidecar) -> None:

@@ -28,6 +28,7 @@ class Answer:
     proxy: ListeningSocket | None = None
     way: Dialling | None = None
     lacks_capability: bool = False
+    doubt: str = ""
 
     @property
     def first(self) -> Trace:
@@ -81,11 +82,16 @@ def answer(system: System, question: Question) -> Answer:
 
 def _follow(system: System, question: Question, proxy: ListeningSocket | None, way: Dialling | None) -> Answer:
     behaviour = way.behaviour if way else None
-    if behaviour and behaviour.bind == PASSTHROUGH[6] and not system.routing.is_local(PASSTHROUGH[6]):
-        behaviour = replace(behaviour, bind=None)  # it can't bind an address that the namespace lacks
+    lacks_address = way and way.behaviour.bind == PASSTHROUGH[6] and not system.routing.is_local(PASSTHROUGH[6])
+    if way and lacks_address and not way.is_observed:
+        unbound = _follow(system, question, proxy, Dialling(replace(way.behaviour, bind=None)))
+        doubt = "the proxy's source address: the rules expect ::6, which the namespace lacks"
+        return replace(unbound, result="unknown", doubt=doubt) if unbound.recaptured else unbound
     conversation, works = simulate_relayed(system.pod, question.flow, behaviour, proxy.mark if proxy else 0)
     if conversation.steps[-1].trace.end == "undecided":
-        return Answer(question, "unknown", conversation, proxy, way)
+        return Answer(
+            question, "unknown", conversation, proxy, way, doubt=f"a packet {conversation.steps[-1].trace.reason}"
+        )
     # An nft tproxy statement without a suitable socket lets the packet pass.
     if any(hop.verdict.startswith("TPROXY to port") and not hop.rule for hop in conversation.steps[0].trace.hops):
         works = works and proxy is not None

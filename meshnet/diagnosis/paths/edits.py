@@ -189,8 +189,7 @@ def restart(system: System, process: Process, description: str, **changes: Any) 
     sockets = tuple(replace(entry, process=new) if entry.process == process else entry for entry in snapshot.sockets)
     connections = tuple(entry for entry in snapshot.connections if entry.process != process)
     snapshot = replace(snapshot, sockets=sockets, connections=connections)
-    settings = value.replace(system.settings, sidecar_uid=None, sidecar_gid=None)
-    return Edit(description, replace(system, snapshot=snapshot, settings=settings))
+    return Edit(description, replace(system, snapshot=snapshot))
 
 
 def set_proxy_mark(system: System, mark: int, description: str) -> Edit:

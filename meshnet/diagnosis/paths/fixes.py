@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.answers import Answer, answer
 from meshnet.diagnosis.paths.captures import proxy_target, targets
 from meshnet.diagnosis.paths.edits import Edit, RuleText, insert_rule, position
 from meshnet.diagnosis.paths.proxy import is_privileged
+from meshnet.diagnosis.paths.severity import selects_by
 from meshnet.diagnosis.paths.system import PASSTHROUGH, System
 from meshnet.model.cidr import format_address
 from meshnet.model.marks import Mark
@@ -16,10 +18,12 @@ from meshnet.model.routing import LOCAL_TABLE, MAIN_TABLE
 from meshnet.rules.extensions.connmark import SetConnectionMark
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.track import Track
-from meshnet.rules.extensions.verdicts import Accept, Return
+from meshnet.rules.extensions.verdicts import Accept, Jump, Return
 from meshnet.rules.trace import Hop
 
+MAX_CANDIDATES = 24
 RULE_BUDGET = 200_000
 """Every trial compiles the rules again. This limits the rules of all trials together."""
 
@@ -29,15 +33,26 @@ class Trials:
         self._answers = answers
         self._remaining = max(RULE_BUDGET // (sum(1 for _ in system.rules.rules()) + 1000), 3)
 
-    def first_cure(self, candidates: Iterable[Edit], failures: Sequence[Answer], must_capture: bool) -> Edit | None:
-        for edit in candidates:
-            if self._remaining <= 0:
-                break
+    def best_cure(self, candidates: Iterable[Edit], failures: Sequence[Answer], must_capture: bool) -> Edit | None:
+        """Of the edits that cure and do no harm, return the first that leaves the fewest other failures."""
+        best: tuple[int, Edit] | None = None
+        for edit in islice(candidates, min(self._remaining, MAX_CANDIDATES)):
             self._remaining -= 1
-            cures = all(_works(edit.system, failure, must_capture) for failure in failures)
-            if cures and all(_is_no_worse(edit.system, before) for before in self._answers):
-                return edit
-        return None
+            if not cures(edit, failures, must_capture):
+                continue
+            answers = [answer(edit.system, before.question) for before in self._answers]
+            if not all(map(_is_no_worse, self._answers, answers)):
+                continue
+            count = sum(after.result == "fails" for after in answers if after.question.hop or after.question.listener)
+            if best is None or count < best[0]:
+                best = count, edit
+            if not count or not edit.commands:
+                break
+        return best[1] if best else None
+
+
+def cures(edit: Edit, failures: Sequence[Answer], must_capture: bool) -> bool:
+    return all(_works(edit.system, failure, must_capture) for failure in failures)
 
 
 def _works(system: System, before: Answer, must_capture: bool) -> bool:
@@ -46,8 +61,7 @@ def _works(system: System, before: Answer, must_capture: bool) -> bool:
     return after.result == "works" and (after.is_intercepted or not (must_capture or was_captured))
 
 
-def _is_no_worse(system: System, before: Answer) -> bool:
-    after = answer(system, before.question)
+def _is_no_worse(before: Answer, after: Answer) -> bool:
     escapes = before.is_intercepted and not after.is_intercepted and before.question.direction != "local"
     return not escapes and (before.result != "works" or after.result == "works")
 
@@ -89,12 +103,15 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
             accepted += [("-i lo", "iifname lo", "traffic on lo")]
         accepted.append((ipt, nft, f"port {last.port}"))
     # A rule that singles this traffic out is the mistake. A general one is a firewall that lacks an exception.
-    is_specific = hop.rule is not None and len(hop.rule.matches) > 1
+    chain = system.chain(hop.table, hop.chain)
+    earlier = chain.rules[: hop.number] if chain else ()
+    is_specific = selects_by(failure, Port)
+    is_firewall = any(isinstance(rule.target, Accept | Jump) for rule in earlier) and hop.hook in ("INPUT", "FORWARD")
     if is_specific:
         yield edits.delete_rule(system, hop)
     for ipt, nft, traffic in accepted:
         yield insert_rule(system, hop, (f"{ipt} -j ACCEPT", f"{nft} accept"), f"accept {traffic}")
-    if hop.rule and not is_specific:
+    if hop.rule and not is_specific and not is_firewall:
         yield edits.delete_rule(system, hop)
 
 
@@ -176,7 +193,7 @@ def _return_path(system: System, mark: int) -> Iterator[Edit]:
 def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
     assert failure.way and failure.proxy and failure.recaptured
     behaviour, process = failure.way.behaviour, failure.proxy.process
-    if process:
+    if process and system.settings.sidecar_uid is None and system.settings.sidecar_gid is None:
         for field, number in sorted(system.owner_ids, key=lambda owner: owner[0] != "uid"):
             yield edits.restart(system, process, f"run the proxy as {field} {number}", **{field: number})
         if system.matched_marks and not is_privileged(process):

@@ -133,7 +133,12 @@ def _to_server(
         external.sort(key=lambda entry: not is_external(system, entry.address))
         if is_external(system, external[0].address):
             del external[1:]
-        return [Dialling(_as_observed(system, identity, entry), True) for entry in external[:32]]
+        ways = [Dialling(_as_observed(system, identity, entry), True) for entry in external[:32]]
+        servers = {(entry.peer_address, entry.peer_port) for entry in external}
+        is_recognised = system.mesh or system.owner_ids or system.matched_marks
+        if question.direction == "outbound" and len(servers) == 1 and not is_recognised:
+            ways.append(Dialling(replace(ways[0].behaviour, connect_to=servers.pop()), True))  # an upstream proxy
+        return ways
     stated_mark = None if system.return_marks and system.owner_ids else system.settings.sidecar_mark
     marks = _possible_marks(system, socket) if stated_mark is None else [stated_mark]
     return [Dialling(replace(identity, default_mark=mark)) for mark in marks]

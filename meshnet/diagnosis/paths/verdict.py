@@ -31,8 +31,7 @@ class Verdict:
         for index, entry in enumerate(self.answers):
             cause = self._judge(entry)
             if entry.result == "unknown":
-                summary = f"a packet {entry.last.reason}"
-                self.unseen.append(Unseen("paths", summary, "send a real packet with meshnet trace"))
+                self.unseen.append(Unseen("paths", entry.doubt, "send a real packet with meshnet trace"))
             elif cause and cause.severity == "unknown":
                 self.answers[index] = replace(entry, result="unknown")
                 summary = "where the proxy connects to: it loops unless the rules exclude that destination"
@@ -71,10 +70,10 @@ class Verdict:
             is_firewall = example.blocker and len(example.conversation.steps) == 1 and not selects_by(example, Port)
             is_choice = is_firewall and not (question.capture or question.hop or question.upstream)
             if cause.severity != "note" and not is_choice and cause.kind not in ("half-excluded", "bypass"):
-                if any(other.commands for other in offered if trials.first_cure([other], failures, cause.must_capture)):
+                if any(other.commands and fixes.cures(other, failures, cause.must_capture) for other in offered):
                     continue  # another symptom of a problem that is already reported
                 candidates = chain(cause.candidates, fixes.for_any_failure(system, failures))
-                edit = trials.first_cure(candidates, failures, cause.must_capture)
+                edit = trials.best_cure(candidates, failures, cause.must_capture)
             if edit and any(edit.chains & other.chains for other in offered):
                 edit = Edit(f"{edit.description} (run doctor again after the fix above for the command)", edit.system)
             offered += [edit] if edit else []

@@ -21,7 +21,7 @@ def write_file(directory: Path, text: str, name: str = "saved.txt") -> str:
 
 def test_a_spec_is_healthy(run_cli: Any, spec_file: str) -> None:
     code, out, err = run_cli("doctor", spec_file)
-    assert (code, out, err) == (0, "no problem found\n", "")
+    assert (code, out.splitlines()[-1], err) == (0, "no problem found", "")
     assert "IPv4: the sidecar runs as uid 1337" in run_cli("doctor", spec_file, "-v")[2]
     result = parse_json(run_cli("doctor", spec_file, "-o", "json")[1])
     assert (result["rules"], result["healthy"], result["findings"], len(result["assumptions"])) == (
@@ -40,7 +40,7 @@ def test_saved_rules_loop_if_sidecar_is_not_exempt(run_cli: Any, tmp_path: Path)
     assert "error (IPv4): redirect loop: the sidecar (uid 7, gid 1337) is redirected back to itself" in out
     assert (
         "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out
-        and "fix: run the sidecar as an exempt uid" in out
+        and "--uid-owner 7 -j RETURN" in out
     )
     result = parse_json(run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
     finding = result["findings"][0]
