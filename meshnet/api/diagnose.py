@@ -56,7 +56,8 @@ def explain(
             if files:
                 raise UsageError("a snapshot already holds its network", hint="omit --network")
             _require_no_overrides(pod, "a snapshot")
-            return simulate(loaded_rules.loaded_rules, packet, pod, loaded_rules.sockets)
+            has_sockets = all(gap.kind != "sockets" for gap in loaded_rules.unseen)
+            return simulate(loaded_rules.loaded_rules, packet, pod, loaded_rules.sockets if has_sockets else None)
         if files:
             loaded_rules = with_saved_network(loaded_rules, [read_text(file, "network") for file in files], pod)
         return simulate(loaded_rules, packet, pod)

@@ -14,7 +14,7 @@ from meshnet.model.sockets import Connection, ListeningSocket, Process
 
 @dataclass(frozen=True, slots=True)
 class Unseen:
-    """Something that could not be read. ``kind`` is rules, routes, sockets, connections, processes or envoy."""
+    """Something that could not be read. ``kind`` is rules, sockets, connections, processes, envoy or paths."""
 
     kind: str
     summary: str

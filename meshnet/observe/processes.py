@@ -36,7 +36,11 @@ Observed = TypeVar("Observed", Programs, Snapshot)
 
 def read_programs(namespace: Namespace) -> Programs:
     unseen = []
-    listeners = read_listeners(namespace)
+    try:
+        listeners = read_listeners(namespace)
+    except (OSError, ToolError) as error:
+        gap = Unseen("sockets", f"cannot list the sockets: {error}", "on the node, run: modprobe -a tcp_diag udp_diag")
+        return Programs((), (), (), (gap,))
     try:
         connections = read_connections(namespace, listeners.values())
     except (OSError, ToolError) as error:

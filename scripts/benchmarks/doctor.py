@@ -42,6 +42,9 @@ def bench_pod(python: Path, directory: Path, rounds: int) -> bool:
 
 
 def bench_node(python: Path, mode: str, rules: str, *load: str) -> bool:
+    rules = rules.replace("priority dstnat - 10", "priority -110").replace(
+        "priority dstnat", "priority -100"
+    )  # old nft
     with Network((4,)) as network:
         node, router, pod = (network.add_host() for _ in range(3))
         network.connect("eth0", (node, {4: "10.77.0.11"}), (router, {4: "10.77.0.1"}))

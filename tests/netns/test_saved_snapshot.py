@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 import meshnet
+from meshnet.kernel.netlink.sockets import TRANSPORTS
 from meshnet.model.cidr import parse_address
 from meshnet.model.value import replace
 from meshnet.observe import processes
@@ -99,3 +100,11 @@ def test_owner_outside_the_namespace(namespace, monkeypatch):
         assert (str(listener), listener.process.pid) == ("127.0.0.1:80", os.getpid())
         monkeypatch.setattr(processes, "OWNER_SEARCH_SECONDS", -1)
         assert [gap.kind for gap in read_programs(namespace).unseen] == ["processes"]
+
+
+@pytest.mark.parametrize("site", ["linkerd"], indirect=True)
+def test_unreadable_sockets_are_not_a_missing_proxy(site, monkeypatch):
+    monkeypatch.setitem(TRANSPORTS, "udp", (253, 1))  # no diag module exists for this protocol
+    diagnosis = meshnet.doctor(netns=site.name)
+    assert "sockets" in [gap.kind for gap in diagnosis.unseen]
+    assert not diagnosis.with_severity("error")

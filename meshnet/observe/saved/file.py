@@ -18,7 +18,7 @@ HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
 
 
 def is_snapshot(text: str) -> bool:
-    return bool(re.match(r"\ufeff?\s*\{", text) and re.search(rf'"{VERSION_KEY}"\s*:', text))
+    return bool(re.search(rf'[{{,]\s*"{VERSION_KEY}"\s*:', text)) if VERSION_KEY in text else False
 
 
 def format_snapshot(observation: Observation) -> str:
@@ -43,8 +43,10 @@ def parse_snapshot(text: str, name: str) -> Observation:
     try:
         if _count_values(text) > MAX_VALUES:
             raise ValueError(f"it has more than {MAX_VALUES} values")
-        document = json.loads(text.removeprefix("\ufeff"), object_pairs_hook=_unique_keys)
-        version = document.pop(VERSION_KEY, None)
+        # A snapshot that was copied from a bug report may still have its code fence.
+        body = text.removeprefix("\ufeff").strip().strip("`").removeprefix("json")
+        document = json.loads(body, object_pairs_hook=_unique_keys)
+        version = document.pop(VERSION_KEY, None) if isinstance(document, dict) else None
         if type(version) is not int or version < 1:
             raise ValueError(f"{VERSION_KEY}: expected a version number")
         if version > VERSION:

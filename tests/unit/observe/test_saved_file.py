@@ -105,3 +105,8 @@ def test_strict_fails_for_what_was_not_seen():
 def test_only_a_namespace_is_saved(tmp_path):
     with pytest.raises(meshnet.UsageError, match="only a live namespace"):
         meshnet.doctor(VERSION_1, save=tmp_path / "copy.json")
+
+
+def test_snapshot_copied_from_a_bug_report(tmp_path):
+    (path := tmp_path / "pod.txt").write_text(f"```json\n{TEXT}```\n", newline="\r\n")
+    assert meshnet.doctor(path) == meshnet.doctor(VERSION_1)
