@@ -15,6 +15,7 @@ from meshnet.cni.install.agents import Agent
 from meshnet.cni.install.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
+from tests.prerequisites import ROOT, available
 from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
 
 SAMPLES_DIR = conformance.FOLDER / "cni-conflist"
@@ -70,7 +71,7 @@ def test_broken_first_file_is_not_skipped(node: Node) -> None:
 def test_mode_and_owner_are_kept(node: Node) -> None:
     path = node.put("10-a.conflist", CONFLIST)
     path.chmod(0o640)
-    if os.geteuid() == 0:
+    if available(ROOT):
         os.chown(path, 12, 34)
     before = path.stat()
     node.installer.install()
