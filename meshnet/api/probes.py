@@ -21,6 +21,7 @@ from meshnet.model.value import replace
 from meshnet.observe.files import File, as_spec
 from meshnet.observe.namespace import read_namespace
 from meshnet.probe import trace as tracing
+from meshnet.probe.alignment import align
 from meshnet.probe.trace import LivePacket, TraceResult
 from meshnet.probe.verify import UntouchedRule, Verification
 from meshnet.probe.verify import verify as send_probes
@@ -113,20 +114,22 @@ def trace(
         rule_numbers = active_rules.rule_numbers(flow.family)
         events = tracing.send_and_trace(namespace, flow, peer_namespace, rule_numbers, answers.append)
     rules = loaded_rules.ruleset(flow.family)
-    kernel_matches = tracing.mark_optional(tracing.matched_rules(events, rules), rules)
+    kernel_matches = tracing.matched_rules(events, rules)
+    has_two_sources = active_rules.has_legacy_rules and bool(active_rules.tables)
     results = []
     for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
         predicted, listener = branch.result.trace, branch.result.listener
         path = describe_trace(predicted, loaded_rules)
-        expected = tracing.mark_optional(tracing.predicted_rules(predicted), rules)
-        real = tracing.interleave(kernel_matches, expected) if active_rules.has_legacy_rules else kernel_matches
+        expected, real = align(
+            tracing.predicted_rules(predicted), kernel_matches, rules, has_two_sources=has_two_sources
+        )
         results.append(
             TraceResult(
                 flow,
                 path.result,
                 path.summary,
                 expected,
-                tuple(real),
+                real,
                 loaded_rules.notes,
                 listener=f"{listener.process or 'an unknown process'} on {listener}" if listener else "",
                 refused_port=predicted.port if predicted.end == "delivered" and not listener else 0,

@@ -7,7 +7,7 @@ from typing import Literal
 from meshnet.model.cidr import Cidr, Family
 from meshnet.model.plan import SetText
 from meshnet.model.ports import Transport
-from meshnet.model.ranges import Ranges
+from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.routing import PolicyRule, Route
 from meshnet.model.value import value
 
@@ -82,8 +82,8 @@ class IpSet:
 
     @property
     def address_ranges(self) -> Ranges:
-        """The (first, last) address of each member that has a CIDR."""
-        return tuple((member.cidr.network, member.cidr.last) for member in self.members if member.cidr is not None)
+        """The addresses of all members, as sorted ranges that don't overlap."""
+        return merge_ranges([(one.cidr.network, one.cidr.last) for one in self.members if one.cidr is not None])
 
     @property
     def port_ranges(self) -> Ranges:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import socket
 import struct
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from difflib import SequenceMatcher
 
 from meshnet.kernel import links
@@ -25,9 +24,9 @@ from meshnet.probe.frames import parse_frame
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.reject import Reject
 from meshnet.rules.extensions.tproxy import Tproxy
-from meshnet.rules.extensions.verdicts import Drop, Jump, Return
+from meshnet.rules.extensions.verdicts import Drop
 from meshnet.rules.match import Target
-from meshnet.rules.ruleset import RuleSet, Table
+from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import Trace
 
 IDLE_TIMEOUT_SECONDS = 0.3
@@ -47,8 +46,8 @@ LISTENER_LINES = {
 class MatchedRule:
     """A rule that matched a packet. ``number`` is its 1-based position in the chain.
 
-    ``mark`` is the packet mark after the rule, or None if unknown. An ``optional`` rule only logs or counts, and does
-    so for some packets only, as under a rate limit.
+    ``mark`` is the packet mark after the rule, or None if unknown. An ``optional`` rule may be missing from
+    either path without changing the result, like a rate-limited LOG rule.
     """
 
     table: str
@@ -232,48 +231,6 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
         rule_text = chain.rules[event.number - 1].display_text
         matched.append(MatchedRule(event.table, event.chain, event.number, event.verdict, mark, rule_text))
     return tuple(matched)
-
-
-def interleave(real: Sequence[MatchedRule], predicted: Iterable[MatchedRule]) -> list[MatchedRule]:
-    """Merge nftables and iptables-legacy events, which arrive separately, in the predicted order of the two."""
-    queues = {is_nft: deque(rule for rule in real if (" " in rule.table) == is_nft) for is_nft in (True, False)}
-    merged = []
-    for expected in predicted:
-        queue = queues[" " in expected.table]
-        while queue and not expected.optional:
-            merged.append(queue.popleft())
-            if not merged[-1].optional:
-                break
-    return [*merged, *queues[True], *queues[False]]
-
-
-def mark_optional(matched: Iterable[MatchedRule], rules: RuleSet) -> tuple[MatchedRule, ...]:
-    optional = {position for rule_table in rules.tables for position in _optional_positions(rule_table)}
-    return tuple(replace(rule, optional=rule.position in optional) for rule in matched)
-
-
-def _optional_positions(rule_table: Table) -> Iterator[tuple[str, str, int]]:
-    """Yield the unpredictable rules without an effect, and the rules of the logging chains that they jump to."""
-    chains = {chain.name: chain.rules for chain in rule_table.chains}
-    logging_chains = {
-        name
-        for name, rules in chains.items()
-        if all(rule.target.is_passive or isinstance(rule.target, Return) for rule in rules)
-    }
-    # Link-layer chains have priorities beyond the kernel's range, and are not traced.
-    skippable = {chain.name for chain in rule_table.chains if chain.base and abs(chain.base.priority) > 1 << 31}
-    for name, rules in chains.items():
-        for number, rule in enumerate(rules, 1):
-            if not any(match.may_be_undecided for match in rule.matches):
-                continue
-            if isinstance(rule.target, Jump) and not rule.target.goto and rule.target.chain in logging_chains:
-                skippable.add(rule.target.chain)
-            elif name in logging_chains and isinstance(rule.target, Return):
-                skippable.add(name)
-            elif not rule.target.is_passive:
-                continue
-            yield rule_table.name, name, number
-    yield from ((rule_table.name, name, index + 1) for name in skippable for index in range(len(chains[name])))
 
 
 def first_packet_filter(flow: Flow) -> str:

@@ -26,6 +26,8 @@ LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
 ALL_HOSTS = {4: 0xE0000001, 6: 0xFF02 << 112 | 1}
 LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
 BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
+MULTIPATH = "has several next hops; ask the kernel with `ip route get`"
+FRA_L3MDEV = 19
 LIMITED_BROADCAST = 0xFFFFFFFF
 MAX_CACHED_ROUTES = 65536
 """Size of the lookup cache. A comparison looks up the same few destinations many times."""
@@ -67,7 +69,7 @@ def _route_result(route: Route) -> RouteResult:
         reason = "a route is missing from the input or unsupported; pass the output of `ip route show table all`"
         return RouteResult("undecided", "", route.table, selected_by=reason)
     if route.kind == "unicast" and not route.device:
-        reason = f"the route to {route.destination} has several next hops; ask the kernel with `ip route get`"
+        reason = f"the route to {route.destination} {MULTIPATH}"
         return RouteResult("undecided", "", route.table, route.source, reason)
     gateway = parse_address(route.gateway)[1] if route.gateway else None
     return RouteResult(route.kind, route.device, route.table, route.source, gateway=gateway)
@@ -188,6 +190,9 @@ class Routing:
             return replace(route, selected_by=f"fwmark {rule.mark}")
         return None
 
+    def _may_be_in_vrf(self, name: str) -> bool:
+        return any(link.master and name in (link.name, link.master) for link in self.links.values())
+
     def _may_decide(self, rule: PolicyRule, destination: int) -> bool:
         if rule.action != "lookup" or not rule.table:  # an l3mdev rule has no fixed table
             return True
@@ -198,6 +203,8 @@ class Routing:
         if rule.unknown_attributes:  # the rule may match, unless a known selector rules that out
             if rule.inverted:
                 return True
+            if FRA_L3MDEV in rule.unknown_attributes and not self._may_be_in_vrf(in_interface):
+                return False
             rule = replace(rule, source_ports=None, ports=None)  # a mask would change their meaning
         matches = (
             rule.incoming in ("", in_interface)
@@ -351,13 +358,16 @@ class Routing:
     def reverse_route(self, packet: Packet, link: Link, forward_route: RouteResult) -> RouteResult | None:
         """Return the route that a reply to an incoming IPv4 packet would take (__fib_validate_source)."""
         protocol, source_port, port = packet.transport_key()
-        return self.find(
+        route = self.find(
             destination=packet.source,
             source=packet.destination,
             mark=packet.mark if link.src_valid_mark else 0,
             in_interface=forward_route.link if forward_route.kind == "unicast" else "lo",
             transport=(protocol, port, source_port),
         )
+        if route is not None and route.selected_by.endswith(MULTIPATH) and link.rp_filter != 1:
+            return replace(route, kind="unicast")  # only the strict check depends on the next hop
+        return route
 
     def reverse_path_error(self, source: int, destination: int, mark: int, link: Link) -> str:
         """Return why a packet without ports for this host fails the reverse path check, or ""."""

@@ -259,7 +259,9 @@ class Pod:
         """Simulate receiving a packet on the interface ``link``, which may be ``lo``."""
         routing = self._routing[packet.family]
         interface = routing.links.get(link)
-        if interface is not None and interface.master:
+        visited = {link}
+        while interface is not None and interface.master and interface.master not in visited:
+            visited.add(interface.master)
             link, interface = interface.master, routing.links.get(interface.master)
         packet.hook = "PREROUTING"
         packet.in_interface = link

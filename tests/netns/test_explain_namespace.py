@@ -59,7 +59,7 @@ def explain(pod, family=4, **packet):
 
 
 def trace(pod):
-    return meshnet.trace(Packet(src=CLIENT[4]), netns=pod.name, peer=pod.client.ref.path)
+    return meshnet.trace(Packet(src=CLIENT[4]), netns=pod.name, peer=pod.client.ref.text)
 
 
 @pytest.mark.parametrize(("table", "family"), [("ip proxy", 4), ("ip nat", 4), ("ip6 a/b.c", 6)])
@@ -130,7 +130,7 @@ def test_listener_that_is_not_transparent(pod, listen, family):
 def test_br_netfilter_defeats_tproxy(scratch, listen, family):
     router, client = scratch(), scratch()
     scratch.add_bridge(router, "br0", POD, {"port": (client, CLIENT)})
-    gateway = SimpleNamespace(pod=router, name=router.ref.path)
+    gateway = SimpleNamespace(pod=router, name=router.ref.text)
     add_tproxy(gateway, family)
     servers = {7000: listen(router, 7000, family, transparent=True), 80: listen(router, 80, family)}
     for setting, port in ((0, 7000), (1, 80)):
@@ -192,7 +192,7 @@ def test_published_port_of_podman(scratch, listen, tmp_path, backend):
     run(host, "iptables-restore", text=rules.read_text())
     (tmp_path / "network").write_text(shell(host, "ip addr; ip route show table all; ip rule; ip -6 rule; sysctl net"))
     seen = source_seen(listen(container, 80), host, "127.0.0.1", 8080)
-    for source in ({"netns": host.ref.path}, {"rules": rules, "network": tmp_path / "network"}):
+    for source in ({"netns": host.ref.text}, {"rules": rules, "network": tmp_path / "network"}):
         change = meshnet.explain(packet=Packet("out", dst="127.0.0.1", dport=8080), **source).source_change
         assert change.seen == seen == "10.88.0.1" and change.reason.startswith("podman masquerades")
 

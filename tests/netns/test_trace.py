@@ -282,14 +282,14 @@ def test_nftables_backend(pod: Pod, family: int, direction: str, capsys: pytest.
 
 
 def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """At the same hook and priority the order is unknown. Otherwise both are traced in order."""
+    """iptables-nft is traced along with nftables, even at the same hook and priority."""
     with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
         session.apply(pod_spec("redirect"))
     if variant == "legacy":
         load(pod, variant)
         assert run_command_line(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
         stderr = capsys.readouterr().err
-        assert "ambiguous chain order" in stderr
+        assert "both iptables-legacy and nftables" in stderr
         return
     raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m owner --uid-owner 1000 -j ACCEPT\nCOMMIT\n"
     run(pod.pod, f"iptables-{variant}-restore", text=raw)
@@ -298,8 +298,8 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
     assert locations(report["predicted"])[0] == "raw OUTPUT 1", report
     assert {*locations(report["real"])} == {*locations(report["predicted"])}
     load(pod, variant)
-    assert run_command_line(["trace", *args]) == 4
-    assert "ambiguous chain order" in capsys.readouterr().err
+    _, report = run_trace(capsys, *args)
+    assert report["agree"], report
 
 
 def test_both_variants_at_once_are_refused(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:

@@ -95,7 +95,7 @@ def test_real_path_matches_the_prediction(pod: FakePod) -> None:
     assert line.split()[:6] == ["nat", "PREROUTING:1", "0x0", "nat", "PREROUTING:1", "0x0"]
     assert str(result).splitlines()[-2:] == [
         "the real path matches the prediction",
-        "accepted by an unknown process on *:15006",
+        "the listener is an unknown process on *:15006; no answer was observed",
     ]
     assert 32768 <= result.flow.source_port <= 60999
 
@@ -150,11 +150,9 @@ def test_trace_rejects_nftables_combined_with_legacy_rules(pod: FakePod) -> None
         meshnet.trace(PACKET, netns="pod")
 
 
-def test_foreign_table_is_reported(pod: FakePod) -> None:
+def test_unreadable_table_is_reported(pod: FakePod) -> None:
     pod.tables["firewall"] = ("", "")
-    assert meshnet.trace(PACKET, netns="pod").notes == (
-        "table inet firewall belongs to another program and was not analysed",
-    )
+    assert meshnet.trace(PACKET, netns="pod").notes == ("table inet firewall: nft cannot list this table",)
 
 
 def test_untraceable_packets_and_filters_are_rejected(pod: FakePod) -> None:

@@ -44,4 +44,4 @@ def _parse_set(name: str, messages: list[dict[int, bytes]]) -> IpSet | None:
         members.append(SetMember(cidr, (port, port) if ipsets.PORT in attrs else None, protocol))
     if dimensions == ("port",):
         members = [SetMember(ports=ports) for ports in merge_ranges([one.ports for one in members if one.ports])]
-    return IpSet(name, dimensions, tuple(sorted(members, key=lambda one: one.cidr.network if one.cidr else 0)))
+    return IpSet(name, dimensions, tuple(members))

@@ -6,6 +6,7 @@ import pytest
 
 import meshnet
 from meshnet import Packet
+from tests.netns.specs import pod_spec
 
 DATA = Path(__file__).parents[2] / "data"
 NODES = {"10.77.0.11": "node1", "10.77.0.12": "node2", "10.244.1.2": "node1", "10.244.2.2": "node2"}
@@ -74,10 +75,28 @@ def test_address_is_not_guessed_without_the_network():
     assert any("--network" in note for note in result.notes)
 
 
-def test_sidecar_that_hides_the_client(tmp_path):
-    (tmp_path / "pod.yaml").write_text("inbound: {mode: redirect, originalSource: false}\n")
-    change = meshnet.explain(tmp_path / "pod.yaml", conversation=True).source_change
+def test_sidecar_that_hides_the_client():
+    change = meshnet.explain(pod_spec("redirect", original_source=False), conversation=True).source_change
     assert change.seen == "127.0.0.6" and "REDIRECT" in change.rule and "originalSource: true" in change.fix
+
+
+def test_docker_published_port(tmp_path):
+    (tmp_path / "rules").write_text("""*nat
+:DOCKER - [0:0]
+-A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
+-A OUTPUT ! -d 127.0.0.0/8 -m addrtype --dst-type LOCAL -j DOCKER
+-A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
+-A DOCKER ! -i docker0 -p tcp -m tcp --dport 8080 -j DNAT --to-destination 172.17.0.2:80
+COMMIT
+""")
+    (tmp_path / "net").write_text(f"{HOST}3: docker0: <UP>\n inet 172.17.0.1/16\n172.17.0.0/16 dev docker0\n")
+
+    def docker(**packet):
+        return meshnet.explain(tmp_path / "rules", Packet(dport=8080, **packet), network=tmp_path / "net")
+
+    assert docker(src="10.0.0.7").receiver_sees == "10.0.0.7"
+    assert "Docker masquerades" in str(docker(src="172.17.0.2", dst="203.0.113.9", iface="docker0"))
+    assert "sees 172.17.0.1 instead of 127.0.0.1: docker-proxy" in docker(direction="out", dst="127.0.0.1").notes[-1]
 
 
 HOST = "2: ens5: <UP> mtu 1500\n    inet 10.0.0.2/24 scope global ens5\ndefault via 10.0.0.1 dev ens5\n"
