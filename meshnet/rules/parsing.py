@@ -7,6 +7,7 @@ reports "undecided" instead of guessing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
@@ -39,6 +40,7 @@ SERVICES = {
     "postgresql": 5432, "redis": 6379,
 }  # fmt: skip
 BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
+OCTETS = {str(number): number for number in range(256)}
 MAX_OWNER_ID = 0xFFFFFFFE
 
 
@@ -104,6 +106,7 @@ def check_options(options: dict[str, str], *allowed: str) -> dict[str, str]:
     return options
 
 
+@lru_cache(maxsize=1024)
 def parse_number(text: str, maximum: int = FULL_MASK) -> int:
     """Parse a decimal or hexadecimal number from 0 to ``maximum``. Raises UnknownSyntax otherwise.
 
@@ -151,6 +154,12 @@ def parse_port_range(text: str) -> tuple[int, int]:
 
 def parse_ip(text: str, family: Family) -> int:
     """Parse an IP address into an integer. Raises UnknownSyntax if it is invalid or of the other family."""
+    if family == 4:  # ipaddress is five times slower, and a node's rules have tens of thousands of addresses
+        try:
+            first, second, third, fourth = text.split(".")
+            return OCTETS[first] << 24 | OCTETS[second] << 16 | OCTETS[third] << 8 | OCTETS[fourth]
+        except (ValueError, KeyError):
+            raise UnknownSyntax from None
     try:
         actual_family, address = parse_address(text)
     except InvalidValue:

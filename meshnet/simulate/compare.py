@@ -166,6 +166,8 @@ class Exploration:
         other_protocols = sorted(rule_values.protocols().difference(common_protocols))
         unused_protocol = next(number for number in SPARE_PROTOCOLS if number not in other_protocols)
         marks = rule_values.marks()
+        if not rule_values.covers_all_marks:
+            self.undecided = "the rules distinguish too many marks to try them all"
         fields: dict[str, list[Any]] = {
             "protocol": [*common_protocols, *other_protocols, unused_protocol],
             "mark": marks,

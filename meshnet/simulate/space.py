@@ -26,6 +26,8 @@ from meshnet.simulate.choices import chance_tokens
 
 NO_SOCKET, PLAIN_SOCKET, TRANSPARENT_SOCKET = 0, 1, 2
 
+MAX_MARK_CLASSES = 256
+
 ARBITRARY_MARKS = (0x40, 0x5A5A5A5A)
 """Candidates to represent the non-zero marks that no rule mentions."""
 
@@ -83,6 +85,7 @@ class MatchedValues:
         self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
         self.opaque_matches: list[str] = []  # matches that the simulator cannot evaluate
         self.uses_tproxy = False
+        self.covers_all_marks = True
         self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         for rules in rule_sets:
             self._stateful_match_counts.clear()
@@ -209,10 +212,23 @@ class MatchedValues:
         with_other_bits_set = [mark | (~mask & FULL_MASK) for mask in sorted(masks) for mark in candidates]
         # Two marks are in the same class if every comparison gives the same result for both.
         representatives: dict[tuple[bool, ...], int] = {}
-        for mark in (0, *candidates, *with_other_bits_set, *ARBITRARY_MARKS):
+        remaining = _mark_classes(comparisons)
+        self.covers_all_marks = bool(remaining)
+        for mark in (0, *candidates, *with_other_bits_set, *ARBITRARY_MARKS, *remaining):
             results = tuple(mark & mask == expected for expected, mask in comparisons)
             representatives.setdefault(results, mark)
         return list(representatives.values())
+
+
+def _mark_classes(comparisons: set[tuple[int, int]]) -> list[int]:
+    """Return a mark for each combination of results, or nothing if there are too many."""
+    classes = {frozenset(comparisons): 0}  # the comparisons that the bits so far satisfy -> those bits
+    for bit in (1 << shift for shift in range(32)):
+        failures = [(value, {pair for pair in comparisons if (pair[0] ^ value) & pair[1] & bit}) for value in (bit, 0)]
+        classes = {passed - failed: mark | value for value, failed in failures for passed, mark in classes.items()}
+        if len(classes) > MAX_MARK_CLASSES:
+            return []
+    return sorted(classes.values())
 
 
 def _initial_mark_comparisons(rule_marks: set[tuple[int, int]], masks: set[int]) -> set[tuple[int, int]]:

@@ -11,10 +11,12 @@ from meshnet.model.value import value
 from meshnet.rules.fields import Field, RangeSet, Values
 from meshnet.rules.match import Action, NftContext, Simulator, Target, format_number_range
 from meshnet.rules.parsing import (
+    SERVICES,
     UnknownSyntax,
     check_options,
     parse_ip,
     parse_number,
+    parse_port_range,
     parse_range,
     parses_iptables_target,
     parses_nft_statement,
@@ -165,8 +167,6 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
 
 def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
     """Parse ``[ip|ip6] to [ADDRESS][:PORTS]`` into ``(address, port range)``. Omitted parts are None."""
-    from meshnet.rules.nftables.nft_tokens import parse_element
-
     families: dict[str, Family] = {"ip": 4, "ip6": 6}
     family = families.get(tokens.peek())
     if family is not None:
@@ -178,7 +178,7 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
     if text == ":":
         text += tokens.next()
     if text.startswith(":") or tokens.keywords == ("redirect",):
-        return None, parse_element("inet_service", text.removeprefix(":"))
+        return None, _parse_nft_ports(text.removeprefix(":"))
     is_ipv6 = text.startswith("[") or text.count(":") > 1
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
@@ -187,11 +187,13 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
         host, port = text, ""
     else:
         host, _, port = text.partition(":")
-    low, high = parse_element("ipv6_addr" if is_ipv6 else "ipv4_addr", host)
-    if low != high:
-        raise UnknownSyntax  # address ranges are not supported
+    address = parse_ip(host, 6 if is_ipv6 else 4)  # address ranges are not supported
     tokens.restrict_family(6 if is_ipv6 else 4)
-    return low, parse_element("inet_service", port) if port else None
+    return address, _parse_nft_ports(port) if port else None
+
+
+def _parse_nft_ports(text: str) -> tuple[int, int]:
+    return parse_port_range(text if text in SERVICES else text.replace("-", ":"))
 
 
 @parses_nft_statement("redirect", "masquerade", "dnat", "snat")
@@ -208,4 +210,4 @@ def from_nft(tokens: NftTokens) -> Target:
     while tokens.peek() in (*NFT_FLAGS, ","):
         flags.append(tokens.next())
     address_range = None if address is None else (address, address)
-    return Translate(kind, address_range, ports, flags=tuple(NFT_FLAGS[flag] for flag in flags if flag != ","))
+    return Translate(kind, address_range, ports, None, tuple(NFT_FLAGS[flag] for flag in flags if flag != ","))

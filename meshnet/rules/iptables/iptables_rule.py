@@ -6,7 +6,9 @@ A clause is one ``-m NAME`` or ``-j NAME`` together with its long options.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 
 from meshnet.model.cidr import Family
 from meshnet.model.text import split_tokens
@@ -65,6 +67,8 @@ UNSUPPORTED_TARGETS = frozenset(
 )  # fmt: skip
 """The iptables 1.8 targets that meshnet does not model. Other unrecognised names after ``-j`` are chains."""
 
+CLAUSE_START = re.compile(r" (?<!! )(?=-[sdiopmjg] |! -[sdiop] )")
+
 VERDICTS: dict[str, Target] = {"ACCEPT": Accept(), "DROP": Drop(), "RETURN": Return()}
 
 
@@ -90,6 +94,58 @@ def parse_rules(text: str, family: Family, line: int = 0) -> list[Rule]:
     Like iptables, this expands comma-separated addresses into one rule each. Unrecognised extensions become
     UnknownMatch or UnknownTarget. Raises RuleSyntaxError if the text is not a valid rule.
     """
+    if rule := _parse_saved_rule(text, family, line):
+        return [rule]
+    return _parse_any_rule(text, family, line)
+
+
+def _parse_saved_rule(text: str, family: Family, line: int) -> Rule | None:
+    """Parse a rule clause by clause, because large rule sets repeat most clauses. Return None if it is unusual."""
+    head, has_comment, rest = text.partition('-m comment --comment "')
+    comment, _, tail = rest.partition('" ')
+    if has_comment and not (head[-1:] in " " and head[-2:] != "! " and tail[:3] in ("-m ", "-j ", "-g ")):
+        return None
+    if len(text) > MAX_WORDS or "\\" in text or text.count('"') != (2 if has_comment else 0):
+        return None
+    matches: tuple[Match, ...] = ()
+    target, has_extension = None, False
+    for clause in CLAUSE_START.split(head + tail):
+        parsed = _parse_saved_clause(clause, family)
+        if parsed is None or target is not None or (has_extension and clause[1] not in "mjg"):
+            return None
+        has_extension = clause[1] == "m"
+        if isinstance(parsed, tuple):
+            matches += parsed
+        else:
+            target = parsed
+    return Rule(matches, target or Continue(), comment, line, text, 0)
+
+
+@lru_cache(maxsize=1024)
+def _parse_saved_clause(text: str, family: Family) -> tuple[Match, ...] | Target | None:
+    try:
+        match text.split():
+            case ["-s" | "-d" as flag, address] if "," not in address and address != "!":
+                return tuple(_parse_base_option(Option(flag, (address,), False), family))
+            case ["-j", name] if name != "!":
+                return _parse_target(Clause("-j", name, []), family)
+            case ["-j", "DNAT", "--to-destination" as option, endpoint]:
+                return IPTABLES_TARGETS["DNAT"]({option: endpoint}, family)
+            case words:
+                base_options, clauses = group_options(words)
+        if len(base_options) == 1 and all(clause.flag == "-p" and not clause.options for clause in clauses):
+            return None if "," in text else tuple(_parse_base_option(base_options[0], family))
+        if base_options or len(clauses) != 1 or clauses[0].name == "comment" or text[:2] != clauses[0].flag:
+            return None
+        (clause,) = clauses
+        if any(clause.name not in OPTION_OWNERS.get(option.name, (clause.name,)) for option in clause.options):
+            return None
+        return tuple(_parse_matches(clause, family)) if clause.flag == "-m" else _parse_target(clause, family)
+    except (RuleSyntaxError, UnknownSyntax):
+        return None
+
+
+def _parse_any_rule(text: str, family: Family, line: int) -> list[Rule]:
     tokens = split_tokens(text)
     if len(tokens) > MAX_WORDS:
         raise RuleSyntaxError(f"the rule has more than {MAX_WORDS} words")

@@ -30,6 +30,8 @@ def _split_at_commas(tokens: Sequence[str]) -> Iterator[list[str]]:
         if token == ",":
             yield words
             words = []
+        elif token == ":":
+            words.append(token)
         elif ":" in token and ATTACHED_COLON.fullmatch(token):
             words += filter(None, token.partition(":"))
         elif words and (token == "-" or (words[-1].endswith("-") and ":" not in words)):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from meshnet.model.cidr import Family
@@ -65,12 +66,17 @@ class _Generator(NamedTuple):
         ranges = merge_ranges(parse_range(" ".join(element.key) or "-", "-", FULL_MASK) for element in elements)
         return sum(max(0, min(high + 1, self.first + self.size) - max(low, self.first)) for low, high in ranges)
 
-    def keys(self, elements: Iterable[Element]) -> Iterator[Key]:
-        remaining = self.size
-        for element in elements:
-            count = min(self.coverage([element]), remaining)
-            yield (Chance(count, remaining, self.round_robin),)
-            remaining -= count
+
+@lru_cache(maxsize=64)
+def _chances(generator: _Generator, keys: tuple[tuple[str, ...], ...]) -> tuple[Key, ...]:
+    """Give each key its share of the numbers that the earlier keys left, as a list of iptables rules would."""
+    remaining = generator.size
+    chances = []
+    for key in keys:
+        count = min(generator.coverage([Element(key, ())]), remaining)
+        chances.append((Chance(count, remaining, generator.round_robin),))
+        remaining -= count
+    return tuple(chances)
 
 
 class Operand:
@@ -88,8 +94,11 @@ class Operand:
 
     def lookup(self, parse_data: Callable[[Sequence[str]], Target]) -> Lookup:
         elements = self._elements()
-        keys = self._generator.keys(elements) if self._generator else map(self._key, elements)
-        return Lookup(tuple(keys), tuple(parse_data(element.data) for element in elements))
+        if self._generator:
+            keys = _chances(self._generator, tuple(element.key for element in elements))
+        else:
+            keys = tuple(map(self._key, elements))
+        return Lookup(keys, tuple(parse_data(element.data) for element in elements))
 
     def comparison(self) -> Sequence[Match]:
         tokens = self._tokens

@@ -62,13 +62,16 @@ def find_parser(tokens: NftTokens, parsers: dict[str, R], keyword_count: int) ->
 
 def tokenise(text: str) -> Iterator[str]:
     """Split a rule into tokens. Each quoted string, brace, parenthesis and comma is one token."""
+    tokens: list[str] = []
     for index, part in enumerate(text.split('"')):
         if index % 2:  # every second part is inside quotes
-            yield f'"{part}"'
+            tokens.append(f'"{part}"')
             continue
         for delimiter in "{}(),":
-            part = part.replace(delimiter, f" {delimiter} ")
-        yield from part.split()
+            if delimiter in part:
+                part = part.replace(delimiter, f" {delimiter} ")
+        tokens += part.split()
+    return iter(tokens)
 
 
 class _Parser:

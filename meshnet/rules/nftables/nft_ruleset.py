@@ -11,8 +11,9 @@ from collections.abc import Iterable, Iterator
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
-from meshnet.model.hooks import BaseChain, Kind
+from meshnet.model.hooks import BUILT_IN_CHAINS, BaseChain, Kind
 from meshnet.model.nft import NftChain, NftTable
+from meshnet.model.value import replace
 from meshnet.rules.extensions.unknown import OnBridge, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept
 from meshnet.rules.nftables.lookups import NamedSets
@@ -93,6 +94,8 @@ def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
     """Yield ``(family, table)`` for each IP family the table covers, keeping only that family's rules."""
     table = listing.table
     is_dormant = any(extra.startswith("flags ") and "dormant" in extra for extra in table.extras)
+    built_in = BUILT_IN_CHAINS.get(table.name, ()) if listing.family in ("ip", "ip6") else ()
+    is_translated = any(chain.name in built_in for chain in table.chains)
     sets = NamedSets(listing)
     lines, handles = listing.locations.lines, listing.locations.handles
     for family in FAMILIES[listing.family]:
@@ -105,10 +108,25 @@ def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
                 )
                 for index, text in enumerate(chain.rules)
             ]
+            if is_translated:
+                rules = [rule and _without_mistranslations(rule, sets, family) for rule in rules]
             chains.append(Chain(chain.name.strip('"'), policy, tuple(filter(None, rules)), base))
         if listing.family == "bridge":
             chains = list(_bridge_placeholders(chains))
         yield family, Table(f"{listing.family} {table.name}", tuple(chains))
+
+
+def _without_mistranslations(rule: Rule, sets: NamedSets, family: Family) -> Rule | None:
+    """Treat as hidden what nft lists inexactly in a table of iptables-nft.
+
+    It shows ``! --ctstate ESTABLISHED,DNAT`` as ``ct status dnat``, and leaves out one of CONNMARK's masks.
+    """
+    if "ct " not in rule.text or "counter packets" not in rule.text:
+        return rule
+    text = re.sub(r"ct status (?:!= )?[sd]nat\b", "xt match conntrack", rule.text)
+    text = re.sub(r"(?:meta mark set ct|ct mark set) mark and \w+", "xt target CONNMARK", text)
+    parsed = parse_for_family(text, sets, family, rule.line, rule.handle)
+    return parsed and replace(parsed, text=rule.text)
 
 
 def _bridge_placeholders(chains: Iterable[Chain]) -> Iterator[Chain]:

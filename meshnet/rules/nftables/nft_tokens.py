@@ -33,7 +33,7 @@ class NftTokens:
 
     def restrict_family(self, family: Family) -> None:
         """Record that the rule can match only packets of this IP family."""
-        self.families = tuple(candidate for candidate in self.families if candidate == family)
+        self.families = (family,) if family in self.families else ()
 
     def peek(self) -> str:
         """Return the next token without consuming it, or "" at the end."""

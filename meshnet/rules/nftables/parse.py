@@ -27,9 +27,11 @@ SET_TYPES: dict[str, SetType] = {
 }
 XT_PREFIXES = ("recent:", "match-set ", "! match-set ", "statistic ", "nfacct-name ", "rpfilter", "policy match")
 EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
-TOKEN = re.compile(r'"[^"\n]*"|#[^\n]*|[{};\n]|[^\s{};"#]+|"')
-
-
+TOKEN = re.compile(r'[^\S\n]*(?:#.*)?("[^"\n]*"|[{};\n]|[^\s{};"#]+|"|)')
+SEPARATORS = re.compile(r"(?:[\s;]+|#.*)*+")
+WORDS = re.compile(r'(?:[^{};\n"#]+|"[^"\n]*"|")*+')
+NESTED_WORDS = re.compile(r'(?:[^{}"#]+|"[^"\n]*"|"|#.*)*+')
+HANDLE = re.compile(r"[ \t;]*# handle ([0-9]{1,20})\b")
 ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
 
 
@@ -107,12 +109,11 @@ def _reveal_extensions(text: str) -> str:
 
 
 class _Parser:
-    """A recursive-descent parser for nft syntax. Tokens are kept as regex matches, to preserve their offsets."""
+    """A recursive-descent parser for nft syntax. It scans the text in place, because a node has megabytes of it."""
 
     def __init__(self, text: str, name: str) -> None:
         self._text = text
         self._input_name = name
-        self._tokens = [match for match in TOKEN.finditer(text) if not match.group().startswith("#")]
         self._position = 0
         self._line = 1
         self._counted_offset = 0  # line breaks before this offset are already counted in _line
@@ -131,37 +132,36 @@ class _Parser:
 
     def _current_line(self) -> int:
         """Return the line number of the current token. Counting resumes where the previous call stopped."""
-        index = min(self._position, len(self._tokens) - 1)
-        end = self._tokens[index].start() if index >= 0 else 0
+        end = max(0, min(self._position, len(self._text) - 1))
         self._line += self._text.count("\n", self._counted_offset, end)
         self._counted_offset = max(end, self._counted_offset)
         return self._line
 
-    def _peek(self) -> str:
-        """Return the next token without consuming it, or "" at the end."""
-        return self._tokens[self._position].group() if self._position < len(self._tokens) else ""
+    def _scan(self, pattern: re.Pattern[str]) -> re.Match[str]:
+        match = pattern.match(self._text, self._position)
+        assert match is not None  # each pattern also matches the empty string
+        self._position = match.end()
+        return match
 
     def _next(self, expected: str) -> str:
         """Consume and return a keyword or name. Raises RuleSyntaxError if something else comes next.
 
         ``expected`` describes the token for the error message.
         """
-        token = self._peek()
-        if not token or token in "{};\n":
+        token = self._scan(TOKEN)[1]
+        if token in "{};\n":
+            self._position -= len(token)
             raise RuleSyntaxError(f"expected {expected}")
-        self._position += 1
         return token
 
     def _expect_open_brace(self) -> None:
-        if self._peek() != "{":
+        if (token := self._scan(TOKEN)[1]) != "{":
+            self._position -= len(token)
             raise RuleSyntaxError("expected '{' after the name of a table, chain or set")
-        self._position += 1
 
     def _skip_separators(self) -> bool:
         """Skip semicolons and line breaks, and return whether any tokens remain."""
-        while self._peek() in (";", "\n"):
-            self._position += 1
-        return bool(self._peek())
+        return self._scan(SEPARATORS).end() < len(self._text)
 
     def _block_keywords(self) -> Iterator[str]:
         """Yield the first token of each statement in a ``{ … }`` block.
@@ -170,7 +170,7 @@ class _Parser:
         """
         self._expect_open_brace()
         while self._skip_separators():
-            if self._peek() == "}":
+            if self._text[self._position] == "}":
                 self._position += 1
                 return
             yield self._next("a chain, a set or '}'")
@@ -178,25 +178,25 @@ class _Parser:
 
     def _rest_of_statement(self) -> str:
         """Consume the rest of the current statement, including nested braces, and return it as one line."""
-        begin = end = self._tokens[self._position].start() if self._peek() else len(self._text)
-        depth = 0
-        while (token := self._peek()) and not (depth == 0 and token in "};\n"):
-            depth += {"{": 1, "}": -1}.get(token, 0)
-            end = self._tokens[self._position].end()
+        begin, depth = self._position, 0
+        while True:
+            end = self._scan(NESTED_WORDS if depth else WORDS).end()
+            delimiter = self._text[end : end + 1]
+            if not depth and delimiter != "{":
+                break
+            if not delimiter:
+                raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
+            depth += 1 if delimiter == "{" else -1
             self._position += 1
-        if depth:
-            raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
-        text = self._text[begin:end]
+        text = self._text[begin:end].strip()
         if "#" in text:
             text = re.sub(r'("[^"\n]*")|#.*', lambda match: match[1] or "", text)
         return " ".join(text.split()) if "\n" in text else text
 
     def _rule_handle(self) -> int:
         """Return the number in the ``# handle N`` comment after the rule just parsed, or 0 if there is none."""
-        end = self._tokens[self._position - 1].end()
-        rest_of_line = self._text[end : self._text.find("\n", end)]
-        _, _, handle = rest_of_line.partition("# handle ")
-        return int(handle) if handle.isdigit() else 0
+        match = HANDLE.match(self._text, self._position)
+        return int(match[1]) if match else 0
 
     def _parse_statement(self, tables: dict[tuple[str, str], ListedTable]) -> None:
         """Parse one top-level statement, adding a table definition to ``tables`` under ``(family, name)``.
@@ -263,7 +263,7 @@ class _Parser:
                 if keyword in ("type", "policy"):
                     header.append(statement)
                 continue
-            self._position -= 1  # the keyword is the first token of a rule
+            self._position -= len(keyword)  # the keyword is the first token of a rule
             locations.lines[name, len(rules)] = self._current_line()
             rule_text = self._rest_of_statement()
             if handle := self._rule_handle():

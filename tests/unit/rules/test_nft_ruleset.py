@@ -14,11 +14,13 @@ from meshnet.model.facts import Facts
 from meshnet.model.hooks import BaseChain
 from meshnet.render import nftables
 from meshnet.render.nft_text import format_table, render_transaction
+from meshnet.rules.compound import Lookup
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.nftables import parse as nft_text
 from meshnet.rules.nftables.nft_ruleset import parse_nftables, table_rule_sets
 from meshnet.rules.nftables.parse import extract_nft_section, is_nft
+from meshnet.rules.nftables.selectors import NEVER
 from meshnet.spec.load import load_text
 from tests.strategies import specs
 
@@ -83,8 +85,8 @@ def test_parses_nft_list_output() -> None:
     ]
     first = pre.rules[0].matches[0]
     assert isinstance(first, Address) and len(first.ranges) == 3
-    assert isinstance(pre.rules[1].matches[0], UnknownMatch), "a dynamic set cannot be simulated"
-    assert isinstance(pre.rules[2].target, UnknownTarget)
+    assert pre.rules[1].matches == (NEVER,), "the set is empty, and no rule adds to it"
+    assert isinstance(pre.rules[2].target, Lookup)
     assert [(rule.line, rule.display_text) for rule in ipv6.tables[0].chains[0].rules] == [
         (21, "ip6 saddr { ::1, fd00::/8 } jump rest"),
         (25, "meta l4proto tcp accept"),
@@ -118,9 +120,8 @@ def test_base_chain_stage(kind, hook: str, priority: int, stage: str) -> None:
         ("table inet a {\n chain b {\n  accept\n", "rules:3"),
         ("table inet a {\n}\ntable inet a {\n}\n", "duplicate table inet a"),
         ("add rule inet a b accept\n", "expected complete table definitions"),
-        ("table inet a { chain b { type filter hook ingress device eth0 priority 0; } }", "unsupported type or hook"),
+        ("table inet a { chain b { type filter hook sideways priority 0; } }", "unsupported type or hook"),
         ("table inet a { chain b { type filter hook input priority soon; } }", "unknown priority soon"),
-        ("table netdev a { }", "only inet, ip and ip6"),
         ("table", "rules:1"),
         ("*nat\nCOMMIT\n", "expected an nftables table"),
     ],
@@ -133,7 +134,7 @@ def test_invalid_tables_are_rejected(text: str, message: str) -> None:
 
 def test_dormant_and_arp_tables_are_ignored() -> None:
     dormant = "table inet a { flags dormant; chain b { type filter hook input priority 0; drop; } }"
-    assert parse_nftables(dormant) == ()
+    assert [list(rule_set.rules()) for rule_set in parse_nftables(dormant)] == [[], []]
     assert parse_nftables("table arp a { chain b { drop; } }") == ()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from meshnet.model.errors import RulesError
 from meshnet.model.host import Listener
 from meshnet.model.value import replace
 from meshnet.rules.iptables import parse as iptables
@@ -90,20 +89,17 @@ def test_unknown_expressions_are_undecided() -> None:
     rules = chain("a", "filter hook output priority 0", "tcp dport 80 limit rate 5/second drop", "accept")
     assert pod(rules).walk(outbound_flow(port=81)).end == "left"
     assert pod(rules).walk(outbound_flow()).disposition == "undecided"
-    assert pod(chain("a", "filter hook output priority 0", "ct helper set x")).walk(outbound_flow()).end == "undecided"
+    assert pod(chain("a", "filter hook output priority 0", "queue to 1")).walk(outbound_flow()).end == "undecided"
 
 
 def test_mixed_with_iptables_tables() -> None:
-    """Chains run in priority order, and a tie is an error."""
+    """Chains run in priority order, and a tie is harmless if the order makes no difference."""
     nft_rules = nft_ruleset.parse_nftables(tables(chain("a", "route hook output priority -150", "drop")))
     both = merge_by_family((iptables.parse_iptables(OWNER, 4), *nft_rules))
     assert [rule_set.family for rule_set in both] == [4, 6]
     assert matched_rules(Pod(both, host()).walk(outbound_flow())) == ["raw OUTPUT 1", "inet t a 1"]
     tied = merge_by_family((iptables.parse_iptables(table("mangle", "-A OUTPUT -j ACCEPT"), 4), *nft_rules))
-    with pytest.raises(RulesError, match="ambiguous chain order"):
-        Pod(tied, host())
-    with pytest.raises(RulesError, match="conntrack"):
-        pod(chain("a", "filter hook output priority -200", "drop"))
+    assert Pod(tied, host()).walk(outbound_flow()).end == "dropped"
 
 
 @pytest.mark.parametrize(
@@ -127,7 +123,7 @@ def test_a_set_equals_several_rules(nft_rules: str, iptables_rules: list[str]) -
 
 
 def test_unreachable_rules_with_several_base_chains() -> None:
-    """An accept doesn't shadow other base chains, and a chain in a verdict map may be reachable."""
+    """An accept doesn't shadow other base chains, and a chain in a verdict map is reachable."""
     rule_set = nft_ruleset.parse_nftables(
         tables(
             chain("a", "filter hook output priority -150", "accept"),
@@ -141,9 +137,9 @@ def test_unreachable_rules_with_several_base_chains() -> None:
     result = {
         f"{item.position.chain} {item.position.number}": item for item in find_unreachable_rules(rule_set, [host()])
     }
-    assert set(result) == {"b 2", "e 1", "f 1"}
+    assert set(result) == {"b 2", "f 1"}
     assert [blocker.number for blocker in result["b 2"].shadowed_by] == [1]
-    assert result["e 1"].undecided_reason and result["f 1"].in_unused_chain
+    assert result["f 1"].in_unused_chain
 
 
 def test_fallback_after_tproxy_is_reachable() -> None:

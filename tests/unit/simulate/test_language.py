@@ -1,0 +1,190 @@
+"""What is decided, undecided and equal in other programs' rules. tests/netns/test_language.py asks the kernel."""
+
+import random
+from fractions import Fraction
+
+import pytest
+
+from meshnet.model.errors import RulesError, RuleSyntaxError
+from meshnet.rules.iptables import iptables_rule
+from meshnet.rules.iptables.parse import parse_iptables
+from meshnet.rules.nftables.nft_ruleset import parse_nftables
+from meshnet.simulate.choices import outcomes
+from meshnet.simulate.compare import Side, compare
+from meshnet.simulate.walk import Pod
+from tests.netns import test_language as kernel_cases
+from tests.seed import SEED
+from tests.unit.simulate.pods import host, inbound_flow, link, outbound_flow, pod, table
+from tests.unit.simulate.test_nft_walk import chain, tables
+
+MANGLE, NAT = "filter hook prerouting priority -150", "nat hook prerouting priority -100"
+HELPERS = "chain logs { limit rate 3/minute return; log; }\nset recent { type ipv4_addr; flags dynamic; }"
+PAIRS = [(f"10.1.0.{n}", 1000 + n) for n in range(2, 22)]
+BIG_MAP = "ip daddr . tcp dport vmap { " + ", ".join(f"{address} . {port} : drop" for address, port in PAIRS) + " }"
+MANY_RULES = "\n".join(f"ip daddr {address} tcp dport {port} drop" for address, port in PAIRS)
+
+
+def rules(text, hook=MANGLE, extra=HELPERS):
+    return parse_nftables(tables(extra, chain("c", hook, text)))[0]
+
+
+def end(rule_set):
+    return Pod([rule_set], host()).walk(inbound_flow()).end
+
+
+def compared(left, right):
+    return compare(Side(left, host()), Side(right, host()))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("limit rate 1/second log flags all; drop", "dropped"),
+        ("limit rate 1/second jump logs; drop", "dropped"),
+        ("limit rate 1/second goto logs; drop", "undecided"),
+        ("limit rate 1/second return; drop", "undecided"),
+        ("limit rate 1/second tcp dport 22 drop", "delivered"),
+        ("ip ttl 1 tcp dport 22 drop", "delivered"),
+        ("ip ttl 1 meta mark set 1 jump logs", "undecided"),
+        ("ip ttl set 1 log", "undecided"),
+        ("udp length 9 drop", "delivered"),
+        ("ct status assured,dnat drop", "undecided"),
+        ("tcp dport vmap { 22:accept, 80: drop }", "dropped"),
+        ("tcp dport { 22, # 80,\n 23 } drop", "delivered"),
+        ("tcp dport @missing drop", "undecided"),
+        ("update @recent { ip saddr }; ip saddr @recent drop", "undecided"),
+        ("jhash ip saddr mod 2 vmap { 0 : drop }", "undecided"),
+        ("numgen random mod 1 vmap { 0 : drop }", "dropped"),
+        ("numgen random mod 2 vmap { 0 : drop }", "undecided"),
+        ("meta mark set 1 ip6 saddr ::1 accept; meta mark 1 drop", "dropped"),
+        ('xt match "recent" tcp dport 22 drop', "delivered"),
+        ("xt match comment drop", "dropped"),
+        ('xt target "DNAT"', "undecided"),
+        ("tcp dport 80 # xt_recent counter packets 0 bytes 0 drop", "undecided"),
+        ("# match-set a src counter packets 0 bytes 0 drop", "undecided"),
+        ("counter packets 0 bytes 0 # TPROXY redirect 0.0.0.0:1 mark 0x0/0x0", "undecided"),
+        ("# tcp dport 80 counter packets 0 bytes 0 drop", "delivered"),
+    ],
+)
+def test_undecided_only_if_the_packet_depends_on_it(text, expected):
+    assert end(rules(text)) == expected
+
+
+def test_inexact_listing_of_iptables_rule():
+    body = chain("INPUT", "filter hook input priority 0", "ct status dnat counter packets 0 bytes 0 drop")
+    assert end(parse_nftables(f"table ip filter {{ {body} }}")[0]) == "undecided"
+    assert end(parse_nftables(f"table ip native {{ {body} }}")[0]) == "delivered"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ((MANGLE, "accept"), (MANGLE, "drop"), "dropped"),
+        ((MANGLE, "reject"), (MANGLE, "drop"), "undecided"),
+        ((MANGLE, "mark set 1"), (MANGLE, "mark 1 drop"), "undecided"),
+        ((MANGLE, "mark set mark | 1"), (MANGLE, "mark set mark | 2"), "delivered"),
+        ((NAT, "tcp dport 80 redirect to :1"), (NAT, "tcp dport 81 redirect to :2"), "delivered"),
+        ((NAT, "tcp dport 80 redirect to :1"), (NAT, "tcp dport 80 redirect to :2"), "undecided"),
+        (
+            (NAT, "tcp dport 80 redirect to :1"),
+            ("filter hook prerouting priority -100", "tcp dport 1 drop"),
+            "undecided",
+        ),
+        ((MANGLE, "accept"), ("filter hook prerouting priority -200", "ct state new drop"), "undecided"),
+    ],
+)
+def test_equal_priorities(first, second, expected):
+    assert end(parse_nftables(tables(chain("a", *first), chain("b", *second)))[0]) == expected
+
+
+def test_other_families():
+    text = f"table bridge b {{ {chain('c', 'filter hook input priority 0', 'drop')} }}\n"
+    text += f"table netdev n {{ {chain('c', 'filter hook egress devices = { eth0 } priority 0', 'drop')} }}"
+    rule_sets = parse_nftables(text)
+    assert end(rule_sets[0]) == "delivered"
+    assert Pod(rule_sets, host()).walk(outbound_flow()).end == "dropped"
+    assert Pod(rule_sets, host(link(is_bridge=True))).walk(inbound_flow()).end == "undecided"
+
+
+def test_random_shares_are_the_same_in_both_syntaxes():
+    lines = [
+        f"-A PREROUTING -p tcp -m statistic --mode random --probability {share} -j REDIRECT --to-ports {port}"
+        for port, share in enumerate(("0.33333333349", "0.5", "1"), 1)
+    ]
+    text = "meta l4proto tcp redirect to :numgen random mod 3 map { 0 : 1, 1 : 2, 2 : 3 }"
+    assert compared(parse_iptables(table("nat", *lines), 4), rules(text, NAT)).equal
+    tied = Pod([rules(text, NAT, chain("other", NAT, "accept"))], host())
+    shares = {outcome.result.port: outcome.share for outcome in outcomes(lambda: tied.walk(inbound_flow()))}
+    assert shares == dict.fromkeys((1, 2, 3), Fraction(1, 3))
+
+
+@pytest.mark.parametrize(("mode", "count"), [("inc", 2), ("random", 11)])
+def test_correlated_or_countless_choices_are_undecided(mode, count):
+    simulated = Pod([rules(f"numgen {mode} mod 2 0 mark set 1\n" * count)], host())
+    assert [outcome.result.end for outcome in outcomes(lambda: simulated.walk(inbound_flow()))] == ["undecided"]
+
+
+def test_idle_host_states_its_assumption():
+    simulated = pod(table("filter", "-A INPUT -m recent --set", "-A INPUT -m recent --update --hitcount 6 -j DROP"))
+    (outcome,) = outcomes(lambda: simulated.walk(inbound_flow()), idle=True)
+    assert outcome.result.end == "delivered"
+    assert outcome.assumptions == ("'-m recent --update --hitcount 6' does not match",)
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "equal"),
+    [
+        pytest.param(BIG_MAP, MANY_RULES, True, id="map"),
+        pytest.param(BIG_MAP, BIG_MAP.replace("1017 : drop", "1017 : accept"), False, id="one element"),
+        ("limit rate 1/second log; limit rate 1/second drop", "limit rate 1/second drop", True),
+        ("numgen random mod 2 0 drop", "numgen random mod 3 0 drop", False),
+        ("mark set mark | 1", "mark set 1", False),
+        ("mark set mark | 1 accept", "mark set mark ^ 1 accept", False),
+        ("mark set 1 accept; drop", "mark set 1", True),
+        ("mark set mark << 1", "mark set mark << 2", False),
+        ("mark 4-7 drop", "mark { 4, 5, 6, 7 } drop", True),
+        ("mark 4-7 drop", "mark { 4, 5, 7 } drop", False),
+        ("mark set 1 tproxy to :1 accept", "tproxy to :1 mark set 1 accept", False),
+        ("tproxy ip to 127.0.0.1:1", "tproxy to :1", False),
+        ("queue to 1", "queue to 2", False),
+    ],
+)
+def test_compare(left, right, equal):
+    assert compared(rules(left), rules(right)).equal == equal
+
+
+def test_compare_does_not_trust_names():
+    template = "set s {{ type ether_addr; elements = {{ 2:0:0:0:0:{} }}; }}"
+    assert not compared(*(rules("ether saddr @s drop", extra=template.format(n)) for n in (1, 2))).equal
+    assert "iptables-save" in compared(*[rules("xt match recent drop")] * 2).undecided
+
+
+def test_damaged_rules_give_an_answer_or_a_refusal():
+    rng = random.Random(SEED)
+    text = "".join(kernel_cases.table(case, 4) for case in kernel_cases.CASES.values())
+    lines = [line.rpartition(" comment")[0].split() for line in text.split("\n") if line.endswith('"')]
+    answered = 0
+    for _ in range(1500):
+        words = [*rng.choice(lines), "drop"]
+        index = rng.randrange(len(words))
+        words[index : index + rng.randrange(3)] = rng.choices(rng.choice(lines), k=rng.randrange(3))
+        try:
+            answered += bool(end(rules(" ".join(words), extra="")))
+        except RulesError:
+            continue
+    assert answered > 1000
+
+
+def test_iptables_shortcut_agrees_with_the_full_parser():
+    def parsed(parser, text):
+        try:
+            return parser(text, 4, 0)
+        except RuleSyntaxError as error:
+            return str(error)
+
+    clauses = '!|-s 10.0.0.1|-d 10.0.0.1,10.0.0.2|-p tcp|-m tcp|--dport 80|-m comment --comment "a -j b"|-j LOG|-g A|-f'
+    clauses += "|-m recent --set|-j DNAT --to-destination 10.0.0.1:1|-i lo|--log-prefix|--jump DROP|-j|-m mark --mark 1"
+    rng = random.Random(SEED)
+    for _ in range(3000):
+        text = " ".join(rng.choices(clauses.split("|"), k=rng.randrange(5)))
+        assert parsed(iptables_rule.parse_rules, text) == parsed(iptables_rule._parse_any_rule, text), text
