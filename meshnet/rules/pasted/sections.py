@@ -29,7 +29,8 @@ NFT_START = re.compile(
 JSON_START = re.compile(r'\{\s*"nftables"')
 IPSET_LINE = re.compile(r"create \S+ \w+:|add \S+ \S")
 RULE_FRAGMENT = re.compile(
-    r"--?[A-Za-z]|:\S+ \S|\[\d+:\d+\]|COMMIT$|(?:chain|set|map) \S+ \{|type \w+ hook |(?:rule|chain|element) (?:ip6?|inet) "
+    r"--?[A-Za-z]|:\S+ \S|\[\d+:\d+\]|COMMIT$|(?:chain|set|map) \S+ \{|type \w+ hook "
+    r"|(?:rule|chain|element) (?:ip6?|inet) "
 )
 RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR] |\bnft (?:add|insert) ")
 LISTING_ROW = re.compile(r"\s(?:--|[-!]f|anywhere|\S*/0)(?:\s|$)|\ssource\s+destination$")
@@ -134,7 +135,11 @@ class Sections:
         if is_listing or tool.endswith(("-save", "-restore")):
             self._is_filtered = bool(FILTER.search(line))
             self._listing = None
-            self._source = _describe_source(tool, arguments)
+            source = _describe_source(tool, arguments)
+            if is_listing and source.family and not source.table:
+                source = replace(source, table="filter")
+            # The output of several commands on one line can't be attributed to one of them.
+            self._source = source if len(re.findall(r"ip6?tables[\w-]*+(?![./])", line)) < 2 else Source()
 
     def _require_unfiltered(self) -> None:
         if self._is_filtered:
