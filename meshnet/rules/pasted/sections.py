@@ -17,7 +17,7 @@ from meshnet.rules.iptables.parse import CHANGES, SHORT_COMMANDS, hidden_tables
 from meshnet.rules.pasted.ipsets import IpSets
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.nft_json import to_commands
-from meshnet.rules.pasted.shell import PROMPT, Shell, find_tool
+from meshnet.rules.pasted.shell import PROMPT, Shell, command_location, find_tool
 from meshnet.rules.ruleset import quote
 
 HINT = "use the complete output of iptables-save, ip6tables-save or nft list ruleset"
@@ -64,6 +64,7 @@ class Sections:
         self.hidden: list[tuple[Source, str]] = []
         self.legacy_warnings: set[Family] = set()
         self.gap_line = 0  # of an ellipsis outside any table
+        self._file_load_line = 0  # of a command such as nft -f FILE
         self.skipped: list[Line] = []
         self._lines = list(lines)[::-1]
         self._shell = Shell()
@@ -71,9 +72,13 @@ class Sections:
         self._listing: Section | None = None
         self._is_nft_output = self._is_filtered = False
         self._number = 0
+        self._locations: set[tuple[str, ...]] = set()
         try:
             while self._lines:
                 self._read(self._next())
+            if self._file_load_line and self._locations:
+                self._number = self._file_load_line
+                raise RuleSyntaxError("the command loads rules from a file, which meshnet doesn't open")
         except RuleSyntaxError as error:
             raise RulesError(f"{name}:{self._number}: {error}", HINT) from None
 
@@ -221,6 +226,11 @@ class Sections:
                     self.ipsets.forget_members()
             elif self._add_command(tool, arguments):
                 _require_known(arguments, is_certain)
+                self._locations.add(command_location(words[: -len(arguments) - 1]))
+                if len(self._locations) > 1:
+                    raise RuleSyntaxError("the commands run on different hosts or in different namespaces")
+            elif _loads_file(tool, arguments, line):
+                self._file_load_line = self._number
             elif tool:
                 self._note_source(tool, arguments, line)
                 if not is_certain and "<<" in line:
@@ -249,6 +259,10 @@ class Sections:
         self.iptables.append(Section("command", source, [(self._number, text) for text in texts]))
         self._listing = None
         return True
+
+
+def _loads_file(tool: str, arguments: list[str], line: str) -> bool:
+    return "<<" not in line and ("-f" in arguments if tool == "nft" else tool.endswith("-restore") and "<" in line)
 
 
 def _require_known(arguments: list[str], is_certain: bool) -> None:

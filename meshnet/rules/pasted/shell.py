@@ -24,6 +24,10 @@ ASSIGNMENT = re.compile(r"(\w+)=(.*)")
 REDIRECTION = re.compile(r"[\d&]?[<>]")
 OPERATORS = (";", "&&", "||", "|", "&")
 BLOCK_STARTS, BLOCK_ENDS = ("then", "do", "{"), ("fi", "done", "esac", "}")
+WRAPPERS = (
+    "sudo", "doas", "env", "exec", "command", "time", "timeout", "busybox", "nsenter", "ip", "kubectl", "oc", "docker",
+    "podman", "ssh", "RUN", "-", "*", "Running", "running", "Executing", "executing",
+)  # fmt: skip
 MAX_EXPANSION = 4 << 20
 
 
@@ -96,6 +100,17 @@ def find_tool(words: list[str]) -> tuple[str, list[str]]:
             if TOOL.fullmatch(name := word.rpartition("/")[2]):
                 return name, words[index + 1 :]
     return "", []
+
+
+def command_location(wrapper: list[str]) -> tuple[str, ...]:
+    """Return the words before a program that select a host or namespace. Raises RuleSyntaxError for prose."""
+    names = [word.rpartition("/")[2] for word in wrapper]
+    if names and names[0] not in WRAPPERS:
+        raise RuleSyntaxError(
+            "cannot tell whether this command was run; remove the line or the words before the command"
+        )
+    is_elsewhere = not {"nsenter", "netns", "kubectl", "oc", "docker", "podman", "ssh"}.isdisjoint(names)
+    return tuple(word for word in wrapper if word != "sudo") if is_elsewhere else ()
 
 
 def _split_commands(line: str) -> Iterator[tuple[str, list[str]]]:

@@ -94,7 +94,8 @@ def test_encodings(load, encoding):
         (f"{DROP}*filter\n-A INPUT -s ::1/128 -j ACCEPT\nCOMMIT\n", "dropped"),
         (f"{SAVED}{NFT}add rule inet t c tcp dport 15006 drop", "dropped"),
         (
-            "$ iptables -S; ip6tables -S\n-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n-P INPUT ACCEPT\n-A INPUT -s ::1 -j DROP",
+            "$ iptables -S; ip6tables -S\n-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n"
+            "-P INPUT ACCEPT\n-A INPUT -s ::1 -j DROP",
             "dropped",
         ),
         (f"time=1 level=info msg={json.dumps(DROP)}", "dropped"),
@@ -157,6 +158,9 @@ def test_hidden_rules_are_no_difference(load):
         ("\niptables -A INPUT -s $NET -j DROP", ":2: the value of $NET"),
         ("iptables -A INPUT -s $(hostname -i) -j DROP", "doesn't run"),
         ("iptables -N A\n$IPT -A INPUT -j DROP", "expected an iptables"),
+        (f"{SAVED}Should I try iptables -t nat -F", "whether this command was run"),
+        ("iptables -N A\nip netns exec other iptables -F", "different namespaces"),
+        ("iptables-restore < base.rules\niptables -N A", ":1: the command loads rules from a file"),
         ("stop() {\niptables -F\n}", "function"),
         ("[ -e x ] && iptables -F", "condition"),
         ("A=aaaa\n" + "A=$A$A\n" * 40 + "iptables -F", "expand to more"),
