@@ -43,7 +43,9 @@ class _Relayed(Conversation):
         )
 
     def _original_destination(self, result: PacketResult, accepted_sock: Sock) -> tuple[int, int]:
-        if result.packet.protocol != TCP or self._flow.port == 53:  # a DNS proxy needs no SO_ORIGINAL_DST to know its resolver
+        if (
+            result.packet.protocol != TCP or self._flow.port == 53
+        ):  # a DNS proxy needs no SO_ORIGINAL_DST to know its resolver
             return self._flow.destination, self._flow.port
         return super()._original_destination(result, accepted_sock)
 

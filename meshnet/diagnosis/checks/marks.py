@@ -59,11 +59,12 @@ def _check_duplicate_rules(system: System) -> Iterator[Finding]:
     for rule in dict.fromkeys(policy_rules):
         if (count := policy_rules.count(rule)) > 1 and rule.mark:
             command = f"ip{' -6' if rule.family == 6 else ''} rule del fwmark {rule.mark} lookup {rule.table}"
+            command = system.snapshot.command_prefix + command
             yield Finding(
                 kind="duplicate-rule",
                 family=rule.family,
                 summary=f"the policy rule for mark {rule.mark} exists {count} times",
                 details=("one is enough, but some init containers add another copy every time they run",),
-                fix=f"run this {'once' if count == 2 else f'{count - 1} times'}: {system.snapshot.command_prefix}{command}",
+                fix=f"run this {'once' if count == 2 else f'{count - 1} times'}: {command}",
                 severity="note",
             )

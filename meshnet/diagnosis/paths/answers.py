@@ -15,6 +15,7 @@ from meshnet.model.sockets import ListeningSocket
 from meshnet.model.value import replace
 from meshnet.rules.conversation import ConversationTrace
 from meshnet.rules.trace import Hop, Trace
+from meshnet.simulate.choices import outcomes
 from meshnet.simulate.relayed import simulate_relayed
 
 
@@ -57,7 +58,16 @@ class Answer:
 
 def answer(system: System, question: Question) -> Answer:
     """A connection fails only if it fails in every way that the proxy may dial."""
+    decided = _answer(system, question)
+    if decided.result != "unknown":
+        return decided
+    branches: list[Answer] = [outcome.result for outcome in outcomes(lambda: _answer(system, question))]
+    return branches[0] if len({branch.result for branch in branches}) == 1 else decided  # such as a Service's endpoints
+
+
+def _answer(system: System, question: Question) -> Answer:
     flow = question.flow
+    assert flow.transport != "icmp"
     listeners = system.listeners()
     target = proxy_target(question.hop.rule, system.family) if question.hop else None
     if question.direction in ("inbound", "local") and not question.listener and flow.port not in system.proxy_ports:
@@ -65,9 +75,9 @@ def answer(system: System, question: Question) -> Answer:
     if target and not target_ports(target) and not system.is_live:
         listeners = (Listener("", flow.transport, flow.port, transparent=True), *listeners)
     system.listen(listeners)
-    first = system.pod.walk(flow)
+    first = system.pod.walk(flow) if system.captures or question.hop or question.upstream else None
     proxy = None
-    if first.end == "delivered" and (capturing_hop(first) or question.upstream):
+    if first and first.end == "delivered" and (capturing_hop(first) or question.upstream):
         sockets = [entry for entry in system.sockets if (entry.transport, entry.port) == (flow.transport, first.port)]
         proxy = min(sockets, key=lambda socket: socket.address not in (None, first.destination), default=None)
     answers = []

@@ -137,6 +137,7 @@ def _application_socket(system: System, failure: Answer) -> Cause:
         for socket in system.snapshot.sockets
     )
     is_private = (is_private or not failure.proxy) and not is_public_in_other_family(system, listener)
+    is_private &= not failure.proxy or not system.routing.is_loopback(last.destination)
     return Cause(
         "application-address",
         f"{listener.process or 'the application'} listens on {listener} only, but connections arrive at {dialled}",

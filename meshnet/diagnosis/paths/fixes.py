@@ -148,9 +148,10 @@ def _routing(system: System, failure: Answer) -> Iterator[Edit]:
         known = (*system.restored_marks, *system.delivery_marks, Mark(last.mark))
         yield edits.route_locally(system, next(mark for mark in known if mark.matches(last.mark)))
     for rule in system.network.policy_rules:
-        if rule.family == system.family and 0 < rule.priority < 32766:
-            if rule.mark is None or rule.mark.matches(last.mark) != rule.inverted:
-                yield edits.delete_policy_rule(system, rule)
+        applies = rule.mark is None or rule.mark.matches(last.mark) != rule.inverted
+        is_needed = rule.mark is not None and system.delivers_locally(rule.mark.number)
+        if rule.family == system.family and 0 < rule.priority < 32766 and applies and not is_needed:
+            yield edits.delete_policy_rule(system, rule)
 
 
 def _mangle_chain(system: System, hook: str) -> Hop:

@@ -138,7 +138,7 @@ class System:
             for match in rule.matches
             if isinstance(match, Owner)
         )
-        return list(dict.fromkeys((match.field, first) for match in owners for first, _ in match.ranges))[:16]
+        return list(dict.fromkeys((str(match.field), first) for match in owners for first, _ in match.ranges))[:16]
 
     @cached_property
     def matched_marks(self) -> list[int]:

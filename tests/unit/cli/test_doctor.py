@@ -38,10 +38,7 @@ def test_saved_rules_loop_if_sidecar_is_not_exempt(run_cli: Any, tmp_path: Path)
     code, out, _ = run_cli("doctor", "--rules", saved, "--sidecar-uid", "7")
     assert code == 1
     assert "error (IPv4): redirect loop: the sidecar (uid 7, gid 1337) is redirected back to itself" in out
-    assert (
-        "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out
-        and "--uid-owner 7 -j RETURN" in out
-    )
+    assert "nat OUT:4  -p tcp -m tcp -j REDIRECT --to-ports 15001" in out and "--uid-owner 7 -j RETURN" in out
     result = parse_json(run_cli("doctor", "--rules", saved, "--sidecar-uid", "7", "-o", "json")[1])
     finding = result["findings"][0]
     assert not result["healthy"] and (finding["kind"], finding["family"], finding["shadowed_by"]) == ("loop", 4, [])
