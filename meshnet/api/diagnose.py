@@ -49,7 +49,7 @@ def explain(
     pod = arguments.as_instance("pod", pod, PodSettings)
     arguments.check_choice("backend", backend, BACKENDS)
     simulate = explanation.explain_connection if conversation else explanation.explain
-    files = list(network) if isinstance(network, list | tuple) else [network]
+    files = list(network) if isinstance(network, Sequence) and not isinstance(network, str) else [network]
     if rules is not None:
         _require_no_namespace(netns, pid)
         loaded_rules = load_rules(rules, (packet.family,), backend)

@@ -33,6 +33,7 @@ from meshnet.model.sockets import ListeningSocket
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.trace import ProxyPorts
 from meshnet.simulate.choices import Outcome
 from meshnet.simulate.conversation import simulate_connection
@@ -192,6 +193,11 @@ def _undecided_notes(predictor: Predictor, rules: LoadedRules) -> Iterator[str]:
         if trace.end != "undecided" and branch.assumptions:
             yield f"if {' and '.join(branch.assumptions)}: {describe_trace(trace, rules).summary}"
         elif trace.end == "undecided" and ";" not in trace.reason:  # a remedy follows a semicolon
+            rule = trace.hops[-1].rule if trace.hops else None
+            known_sets = {ipset.name for ipset in (rules.network or rules).sets}
+            for match in rule.matches if rule else ():
+                if isinstance(match, InSet) and match.name not in known_sets:
+                    yield f"the members of ipset {printable(match.name)} are unknown; `ipset save` lists them"
             yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
 
 

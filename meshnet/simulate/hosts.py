@@ -45,7 +45,8 @@ def _first_address_range(rule_match: Match, network: NetworkConfig) -> Iterator[
         case AddressMatch(ranges=ranges):
             yield from ranges[:1]
         case InSet(name=name):
-            yield from next((ipset.address_ranges[:1] for ipset in network.sets if ipset.name == name), ())
+            members = next((ipset.members[:1] for ipset in network.sets if ipset.name == name), ())
+            yield from ((member.cidr.network, member.cidr.last) for member in members if member.cidr)
 
 
 def permissive_network(network: NetworkConfig) -> NetworkConfig:

@@ -110,7 +110,8 @@ def add_tproxy(pod, family):
     shell(
         pod.pod,
         f"""ip -{family} rule add fwmark 1 lookup 9; ip -{family} route add local default dev lo table 9
-        ip{"6" * (family == 6)}tables -t mangle -A PREROUTING -p tcp -j TPROXY --on-port 7000 --tproxy-mark 1""",
+        ip{"6" * (family == 6)}tables -t mangle -A PREROUTING -p tcp --syn -j TPROXY --on-port 7000 --tproxy-mark 1
+        ip{"6" * (family == 6)}tables -t mangle -A PREROUTING -p tcp -j MARK --set-mark 1""",
     )
 
 

@@ -34,10 +34,10 @@ def read_interfaces() -> tuple[Interface, ...]:
             messages = netlink.dump(GET_LINK, bytes(IFINFOMSG_SIZE), repeat_until_stable=False)
     except OSError as error:
         raise kernel_error(error.errno or 0, "listing interfaces") from error
-    entries = [(*struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
-    names = {index: decode_string(attrs[NAME]) for index, _, attrs in entries}
+    entries = [(struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
+    names = {index: decode_string(attrs[NAME]) for (index, _), attrs in entries}
     interfaces = []
-    for index, flags, attrs in entries:
+    for (index, flags), attrs in entries:
         info = parse_attributes(attrs.get(LINK_INFO, b""))
         kind = decode_string(info.get(INFO_KIND, b""))
         options = parse_attributes(info.get(INFO_DATA, b"")) if kind == "bridge" else {}
