@@ -6,12 +6,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from meshnet.diagnosis.finding import Severity
-from meshnet.diagnosis.mesh import MESH_PORTS
+from meshnet.diagnosis.mesh import ADMIN_PORTS, MESH_PORTS
 from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.answers import Answer
 from meshnet.diagnosis.paths.captures import proxy_target, target_ports, targets
 from meshnet.diagnosis.paths.causes import Cause, running_proxies, unrouted_mark
 from meshnet.diagnosis.paths.proxy import envoy_listener
+from meshnet.diagnosis.paths.questions import is_same_program
 from meshnet.diagnosis.paths.system import System
 from meshnet.model.sockets import ListeningSocket
 from meshnet.rules.extensions.addresses import Address
@@ -147,6 +148,7 @@ def missing_captures(system: System, answers: Sequence[Answer], other_family: Se
         has_return_path = system.return_marks and not system.proxy_ports
         if evidence or (is_pod and not has_return_path):
             is_certain = any(socket.port in (*MESH_PORTS, *system.proxy_ports) for socket in idle)
+            is_certain &= bool(orphan) or not (is_pod and system.proxy_ports)  # a mesh can be told to capture nothing
             details = (*evidence, "all traffic bypasses the proxy")
             summary = "no traffic is redirected to the proxy"
             yield Cause("not-redirected", summary, details, advice, severity="error" if is_certain else "warning")
@@ -170,6 +172,20 @@ def _ports_of_one_family(system: System, answers: Sequence[Answer], other_family
             details = (f"over IPv{system.family}, it bypasses the proxy",)
             yield Cause("one-family", summary, details, "use the same rules for both families", hop, severity="warning")
             return
+
+
+def missing_listeners(system: System) -> Iterator[Cause]:
+    """Yield the ports that a dual-stack front proxy serves only in the other family."""
+    public = [socket for socket in system.snapshot.sockets if socket.address is None and socket.transport == "tcp"]
+    owners = {socket.process for socket in public if system.family in socket.families}
+    served = {socket.port for socket in system.sockets}.union(ADMIN_PORTS)
+    for socket in public:
+        is_proxy = any(is_same_program(socket.process, proxy) for proxy in system.proxies)
+        if is_proxy and socket.process in owners and socket.port not in served:
+            summary = f"{socket.process} listens on port {socket.port} for IPv{socket.family} only"
+            details = (f"it serves IPv{system.family} on other ports, but refuses it on this one",)
+            advice = f"also listen on {system.endpoint(0, socket.port)}"
+            yield Cause("listener-family", summary, details, advice, severity="warning")
 
 
 def _idle_listeners(system: System, answers: Sequence[Answer]) -> list[ListeningSocket]:
@@ -201,9 +217,9 @@ def _orphan_chain(system: System) -> str:
         for chain in table.chains:
             # Meshes create one-rule helper chains, such as ISTIO_IN_REDIRECT, even when they don't use them.
             is_helper = system.mesh and len(chain.rules) == 1 and not jumps[chain.name]
-            if not (chain.name in reached or is_helper or table.base_chain_info(chain)):
-                if capturing & {chain.name, *jumps[chain.name]}:
-                    return f"chain {chain.name} in table {table.name}"
+            is_unused = not (chain.name in reached or is_helper or table.base_chain_info(chain))
+            if is_unused and capturing & {chain.name, *jumps[chain.name]}:
+                return f"chain {chain.name} in table {table.name}"
     return ""
 
 
@@ -214,13 +230,13 @@ def half_excluded(system: System, answer: Answer) -> Cause | None:
         return None
     for other in answer.first.hops:
         rule = other.rule
-        if rule and other.table != hop.table and other.chain == "PREROUTING" and isinstance(rule.target, Return):
-            if rule.matches == (Interface("in", (interface,)),):
-                return Cause(
-                    "half-excluded",
-                    f"interface {interface} is excluded in the {other.table} table, but not in the {hop.table} table",
-                    (f"traffic that arrives on {interface} is still redirected to port {answer.first.port}",),
-                    f"exclude the interface in {hop.table} PREROUTING too, or delete this rule",
-                    other,
-                )
+        excludes = rule and isinstance(rule.target, Return) and rule.matches == (Interface("in", (interface,)),)
+        if excludes and other.table != hop.table and other.chain == "PREROUTING":
+            return Cause(
+                "half-excluded",
+                f"interface {interface} is excluded in the {other.table} table, but not in the {hop.table} table",
+                (f"traffic that arrives on {interface} is still redirected to port {answer.first.port}",),
+                f"exclude the interface in {hop.table} PREROUTING too, or delete this rule",
+                other,
+            )
     return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from meshnet.diagnosis.envoy import EnvoyListener
+from meshnet.diagnosis.mesh import MESH_PORTS
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.paths.questions import Question, is_same_program
 from meshnet.diagnosis.paths.system import LOCALHOST, PASSTHROUGH, System, parse_own_family
@@ -156,14 +157,15 @@ def _to_application(
             return [Dialling(replace(_as_observed(system, identity, entry), connect_to=upstream), True)]
     has_return_path = any(saves_mark(rule) or restores_mark(rule) for rule in system.general_rules)
     passthrough = PASSTHROUGH[system.family]
+    looks_proxied = not system.is_live and (system.owner_ids or system.delivery_marks or socket.port in MESH_PORTS)
     if envoy and envoy.original_source:
         ways = [Dialling(replace(identity, uses_client_address=True, mark=envoy.mark), True)]
     elif not envoy and has_return_path and (mesh.is_in_pod if mesh else system.return_marks):
         marks = [socket.mark] if socket.mark else system.return_marks or [m.number for m in system.delivery_marks]
         marks = [*marks, *system.matched_marks] if mesh and mesh.is_ambient else marks
         ways = [Dialling(replace(identity, uses_client_address=True, mark=mark)) for mark in marks or [0]]
-    elif system.is_live and not (mesh or envoy or question.listener or system.settings.sidecar):
-        return []
+    elif not (mesh or envoy or question.listener or system.settings.sidecar or looks_proxied):
+        return []  # such as a web server behind a redirect from port 80
     else:
         is_named = any(isinstance(m, Address) and (passthrough, passthrough) in m.ranges for m in system.matches)
         if envoy and envoy.passthrough:

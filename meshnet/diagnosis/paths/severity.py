@@ -8,8 +8,11 @@ from meshnet.diagnosis.finding import Severity
 from meshnet.diagnosis.paths.answers import Answer
 from meshnet.diagnosis.paths.questions import Question
 from meshnet.diagnosis.paths.system import System
+from meshnet.model.cidr import enclosing_cidr, parse_cidr
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
+
+IPV4_LINK_LOCAL = parse_cidr("169.254.0.0/16")
 
 
 class Weights:
@@ -21,6 +24,7 @@ class Weights:
         passing = [entry for entry in answers if entry.result != "fails" and entry.question.direction != "local"]
         self._reachable = {entry.question.listener for entry in passing}
         self._working = {_purpose(entry.question) for entry in passing if entry.first.redirected}
+        self._working_proxies = {entry.proxy for entry in passing}
         self._is_gateway = not self._is_pod and any(q.hop and q.direction == "forwarded" for q in questions)
 
     def is_never_captured(self, question: Question) -> bool:
@@ -59,9 +63,11 @@ class Weights:
     def _captured_limit(self, failure: Answer) -> Severity | None:
         question, blocker = failure.question, failure.blocker
         is_inbound = question.direction == "inbound"
-        if self._is_gateway and is_inbound and self._system.is_live:
-            if not question.listener or (blocker and len(failure.conversation.steps) == 1):
-                return None
+        is_closed = not question.listener or (blocker and len(failure.conversation.steps) == 1)
+        if self._is_gateway and is_inbound and self._system.is_live and is_closed:
+            return None
+        if self._may_dial_elsewhere(failure):
+            return "unknown"
         if self._is_pod and question.direction == "forwarded" and not self._system.is_live:
             return "warning"  # the interface that the rule names may not exist
         if _purpose(question) not in self._working:
@@ -71,9 +77,34 @@ class Weights:
                 return "warning" if question.listener in self._reachable else "error"
             is_unlikely = question.flow.port == 53 or (blocker and not selects_by(failure, Port))
             return None if is_unlikely else "error"
+        if selects_by(failure, Address) and self._is_block_list(failure):
+            return "note"
         if blocker:
             return "warning" if question.sender or selects_by(failure, Port) or selects_by(failure, Address) else None
         return "warning" if failure.last.end == "unsent" else "error"
+
+    def _may_dial_elsewhere(self, failure: Answer) -> bool:
+        """A DNS proxy has its own resolvers, and a captured range may be virtual addresses that stand for names."""
+        question, steps = failure.question, failure.conversation.steps
+        if self._is_pod or not question.capture or not any(step.by_sidecar for step in steps):
+            return False
+        flow = question.flow
+        if any(
+            (entry.peer_address, entry.peer_port) == (flow.destination, flow.port) for entry in self._system.dialled
+        ):
+            return False
+        if flow.port == 53:
+            return not (failure.way and failure.way.is_observed)
+        is_range = any(isinstance(match, Address) and not match.negated for match in question.capture.matches)
+        return is_range and failure.recaptured is not None and failure.proxy in self._working_proxies
+
+    def _is_block_list(self, failure: Answer) -> bool:
+        """Return whether the blocked host is a distant client, or a link-local service."""
+        system, flow = self._system, failure.question.flow
+        if flow.direction == "out":
+            return IPV4_LINK_LOCAL.contains(flow.family, flow.destination)
+        own = system.addresses[flow.interface]
+        return not enclosing_cidr(own.family, own.number, own.prefix).contains(flow.family, flow.source)
 
 
 def _purpose(question: Question) -> object:

@@ -34,7 +34,7 @@ class Verdict:
                 self.unseen.append(Unseen("paths", entry.doubt, "send a real packet with meshnet trace"))
             elif cause and cause.severity == "unknown":
                 self.answers[index] = replace(entry, result="unknown")
-                summary = "where the proxy connects to: it loops unless the rules exclude that destination"
+                summary = "where the proxy connects to: it would fail to reach the original destination"
                 self.unseen.append(Unseen("connections", summary, "run doctor while the proxy is handling traffic"))
             elif cause:
                 hop = cause.hop
@@ -45,15 +45,15 @@ class Verdict:
         system, question = self.system, entry.question
         if entry.result == "unknown":
             return None
-        if not question.hop and not (entry.blocker and len(entry.conversation.steps) == 1):
-            if escape := escapes.find_escape(system, entry, self._weights.is_never_captured(question)):
-                return escape
+        may_escape = not question.hop and not (entry.blocker and len(entry.conversation.steps) == 1)
+        if may_escape and (escape := escapes.find_escape(system, entry, self._weights.is_never_captured(question))):
+            return escape
         if entry.result == "works":
             return escapes.half_excluded(system, entry)
         cause = find_cause(system, entry)
         limit = self._weights.limit(entry)
-        if limit is None or cause.severity == "unknown":
-            return limit and cause
+        if limit is None or "unknown" in (limit, cause.severity):
+            return limit and replace(cause, severity="unknown")
         return replace(cause, severity=max(cause.severity, limit, key=SEVERITIES.index))
 
     def findings(self, other_family: Sequence[Answer] = ()) -> Iterator[Finding]:
@@ -86,23 +86,21 @@ class Verdict:
         system = self.system
         if system.snapshot.loaded_rules.unread or any(entry.first.end == "undecided" for entry in self.answers):
             return
-        # Without a route, no packet shows what the rules would capture.
-        if any(
-            entry.first.end == "unsent" and not entry.first.hops[:-1]
-            for entry in self.answers
-            if entry.question.capture
-        ):
-            if not any(entry.question.hop for entry in self.answers if entry.question.direction == "outbound"):
-                return
+        is_unrouted = any(entry.first.end == "unsent" for entry in self.answers if entry.question.capture)
+        if is_unrouted and "outbound" not in escapes.captured_directions(self.answers):
+            return  # without a route, no packet shows what the rules would capture
         yield from escapes.missing_captures(system, self.answers, other_family)
-        if system.captures or any(entry.question.upstream for entry in self.answers):
+        if system.captures:
+            return
+        yield from escapes.missing_listeners(system)
+        if any(entry.question.upstream for entry in self.answers):
             return
         marks = [*system.delivery_marks, *(system.restored_marks if system.mesh and system.mesh.is_in_pod else ())]
         for mark in marks:
             if not system.delivers_locally(mark.number):
                 details = ("a proxy that connects from its client's address gets no replies",)
                 yield replace(unrouted_mark(system, mark.number, details), severity="warning")
-        if marks:
+        if marks or any(system.delivers_locally(mark.number) for mark in system.restored_marks):
             summary = "the proxy's connections to its servers, because it has none open"
             self.unseen.append(Unseen("connections", summary, "run doctor while a client is connecting"))
 

@@ -74,6 +74,20 @@ def test_incomplete_return_path(missing, cure):
     assert finding.kind == "lost-reply" and cure in finding.commands[0]
 
 
+def test_a_redirect_to_a_web_server_is_no_proxy():
+    redirects = (
+        f"-A {chain} -p tcp --dport 80 -j REDIRECT --to-ports 8080" for chain in ("PREROUTING", "OUTPUT -o lo")
+    )
+    assert check(table("nat", *redirects) + table("filter", "-A INPUT -s 198.51.100.5 -j DROP")).healthy
+
+
+def test_a_proxy_need_not_dial_virtual_addresses():
+    redirect = "-p tcp -j REDIRECT --to-ports 9040"
+    rules = (f"-d 10.192.0.0/10 {redirect}", "-m owner --uid-owner 109 -j RETURN", redirect)
+    diagnosis = check(table("nat", *(f"-A OUTPUT {rule}" for rule in rules)))
+    assert not diagnosis.findings and not diagnosis.complete
+
+
 def test_reject_in_input():
     (finding,) = check(REDIRECT_RULES + table("filter", "-A INPUT -p tcp --dport 8080 -j REJECT"))
     assert finding.severity == "error" and "filter INPUT:1" in finding.summary
