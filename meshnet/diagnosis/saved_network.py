@@ -22,6 +22,7 @@ HINT = "save the output of: ip addr; ip route show table all; ip rule; ip -6 rul
 INTERFACE = re.compile(r"\d+: ([^\s:@]+)(?:@\S+)?: <")
 RULE = re.compile(r"\d+:\s+(not )?from ")
 ROUTE = re.compile(rf"(({'|'.join(TYPES.values())}) )?(default|\d+\.[\d./]+|[\da-f]*:[\da-f]*:[\da-f:./]*)( |$)")
+COLOUR = re.compile(r"\x1b\[[\d;]*[mK]|\ufeff")
 SYSCTL = re.compile(r"(net\.\S+) ?= ?(\d)$")
 IGNORED = re.compile(r"link/|valid_lft |altname |alias |cache\b|net\.|sysctl: |```|[#$]|.{0,80}[#$]( |$)")
 IP_PROTOCOLS = {"icmp": 1, "tcp": 6, "udp": 17, "ipv6-icmp": 58, "sctp": 132}
@@ -35,7 +36,7 @@ def with_saved_network(rules: LoadedRules, files: Iterable[tuple[str, str]], set
     saved = _SavedNetwork()
     for text, name in files:
         check_size(text, name)
-        for number, line in enumerate(text.removeprefix("\ufeff").splitlines(), 1):
+        for number, line in enumerate(COLOUR.sub("", text).splitlines(), 1):
             try:
                 saved.add_line(line.lstrip("> \t").split())
             except (InvalidValue, UnknownSyntax, ValueError, LookupError):

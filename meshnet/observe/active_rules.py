@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from meshnet.kernel.netfilter import detect, nft_outline
+from meshnet.kernel.netfilter import detect, nft, nft_outline
 from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netfilter.nft_outline import TableOutline
 from meshnet.kernel.netfilter.tracing import TABLE_NAME as TRACE_TABLE
@@ -95,7 +95,7 @@ def read_rule_dumps(namespace: Namespace) -> RuleDumps:
         outlines = nft_outline.read_outlines()
         for family in sorted({table.family for table in outlines if _needs_nft(table, states)}):
             try:
-                text += nft_outline.list_family(family)
+                text += nft.list_family(family)
             except (MissingToolError, ToolError) as error:
                 problem = error.message
         return RuleDumps(states, text, outlines, problem, read_interfaces())

@@ -12,7 +12,7 @@ import pytest
 import meshnet
 from meshnet import Packet
 from meshnet.kernel import links
-from meshnet.kernel.netfilter import nft_outline
+from meshnet.kernel.netfilter import nft
 from meshnet.model.errors import ToolError
 from meshnet.model.host import BRIDGE_SYSCTLS
 from tests.netns.landing import make_transparent
@@ -85,7 +85,7 @@ def test_unreadable_table_matters_only_at_its_hooks(pod, monkeypatch):
         raise ToolError("nft crashed")
 
     run(pod.pod, "nft", "-f", "-", text=PROXY_TABLE.format("ip proxy"))
-    monkeypatch.setattr(nft_outline, "list_family", fail)
+    monkeypatch.setattr(nft, "list_family", fail)
     result = explain(pod)
     assert result.result == "undecided" and "nft list ruleset ip" in result.summary
     assert meshnet.explain(packet=Packet("out"), netns=pod.name).result == "direct"

@@ -132,7 +132,7 @@ def test_undecidable_match(pod: Pod, variant: str, capsys: pytest.CaptureFixture
     """The prediction stops at that rule, so the rest of the real path is not a mismatch."""
     rules = (
         "-A OUTPUT -p tcp -j CONNMARK --set-mark 1",
-        "-A OUTPUT -m length --length 1:999 -j DROP",
+        "-A OUTPUT -m length --length 1:9 -j DROP",
     )
     run(
         pod.pod, f"iptables-{variant}-restore", text="\n".join(("*mangle", *rules, "-A OUTPUT -j ACCEPT", "COMMIT", ""))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.kernel.process.run import CommandResult, start
+from meshnet.kernel.process.run import CommandResult, run, start
 from meshnet.kernel.process.tasks import Task, deferred_task, process_task
 from meshnet.model.errors import MissingToolError, ToolError, UnsupportedError
 
@@ -54,6 +54,14 @@ def begin_list(name: str, family: str = "inet") -> Task[str]:
         return process_task(process, lambda result: result.out if result.ok and "Error" not in result.err else "")
     except MissingToolError:
         return deferred_task(lambda: "")
+
+
+def list_family(family: str) -> str:
+    """Return nft's listing of a whole family, which needs no table name. Raises MissingToolError or ToolError."""
+    result = run(["nft", "-a", "-y", "list", "ruleset", family])
+    if not result.ok or "Error" in result.err:
+        raise ToolError("nft cannot list this table", detail=result.err)
+    return result.out
 
 
 def parse_version(output: str) -> tuple[int, int, int]:

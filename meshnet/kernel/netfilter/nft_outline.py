@@ -16,8 +16,6 @@ from meshnet.kernel.netlink.client import (
     parse_attribute_list,
     parse_attributes,
 )
-from meshnet.kernel.process.run import run
-from meshnet.model.errors import ToolError
 
 # From linux/netfilter.h and linux/netfilter/nf_tables.h.
 FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
@@ -93,12 +91,3 @@ def _parse_chain(family: str, attrs: dict[int, bytes]) -> ChainOutline:
         int.from_bytes(attrs[CHAIN_USE]),  # nothing can jump to a base chain, so only its rules count
         tuple(map(decode_string, devices)),
     )
-
-
-def list_family(family: str) -> str:
-    """Return nft's listing of a whole family, which needs no table name. Raises MissingToolError or ToolError."""
-    result = run(["nft", "-a", "-y", "list", "ruleset", family])
-    # nft leaves out an expression that it can't decode, reports that on stderr, and still exits with 0.
-    if not result.ok or "Error" in result.err:
-        raise ToolError("nft cannot list this table", detail=result.err)
-    return result.out

@@ -110,7 +110,10 @@ def explain_on(tmp_path, text, encoding="utf-8", **packet):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_pasted_network_without_eth0(tmp_path, encoding):
-    assert explain_on(tmp_path, f"root@node:~# ip a; ip r\n{HOST}", encoding, dport=30080).receiver_sees == "10.0.0.2"
+    assert (
+        explain_on(tmp_path, f"root@node:~# ip a; ip r\n\x1b[36m{HOST}", encoding, dport=30080).receiver_sees
+        == "10.0.0.2"
+    )
 
 
 @pytest.mark.parametrize("rule", ["lookup vpn", "tun_id 5 prohibit"])

@@ -33,7 +33,7 @@ def fake_tables(monkeypatch: pytest.MonkeyPatch) -> Tables:
         return "".join(text.replace("{", "{ # handle 1", 1) for _, text in tables.values())
 
     monkeypatch.setattr(nft_outline, "read_outlines", outlines)
-    monkeypatch.setattr(nft_outline, "list_family", list_family)
+    monkeypatch.setattr(nft, "list_family", list_family)
     return tables
 
 
