@@ -212,11 +212,11 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
             texts = _skip(f"-s {source}", f"{'ip' if system.family == 4 else 'ip6'} saddr {source}")
             yield insert_rule(system, hop, texts, "exempt the proxy's source address")
         entry = next(other for other in hops if (other.hook, other.table) == (hop.hook, hop.table))
-        if hop.hook == "OUTPUT":
+        if hop.hook == "OUTPUT" and behaviour.uid:  # exempting root would let other programs escape
             # The kernel refuses an owner match in a chain that PREROUTING can reach.
             arriving = (step for path in system.captures for step in path.hops if step.hook != "OUTPUT")
             is_shared = any((step.table, step.chain) == (hop.table, hop.chain) for step in arriving)
             texts = _skip(f"-m owner --uid-owner {behaviour.uid}", f"meta skuid {behaviour.uid}")
             yield insert_rule(system, entry if is_shared else hop, texts, "exempt the proxy's user")
-        else:
+        elif hop.hook != "OUTPUT":
             yield insert_rule(system, hop, _skip("-i lo", "iifname lo"), "exempt traffic on lo")

@@ -137,7 +137,7 @@ class Verdict:
             is_relevant = question.hop or question.listener or is_published or entry.result == "unknown"
             if question.direction == "local" or not is_relevant:
                 continue
-            seen = entry.conversation.app_sees if entry.result == "works" else None
+            seen = entry.conversation.app_sees if entry.result == "works" and (entry.way or not entry.proxy) else None
             path = CheckedPath(
                 flow.family,
                 question.direction,

@@ -175,7 +175,9 @@ class Witnesses:
         for rule in self._system.general_rules if self._system.mesh else ():
             owners = [match for match in rule.matches if isinstance(match, Owner) and match.negated]
             if owners and len(owners) == len(rule.matches) and owners[0].field == field:
-                return owners[0].ranges[0][0]
+                number = owners[0].ranges[0][0]
+                is_proxy = any(getattr(proxy, field) == number for proxy in self._system.proxies)
+                return APPLICATION_ID if is_proxy else number
         return APPLICATION_ID
 
     def _mark(self) -> int:
