@@ -17,6 +17,7 @@ from meshnet.model.value import replace
 from meshnet.rules import ruleset
 from meshnet.rules.compound import Lookup, Steps
 from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.owner import Owner, SocketExists
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import ACCEPTED, DROPPED, RETURNED, UNDECIDED, Match, PacketTest, Unsure
 from meshnet.rules.packet import Packet
@@ -250,7 +251,7 @@ def _compile_rule(
     """
     location = (chain.table, chain.name, number, rule)
     target = rule.target
-    may_be_undecided = any(match.may_be_undecided for match in rule.matches)
+    may_be_undecided = any(match.may_be_undecided or isinstance(match, (Owner, SocketExists)) for match in rule.matches)
     is_passive = may_be_undecided and chains_by_name.passive_rules.includes(chain.name, number)
     if is_passive and not kernel.follows_logging and any(match.is_unpredictable for match in rule.matches):
         return None, lambda *_: None

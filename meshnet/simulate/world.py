@@ -8,6 +8,7 @@ from typing import Any
 
 from meshnet.model.cidr import Family
 from meshnet.model.host import NetworkConfig
+from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.fields import Field, Values
 from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest, Unsure, all_of
@@ -104,7 +105,13 @@ class SimulatedKernel:
             field_value = get_optional_field(packet)
             return if_missing if field_value is None else in_values(field_value) != negated
 
-        return test
+        return self._unless_demultiplexed(test) if field in ("uid", "gid") else test
+
+    def _unless_demultiplexed(self, owner_test: PacketTest) -> PacketTest:
+        """In INPUT, an established packet has its receiver's owner if early demux found the socket."""
+        is_established = in_state(ESTABLISHED).build_test(self)
+        unsure = Unsure("the rule may see the owner of the receiving socket")
+        return lambda packet: unsure if packet.hook == "INPUT" and is_established(packet) else owner_test(packet)
 
     def custom_test(self, tokens: Sequence[str], negated: bool = False, test: PacketTest | None = None) -> PacketTest:
         """Return a test function for a match that is more than a simple field comparison, such as ``-m limit``.

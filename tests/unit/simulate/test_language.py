@@ -97,6 +97,12 @@ def test_equal_priorities(first, second, expected):
     assert end(parse_nftables(tables(chain("a", *first), chain("b", *second)))[0]) == expected
 
 
+def test_owner_of_an_incoming_packet():
+    simulated = Pod([rules("meta skuid 1000 drop", "filter hook input priority 0")], host())
+    assert simulated.walk(inbound_flow()).end == "delivered"
+    assert simulated.walk(inbound_flow(state="ESTABLISHED")).end == "undecided"
+
+
 def test_other_families():
     text = f"table bridge b {{ {chain('c', 'filter hook input priority 0', 'drop')} }}\n"
     text += f"table netdev n {{ {chain('c', 'filter hook egress devices = { eth0 } priority 0', 'drop')} }}"
