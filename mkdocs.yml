@@ -44,6 +44,7 @@ nav:
       - Which traffic is intercepted: reference/traffic.md
       - Commands and options: reference/options.md
       - Exit codes, backends and permissions: reference/commands.md
+      - Rules as input: reference/rule-input.md
       - CNI plugin settings: reference/cni.md
       - Istio, Linkerd and Kuma settings: reference/dialects.md
       - Lab scenario files: reference/scenarios.md

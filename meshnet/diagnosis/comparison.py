@@ -12,7 +12,8 @@ from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.layout import paragraph, printable
+from meshnet.model.layout import paragraph
+from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.rules.unread import UnreadTarget
 from meshnet.simulate.compare import Side

@@ -16,7 +16,6 @@ from meshnet.model.value import value
 Family = Literal[4, 6]
 
 ADDRESS_BITS = {4: 32, 6: 128}
-OCTETS = {str(number): number for number in range(256)}
 CIDR_EXAMPLES = "such as 10.0.0.0/8 or 2001:db8::/32"
 
 
@@ -89,8 +88,8 @@ def parse_address(text: object) -> tuple[Family, int]:
         raise InvalidValue(f"invalid address ({text})", 'use a quoted string, such as "10.0.0.1" or "2001:db8::1"')
     family: Family = 6 if ":" in text else 4
     try:
-        address = int(IPv6Address(text)) if family == 6 else _parse_ipv4(text)
-    except (ValueError, KeyError):
+        address = int(IPv6Address(text) if family == 6 else IPv4Address(text))
+    except ValueError:
         address = None
     if address is None or "%" in text:  # ipaddress accepts a zone, which no rule can match
         raise InvalidValue(
@@ -100,12 +99,6 @@ def parse_address(text: object) -> tuple[Family, int]:
             else "use four decimal numbers from 0 to 255 without leading zeros, such as 10.0.0.1",
         )
     return family, address
-
-
-def _parse_ipv4(text: str) -> int:
-    # Several times faster than ipaddress, which matters for the rules of a large node.
-    first, second, third, fourth = text.split(".")
-    return OCTETS[first] << 24 | OCTETS[second] << 16 | OCTETS[third] << 8 | OCTETS[fourth]
 
 
 def parse_cidr(text: object) -> Cidr:

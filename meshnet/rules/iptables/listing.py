@@ -86,8 +86,8 @@ def _infer_table(policies: dict[str, str], rule_lines: list[Line], named_table: 
     if named_table in partial_matches:
         return named_table
     for table in partial_matches:  # part of one table can have the same chains as the whole of another
-        target = re.compile(rf" -j (?:{TABLE_TARGETS.get(table, 'SECMARK')})(?![\w-])[^\"]*$")
-        if any(target.search(line) for _, line in rule_lines):
+        target = re.compile(rf" -j (?:{TABLE_TARGETS.get(table, 'SECMARK')})(?![\w-])")
+        if any(target.search(line.rpartition('"')[2]) for _, line in rule_lines):
             return table
     return (exact_matches or partial_matches or ["filter"])[0]
 

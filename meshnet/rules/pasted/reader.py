@@ -159,13 +159,17 @@ def _combine(
             copy = None if is_legacy else nft_tables.get(_nft_name(family, table.name))
             if copy and copy.name in hidden:
                 continue
-            if copy and {chain.name for chain in copy.chains} <= {chain.name for chain in table.chains}:
+            if copy and _outline(copy) <= _outline(table):
                 copies.add(copy.name)
             is_in_both = is_legacy and iptables.get((family, False), RuleSet(family)).table(table.name)
             tables.append(_as_legacy(table) if is_in_both else table)
         yield RuleSet(family, tuple(tables))
     for rule_set in nft:
         yield replace(rule_set, tables=tuple(table for table in rule_set.tables if table.name not in copies))
+
+
+def _outline(table: Table) -> set[tuple[str, str, int]]:
+    return {(chain.name, chain.policy, len(chain.rules)) for chain in table.chains}
 
 
 def _as_legacy(table: Table) -> Table:

@@ -21,6 +21,7 @@ from meshnet.rules.pasted.shell import PROMPT, Shell, command_location, find_too
 from meshnet.rules.ruleset import quote
 
 HINT = "use the complete output of iptables-save, ip6tables-save or nft list ruleset"
+MAX_COMMAND_CONTEXT = 500  # characters of its line that are searched for each command
 TABLE_HEADER = re.compile(r"\*(?:\w+| +(?:raw|mangle|nat|filter|security))$")
 NFT_START = re.compile(
     r"table\s++(?:(?:ip6?|inet|arp|bridge|netdev)\b|[^\s{]++\s*+(?:\{|$))|(?:re|un)?define\s+\w+\s*(?:=|$)|include\s+\""
@@ -34,7 +35,7 @@ RULE_FRAGMENT = re.compile(
 )
 RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR] |\bnft (?:add|insert) ")
 LISTING_ROW = re.compile(r"\s(?:--|[-!]f|anywhere|\S*/0)(?:\s|$)|\ssource\s+destination$")
-ELLIPSIS = re.compile(r"[\[(<]? ?(?:\.{3,}|…|snip|truncated)(?:[\w ]{0,40}(?:\.{3,}|…)?)? ?[\])>]?|--More--.*")
+ELLIPSIS = re.compile(r"[\[(<]? ?(?:\.{3,}+|…|snip|truncated)(?:[\w ]{0,40}(?:\.{3,}+|…)?)? ?[\])>]?|--More--.*")
 FILTER = re.compile(r"\| *(?:e?grep(?! -v ['\"]?\^?#)|head|tail|sort|awk|sed)\b")
 QUOTED_OR_COMMENT = re.compile(r'"[^"]*"|#.*')
 
@@ -219,26 +220,29 @@ class Sections:
             header = "table inet NAME {" if line[0].islower() else "*nat"
             raise RuleSyntaxError(f"expected a table header such as {header} before this line: {line[:80]}")
         for words, is_certain in self._shell.commands(line):
-            tool, arguments = find_tool(words)
-            if tool == "ipset":
-                self.ipsets.apply(arguments)
-                if not is_certain:
-                    self.ipsets.forget_members()
-            elif self._add_command(tool, arguments):
-                _require_known(arguments, is_certain)
-                self._locations.add(command_location(words[: -len(arguments) - 1]))
-                if len(self._locations) > 1:
-                    raise RuleSyntaxError("the commands run on different hosts or in different namespaces")
-            elif _loads_file(tool, arguments, line):
-                self._file_load_line = self._number
-            elif tool:
-                self._note_source(tool, arguments, line)
-                if not is_certain and "<<" in line:
-                    _require_known([], is_certain)
-            elif words[0] not in ("echo", "printf") and RULE_OPTION.search(" ".join(words)):
-                raise RuleSyntaxError(f"expected an iptables or nft command: {line[:80]}")
+            self._shell_command(words, is_certain, line[:MAX_COMMAND_CONTEXT])
         if not prompt:
             self.skipped.append((self._number, line))
+
+    def _shell_command(self, words: list[str], is_certain: bool, line: str) -> None:
+        tool, arguments = find_tool(words)
+        if tool == "ipset":
+            self.ipsets.apply(arguments)
+            if not is_certain:
+                self.ipsets.forget_members()
+        elif self._add_command(tool, arguments):
+            _require_known(arguments, is_certain)
+            self._locations.add(command_location(words[: -len(arguments) - 1]))
+            if len(self._locations) > 1:
+                raise RuleSyntaxError("the commands run on different hosts or in different namespaces")
+        elif _loads_file(tool, arguments, line):
+            self._file_load_line = self._number
+        elif tool:
+            self._note_source(tool, arguments, line)
+            if not is_certain and "<<" in line:
+                _require_known([], is_certain)
+        elif words[0] not in ("echo", "printf") and RULE_OPTION.search(" ".join(words)):
+            raise RuleSyntaxError(f"expected an iptables or nft command: {line[:80]}")
 
     def _add_command(self, tool: str, arguments: list[str]) -> bool:
         """Record a command if it changes rules, and return whether it does."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshnet.model.errors import RulesError
-from meshnet.rules.extensions.unknown import UnknownMatch
+from meshnet.rules.extensions.history import History
 from meshnet.rules.iptables.listing import is_listing, to_save_format
 from meshnet.rules.iptables.parse import parse_iptables
 
@@ -54,7 +54,7 @@ def test_columns_are_converted_to_options():
     first, second = chain.rules
     assert (table.name, chain.policy, first.line, first.comment) == ("filter", "DROP", 3, "a ; b")
     assert first.display_text == "-p tcp -i lo -d 10.0.0.0/8 -m tcp --dport 80 -j ACCEPT"
-    assert isinstance(second.matches[0], UnknownMatch)
+    assert isinstance(second.matches[0], History)
     assert output.rules[0].text == "-g MINE"
 
 

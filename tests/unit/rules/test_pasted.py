@@ -193,6 +193,11 @@ def test_json_gives_the_rules_of_the_listing(load, text, document):
         assert chain == expected
 
 
+def test_tables_that_both_tools_list_count_once(load):
+    ipv4, ipv6, nft = ((DATA / f"firewalls/ufw.{suffix}").read_text() for suffix in ("iptables", "ip6tables", "nft"))
+    assert load(ipv4 + ipv6 + nft).rules == (*load(ipv4).rules, *load(ipv6).rules)
+
+
 def test_cached_clauses_give_the_same_rules():
     cache = ClauseCache(4)
     for file in (DATA / "kube-proxy/iptables/node1.iptables-save", *DATA.glob("firewalls/*.iptables")):
