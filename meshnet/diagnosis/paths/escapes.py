@@ -12,7 +12,7 @@ from meshnet.diagnosis.paths.answers import Answer
 from meshnet.diagnosis.paths.captures import proxy_target, target_ports, targets
 from meshnet.diagnosis.paths.causes import Cause, running_proxies, unrouted_mark
 from meshnet.diagnosis.paths.proxy import envoy_listener
-from meshnet.diagnosis.paths.questions import is_same_program
+from meshnet.diagnosis.paths.questions import Question, is_same_program
 from meshnet.diagnosis.paths.system import System
 from meshnet.model.sockets import ListeningSocket
 from meshnet.rules.extensions.addresses import Address
@@ -118,8 +118,13 @@ def captured_directions(answers: Sequence[Answer], *, general: bool = False) -> 
         question.direction
         for question in (answer.question for answer in answers)
         if question.hop and question.capture and question.flow.port != 53
-        if not (general and any(isinstance(m, Address) and not m.negated for m in question.capture.matches))
+        if not general or _is_general(question)
     }
+
+
+def _is_general(question: Question) -> bool:
+    capture = question.capture if question.hop else None
+    return capture is not None and not any(isinstance(m, Address) and not m.negated for m in capture.matches)
 
 
 def missing_captures(system: System, answers: Sequence[Answer], other_family: Sequence[Answer]) -> Iterator[Cause]:
@@ -139,6 +144,10 @@ def missing_captures(system: System, answers: Sequence[Answer], other_family: Se
             severity="error" if is_pod else "warning",
         )
         return
+    if "forwarded" in directions and not is_pod and system.network.forwarding_families == (10 - family,):
+        summary = f"the gateway captures IPv{family} traffic, but forwards only IPv{10 - family}"
+        lost = (f"IPv{family} traffic that isn't captured is dropped",)
+        yield Cause("dropped", summary, lost, f"enable IPv{family} forwarding", severity="warning")
     yield from _ports_of_one_family(system, answers, other_family)
     idle, orphan = _idle_listeners(system, [*answers, *other_family]), _orphan_chain(system)
     advice = "load the complete rules again" + (", for example by recreating the pod" if is_pod else "")
@@ -163,7 +172,7 @@ def _ports_of_one_family(system: System, answers: Sequence[Answer], other_family
         flow = answer.question.flow
         return f"{answer.question.direction} {flow.transport} traffic to port {flow.port}"
 
-    expected = {traffic(answer) for answer in other_family if captured_directions([answer], general=True)}
+    expected = {traffic(answer) for answer in other_family if _is_general(answer.question)}
     expected -= {traffic(answer) for answer in answers if answer.question.hop}
     for answer in answers if captured_directions(answers) else ():
         if traffic(answer) in expected and answer.result == "works" and not answer.question.sender:

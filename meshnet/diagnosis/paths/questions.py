@@ -167,8 +167,10 @@ def _variants(system: System, direction: str, flow: Flow) -> Iterator[tuple[Flow
 
 def _ordinary(system: System) -> Iterator[Question]:
     """Ask about everyday traffic too: a rule that meshnet doesn't understand may be a capture rule."""
-    for port in (80, 443):
-        flow = outbound_flow(system, "tcp", system.remote, port, APPLICATION_ID, APPLICATION_ID)
+    for port in (80, 443, 53):
+        flow = outbound_flow(
+            system, "udp" if port == 53 else "tcp", system.remote, port, APPLICATION_ID, APPLICATION_ID
+        )
         yield _ask(system, "outbound", flow, None, None)
     for name, own in list(system.addresses.items())[:2]:
         for client in neighbours(system, name)[:1]:

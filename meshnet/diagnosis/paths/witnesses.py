@@ -50,10 +50,12 @@ def is_external(system: System, address: int) -> bool:
 
 
 def neighbours(system: System, link: str) -> list[int]:
-    """Return addresses of other hosts on an interface. The subnet's first comes last: it is often the node."""
+    """Return addresses of other hosts on an interface."""
     own = system.addresses[link]
     subnet = enclosing_cidr(own.family, own.number, own.prefix)
-    nearby = [subnet.network + 77, subnet.last - 2, own.number + 1, subnet.network + 1]
+    nearby = [subnet.network + 1, subnet.last - 2, own.number + 1, subnet.network + 77]
+    if system.is_live:
+        nearby.reverse()  # the first address is often the node, which rules treat specially
     candidates = [address for address in nearby if subnet.contains(own.family, address)]
     candidates += [system.remote + 1] if egress(system, system.remote) == link else []
     routed = (route.destination for route in system.network.routes if route.device == link and route.kind == "unicast")

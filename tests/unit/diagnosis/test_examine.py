@@ -58,7 +58,7 @@ def test_an_undecided_path_is_neither_healthy_nor_broken():
     assert "no problem found" not in str(diagnosis)
 
 
-@pytest.mark.parametrize(("text", "address"), [(REDIRECT_RULES, "127.0.0.6"), (TPROXY_RULES, "192.0.2.77")])
+@pytest.mark.parametrize(("text", "address"), [(REDIRECT_RULES, "127.0.0.6"), (TPROXY_RULES, "192.0.2.1")])
 def test_healthy_rules_list_what_the_application_sees(text, address):
     diagnosis = check(text)
     assert diagnosis.healthy, str(diagnosis)
