@@ -36,6 +36,7 @@ class EnvoyListener:
     source_addresses: tuple[str, ...] = ()
     upstreams: tuple[tuple[str, int], ...] = ()
     passthrough: bool = False
+    program: str = "envoy"  # or "haproxy", whose configuration gives the same kind of evidence
 
 
 def parse_envoy_listeners(text: str, file_name: str) -> tuple[EnvoyListener, ...]:

@@ -14,7 +14,7 @@ from meshnet.model.sockets import Connection, ListeningSocket, Process
 
 @dataclass(frozen=True, slots=True)
 class Unseen:
-    """Something that could not be read. ``kind`` is rules, sockets, connections, processes, envoy or paths."""
+    """Something that could not be read. ``kind`` is a word such as rules, sockets, processes or envoy."""
 
     kind: str
     summary: str

@@ -12,6 +12,7 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.host import NetworkConfig
 from meshnet.observe.active_rules import ActiveRules, RuleDumps, parse_rule_dumps, read_active_rules, read_rule_dumps
 from meshnet.observe.files import File
+from meshnet.observe.haproxy import add_haproxy
 from meshnet.observe.host import conntrack_usage, read_network_config
 from meshnet.observe.processes import Programs, add_envoy, add_envoy_file, read_programs
 
@@ -57,7 +58,7 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None) ->
     programs = (
         add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )
-    return Observation(namespace.ref, dumps, network, programs, conntrack_usage(namespace))
+    return Observation(namespace.ref, dumps, network, add_haproxy(programs), conntrack_usage(namespace))
 
 
 def to_snapshot(observation: Observation) -> Snapshot:

@@ -89,6 +89,7 @@ def _sample_connections(connections: dict[int, Connection], owners: dict[int, Pr
 def add_envoy_file(observed: Observed, config_dump: File) -> Observed:
     """Return a copy with the listeners of a saved ``/config_dump``."""
     listeners = parse_envoy_listeners(*read_text(config_dump, "config dump"))
+    listeners += tuple(listener for listener in observed.envoy_listeners if listener.program != "envoy")
     unseen = tuple(gap for gap in observed.unseen if gap.kind != "envoy")
     return replace(observed, envoy_listeners=listeners, unseen=unseen)
 

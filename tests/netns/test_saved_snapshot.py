@@ -108,3 +108,13 @@ def test_unreadable_sockets_are_not_a_missing_proxy(site, monkeypatch):
     diagnosis = meshnet.doctor(netns=site.name)
     assert "sockets" in [gap.kind for gap in diagnosis.unseen]
     assert not diagnosis.with_severity("error")
+
+
+@pytest.mark.needs("haproxy")
+@pytest.mark.parametrize("site", ["gateway_haproxy"], indirect=True)
+def test_configuration_of_a_running_haproxy(site, tmp_path):
+    (listener,) = observe_namespace(site.box).programs.envoy_listeners
+    assert (listener.port, listener.original_source, listener.passthrough) == (3129, True, True)
+    (tmp_path / "haproxy").unlink()
+    os.mkfifo(tmp_path / "haproxy")
+    assert [gap.kind for gap in observe_namespace(site.box).programs.unseen] == ["haproxy"]

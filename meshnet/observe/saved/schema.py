@@ -176,6 +176,7 @@ CONNECTION = record(
 )
 ENVOY_LISTENER = record(
     EnvoyListener,
+    program=WORD,
     name=MESSAGE,
     address=MESSAGE,
     port=U16,
@@ -192,7 +193,7 @@ PROGRAMS = record(
     listeners=("sockets", many(LISTENER)),
     connections=many(CONNECTION, 10_000),
     processes=many(PROCESS),
-    envoy_listeners=many(ENVOY_LISTENER, 10_000),
+    proxy_listeners=("envoy_listeners", many(ENVOY_LISTENER, 10_000)),
     unseen=many(record(Unseen, kind=WORD, summary=MESSAGE, remedy=MESSAGE), 100),
 )
 

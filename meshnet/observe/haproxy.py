@@ -1,0 +1,115 @@
+"""Find the listeners on which HAProxy connects from its client's address.
+
+HAProxy closes such a connection as soon as its client gives up, so often only the configuration shows this.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import islice, pairwise
+
+from meshnet.diagnosis.envoy import MAX_LISTENERS, MAX_UPSTREAMS, EnvoyListener
+from meshnet.diagnosis.snapshot import Unseen
+from meshnet.kernel.process.container_files import read_file
+from meshnet.observe.processes import Programs
+
+MAX_BYTES, MAX_FILES, MAX_PROCESSES = 1 << 20, 8, 4
+SECTIONS = ("global", "defaults", "listen", "frontend", "backend", "peers", "ring", "log-forward")
+
+
+@dataclass(slots=True)
+class _Section:
+    keeps_address: bool = False
+    backends: list[str] = field(default_factory=list)
+    ports: list[int] = field(default_factory=list)
+    servers: list[tuple[str, bool | None]] = field(default_factory=list)  # None: as the section says
+
+
+def add_haproxy(programs: Programs) -> Programs:
+    listeners, unseen = list(programs.envoy_listeners), list(programs.unseen)
+    owners = dict.fromkeys(sock.process for sock in programs.sockets if sock.process and sock.process.name == "haproxy")
+    for process in islice(owners, MAX_PROCESSES):
+        ports = {sock.port for sock in programs.sockets if sock.process == process}
+        try:
+            listeners += [one for one in parse_haproxy_listeners(_read_config(process.pid)) if one.port in ports]
+        except (OSError, ValueError) as error:
+            if process.net_admin or process.net_raw:  # otherwise it can't use its clients' addresses
+                summary = f"cannot read HAProxy's configuration ({getattr(error, 'strerror', error)})"
+                unseen.append(Unseen("haproxy", summary, "run doctor while a client is connecting"))
+    return replace(programs, envoy_listeners=tuple(dict.fromkeys(listeners)), unseen=tuple(unseen))
+
+
+def _read_config(pid: int) -> str:
+    with open(f"/proc/{pid}/cmdline", "rb") as file:
+        argv = os.fsdecode(file.read(1 << 16)).split("\0")
+    paths = [path for option, path in pairwise(argv) if option == "-f"]
+    if not 0 < len(paths) <= MAX_FILES:
+        raise ValueError(f"expected 1 to {MAX_FILES} -f options")
+    directory = os.readlink(f"/proc/{pid}/cwd")
+    data = b"\n".join(read_file(f"/proc/{pid}/root", os.path.join(directory, path), MAX_BYTES + 1) for path in paths)
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"larger than {MAX_BYTES >> 20} MiB")
+    return data.decode("utf-8", "replace")
+
+
+def parse_haproxy_listeners(text: str) -> list[EnvoyListener]:
+    """Only numeric ports and addresses are understood. Raises ValueError for conditional blocks."""
+    sections = _parse_sections(text)
+    servers = {name: list(_transparent_servers(one)) for (kind, name), one in sections.items() if kind != "frontend"}
+    binds = ((key, one, port) for key, one in sections.items() for port in one.ports)
+    listeners = []
+    for (kind, name), section, port in islice(binds, MAX_LISTENERS):
+        backends = section.backends[:MAX_UPSTREAMS] + ([name] if kind == "listen" else [])
+        if targets := list(
+            islice((server for backend in backends for server in servers.get(backend, ())), MAX_UPSTREAMS)
+        ):
+            fixed = tuple((address, number or port) for address, number in targets if address)
+            listener = EnvoyListener("", "", port, original_source=True, program="haproxy")
+            listeners.append(replace(listener, upstreams=fixed, passthrough=len(fixed) < len(targets)))
+    return listeners
+
+
+def _parse_sections(text: str) -> dict[tuple[str, str], _Section]:
+    sections, defaults = {}, {"": _Section()}
+    section = _Section()
+    for keyword, *words in filter(None, (line.partition("#")[0].split() for line in text.splitlines())):
+        options, first = dict(pairwise(words)), words[0] if words else ""
+        keeps_address = options.get("usesrc") in ("client", "clientip")
+        if keyword == ".if":
+            raise ValueError("it has conditional blocks")
+        if keyword in SECTIONS:
+            parent = defaults.get(options.get("from", " " if keyword == "defaults" else ""), _Section())
+            section = _Section(parent.keeps_address)
+            if keyword == "defaults":
+                defaults[""] = defaults[first] = section
+            elif keyword in ("listen", "frontend", "backend"):
+                sections[keyword, first] = section
+        elif keyword == "source" or (keyword == "default-server" and "source" in options):
+            section.keeps_address = keeps_address
+        elif keyword in ("default_backend", "use_backend"):
+            section.backends.append(first)
+        elif keyword == "bind":
+            ports = (address.rpartition(":")[2] for address in first.split(","))
+            section.ports += [int(port) for port in ports if _is_port(port)]
+        elif keyword == "server" and len(words) > 1:
+            section.servers.append((words[1], keeps_address if "source" in options else None))
+    return sections
+
+
+def _transparent_servers(section: _Section) -> Iterator[tuple[str, int]]:
+    """Yield (address, port), with "" and 0 for those that the client dialled."""
+    for endpoint, keeps_address in section.servers:
+        host, _, port = (endpoint if ":" in endpoint else f"{endpoint}:").rpartition("@")[2].rpartition(":")
+        try:
+            address = ipaddress.ip_address(host.strip("[]").partition("%")[0].replace("*", "0.0.0.0"))
+        except ValueError:  # a host name or a Unix socket
+            continue
+        if (section.keeps_address if keeps_address is None else keeps_address) and _is_port(port or "0"):
+            yield "" if address.is_unspecified else str(address), int(port or 0)
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) <= 5 and int(text) <= 0xFFFF
