@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
+from pathlib import Path
 
 from meshnet.diagnosis.envoy import MAX_LISTENERS, MAX_UPSTREAMS, EnvoyListener
 from meshnet.diagnosis.snapshot import Unseen
@@ -48,8 +49,8 @@ def _read_config(pid: int) -> str:
     paths = [path for option, path in pairwise(argv) if option == "-f"]
     if not 0 < len(paths) <= MAX_FILES:
         raise ValueError(f"expected 1 to {MAX_FILES} -f options")
-    directory = os.readlink(f"/proc/{pid}/cwd")
-    data = b"\n".join(read_file(f"/proc/{pid}/root", os.path.join(directory, path), MAX_BYTES + 1) for path in paths)
+    directory = Path(f"/proc/{pid}/cwd").readlink()
+    data = b"\n".join(read_file(f"/proc/{pid}/root", str(directory / path), MAX_BYTES + 1) for path in paths)
     if len(data) > MAX_BYTES:
         raise ValueError(f"larger than {MAX_BYTES >> 20} MiB")
     return data.decode("utf-8", "replace")
@@ -104,7 +105,7 @@ def _transparent_servers(section: _Section) -> Iterator[tuple[str, int]]:
     for endpoint, keeps_address in section.servers:
         host, _, port = (endpoint if ":" in endpoint else f"{endpoint}:").rpartition("@")[2].rpartition(":")
         try:
-            address = ipaddress.ip_address(host.strip("[]").partition("%")[0].replace("*", "0.0.0.0"))
+            address = ipaddress.ip_address(host.strip("[]").partition("%")[0].replace("*", "::"))
         except ValueError:  # a host name or a Unix socket
             continue
         if (section.keeps_address if keeps_address is None else keeps_address) and _is_port(port or "0"):
