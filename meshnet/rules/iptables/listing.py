@@ -89,6 +89,7 @@ def _infer_table(policies: dict[str, str], rule_lines: list[Line], named_table: 
         target = re.compile(rf" -j (?:{TABLE_TARGETS.get(table, 'SECMARK')})(?![\w-])")
         if any(target.search(line.rpartition('"')[2]) for _, line in rule_lines):
             return table
+    partial_matches.sort(key=lambda table: table != "filter")  # the default of iptables
     return (exact_matches or partial_matches or ["filter"])[0]
 
 

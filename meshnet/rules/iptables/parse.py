@@ -14,7 +14,7 @@ from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.value import replace
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.iptables.clause_cache import ClauseCache
+from meshnet.rules.iptables.iptables_rule import parse_rules
 from meshnet.rules.iptables.listing import GAP, HIDDEN_INTERFACES, is_listing, to_save_format
 from meshnet.rules.parsing import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
@@ -123,7 +123,6 @@ class IptablesParser:
         self._problems: list[str] = []
         self._flush = self._is_listing = False
         self._gap_count = 0
-        self._cache = ClauseCache(family)
         self.unread: dict[Unread, None] = {}
         self.notes: list[str] = []
 
@@ -276,7 +275,7 @@ class IptablesParser:
     def _parse_rules(self, text: str) -> list[Rule]:
         if self._is_listing and text.endswith(HIDDEN_INTERFACES):
             return list(map(self._with_hidden_interfaces, self._parse_rules(text.rstrip(HIDDEN_INTERFACES))))
-        rules = self._cache.parse_rules(text, self._line_number)
+        rules = parse_rules(text, self._family, self._line_number)
         self._extra_rule_count += len(rules) - 1
         if self._extra_rule_count > MAX_EXTRA_RULES:
             raise RulesError(f"{self._input_name}: the address lists add more than {MAX_EXTRA_RULES} rules")

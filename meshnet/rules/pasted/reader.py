@@ -94,7 +94,7 @@ def _parse_iptables(sections: Sections, name: str, family: Family | None) -> dic
         legacy_variants.add("")
     parsers: dict[tuple[Family, bool], IptablesParser] = {}
     tables = [table for section in sections.iptables for table in _split_tables(section, name)]
-    for (section, _), section_family in zip(tables, _families(tables, family), strict=True):
+    for (section, _), section_family in zip(tables, _families(tables, family, name), strict=True):
         key = section_family, section.source.variant in legacy_variants
         parser = parsers.setdefault(key, IptablesParser(section_family, name))
         parser.feed(section.lines, flush=not section.source.noflush, is_listing=section.kind in ("-S", "-L"))
@@ -115,12 +115,16 @@ def _split_tables(section: Section, name: str) -> Iterator[tuple[Section, Family
             lines = []
 
 
-def _families(tables: list[tuple[Section, Family | None]], default: Family | None) -> list[Family]:
+def _families(tables: list[tuple[Section, Family | None]], default: Family | None, name: str) -> list[Family]:
     """Return each table's family. A table without addresses takes the family of the dump that it is part of."""
     labels = {section.source.family for section, _ in tables}
     dumps: list[tuple[Source, dict[str, Family | None]]] = []
     for section, sign in tables:
-        _, header = section.lines[0]
+        number, header = section.lines[0]
+        if dumps and header in dumps[-1][1] and section.kind != "save" and not (sign or section.source.family):
+            raise RulesError(
+                f"{name}:{number}: cannot tell whether the second {header[1:]} table is IPv4 or IPv6", HINT
+            )
         if not dumps or section.source != dumps[-1][0] or header in dumps[-1][1]:
             dumps.append((section.source, {}))
         dumps[-1][1][header] = sign

@@ -13,8 +13,6 @@ from meshnet import Packet
 from meshnet.diagnosis.subject import rules_from_text
 from meshnet.model.errors import RulesError
 from meshnet.observe.rule_files import load_rules
-from meshnet.rules.iptables.clause_cache import ClauseCache
-from meshnet.rules.iptables.iptables_rule import parse_rules
 from tests.seed import SEED
 
 DATA = Path(__file__).parents[2] / "data"
@@ -161,6 +159,7 @@ def test_hidden_rules_are_no_difference(load):
         (f"{SAVED}Should I try iptables -t nat -F", "whether this command was run"),
         ("iptables -N A\nip netns exec other iptables -F", "different namespaces"),
         ("iptables-restore < base.rules\niptables -N A", ":1: the command loads rules from a file"),
+        ("$ iptables -S; ip6tables -S\n-P INPUT DROP\n-P INPUT ACCEPT", "IPv4 or IPv6"),
         ("stop() {\niptables -F\n}", "function"),
         ("[ -e x ] && iptables -F", "condition"),
         ("A=aaaa\n" + "A=$A$A\n" * 40 + "iptables -F", "expand to more"),
@@ -196,13 +195,6 @@ def test_json_gives_the_rules_of_the_listing(load, text, document):
 def test_tables_that_both_tools_list_count_once(load):
     ipv4, ipv6, nft = ((DATA / f"firewalls/ufw.{suffix}").read_text() for suffix in ("iptables", "ip6tables", "nft"))
     assert load(ipv4 + ipv6 + nft).rules == (*load(ipv4).rules, *load(ipv6).rules)
-
-
-def test_cached_clauses_give_the_same_rules():
-    cache = ClauseCache(4)
-    for file in (DATA / "kube-proxy/iptables/node1.iptables-save", *DATA.glob("firewalls/*.iptables")):
-        for text in re.findall(r"\n-A \S+ (.*)", file.read_text()):
-            assert cache.parse_rules(text, 1) == parse_rules(text, 4)
 
 
 @pytest.mark.parametrize("count", [400, pytest.param(10_000, marks=pytest.mark.long)])
