@@ -11,6 +11,7 @@ from meshnet.diagnosis.paths import escapes, fixes
 from meshnet.diagnosis.paths.answers import Answer, answer
 from meshnet.diagnosis.paths.causes import Cause, find_cause, unrouted_mark
 from meshnet.diagnosis.paths.edits import Edit
+from meshnet.diagnosis.paths.proxy import is_privileged
 from meshnet.diagnosis.paths.questions import derive_questions
 from meshnet.diagnosis.paths.severity import Weights, selects_by
 from meshnet.diagnosis.paths.system import System
@@ -58,29 +59,41 @@ class Verdict:
 
     def findings(self, other_family: Sequence[Answer] = ()) -> Iterator[Finding]:
         system = self.system
-        trials = fixes.Trials(system, self.answers)
         groups = [sorted(group, key=_urgency) for group in self._problems.values()]
+        problems = [
+            (group[0][0], [entry for cause, entry in group if cause.severity == group[0][0].severity])
+            for group in sorted(groups, key=lambda group: _urgency(group[0]))
+        ]
         offered: list[Edit] = []
-        for group in sorted(groups, key=lambda group: _urgency(group[0])):
-            cause, example = group[0]
-            failures = [entry for other, entry in group if other.severity == cause.severity]
-            edit = None
-            question = example.question
-            # Whether a firewall should open a port that nothing is redirected to is for its owner to say.
-            is_firewall = example.blocker and len(example.conversation.steps) == 1 and not selects_by(example, Port)
-            is_choice = is_firewall and not (question.capture or question.hop or question.upstream)
-            if cause.severity != "note" and not is_choice and cause.kind not in ("half-excluded", "bypass"):
-                if any(other.commands and fixes.cures(other, failures, cause.must_capture) for other in offered):
-                    continue  # another symptom of a problem that is already reported
-                candidates = chain(cause.candidates, fixes.for_any_failure(system, failures))
-                edit = trials.best_cure(candidates, failures, cause.must_capture)
+        for (cause, failures), cure in zip(problems, self._cures(problems), strict=True):
+            edit = cure
+            if any(
+                other.commands and fixes.cures(other, failures, cause.must_capture) for other in offered
+            ) and _is_fixable(cause, failures[0]):
+                continue  # another symptom of a problem that is already reported
             if edit and any(edit.chains & other.chains for other in offered):
                 edit = Edit(f"{edit.description} (run doctor again after the fix above for the command)", edit.system)
             offered += [edit] if edit else []
-            yield self._finding(cause, example, edit)
-        is_explained = any(group[0][0].severity == "error" for group in groups)
-        if system.is_live and system.addresses and not is_explained:
+            yield self._finding(cause, failures[0], edit)
+        if system.is_live and system.addresses and not any(cause.severity == "error" for cause, _ in problems):
             yield from (self._finding(cause) for cause in self._missing_parts(other_family))
+
+    def _cures(self, problems: list[tuple[Cause, list[Answer]]]) -> list[Edit | None]:
+        trials = fixes.Trials(self.system, self.answers)
+        cures: list[Edit | None] = []
+        for cause, failures in problems:
+            candidates = chain(cause.candidates, fixes.for_any_failure(self.system, failures))
+            is_fixable = _is_fixable(cause, failures[0])
+            cures.append(trials.best_cure(candidates, failures, cause.must_capture) if is_fixable else None)
+        # Deleting a wrong rule may cure one path and leave another in need of the right rule.
+        first = next((edit for edit in cures if edit and edit.commands), None)
+        for index, (cause, failures) in enumerate(problems):
+            if first and not cures[index] and _is_fixable(cause, failures[0]):
+                remaining = [answer(first.system, failure.question) for failure in failures]
+                pairs = map(first.then, fixes.for_any_failure(first.system, remaining))
+                if both := trials.best_cure(pairs, failures, cause.must_capture):
+                    return [both if edit is first or number == index else edit for number, edit in enumerate(cures)]
+        return cures
 
     def _missing_parts(self, other_family: Sequence[Answer]) -> Iterator[Cause]:
         system = self.system
@@ -100,7 +113,14 @@ class Verdict:
             if not system.delivers_locally(mark.number):
                 details = ("a proxy that connects from its client's address gets no replies",)
                 yield replace(unrouted_mark(system, mark.number, details), severity="warning")
-        if marks or any(system.delivers_locally(mark.number) for mark in system.restored_marks):
+        if not (marks or any(system.delivers_locally(mark.number) for mark in system.restored_marks)):
+            return
+        is_node = system.mesh is not None and not system.mesh.is_in_pod
+        if not is_node and not any(is_privileged(socket.process) for socket in system.snapshot.sockets):
+            summary = "the rules route replies to a transparent proxy, but none is running"
+            details = ("no listening process has CAP_NET_ADMIN or CAP_NET_RAW",)
+            yield Cause("no-proxy", summary, details, "start the proxy with CAP_NET_ADMIN", severity="warning")
+        else:
             summary = "the proxy's connections to its servers, because it has none open"
             self.unseen.append(Unseen("connections", summary, "run doctor while a client is connecting"))
 
@@ -152,6 +172,14 @@ class Verdict:
             server = question.listener or (is_published and flow.port)
             paths.setdefault((path.direction, path.transport, path.result, path.proxy_port, server), path)
         return list(paths.values())
+
+
+def _is_fixable(cause: Cause, example: Answer) -> bool:
+    # Whether a firewall should open a port that nothing is redirected to is for its owner to say.
+    question = example.question
+    is_firewall = example.blocker and len(example.conversation.steps) == 1 and not selects_by(example, Port)
+    is_choice = is_firewall and not (question.capture or question.hop or question.upstream)
+    return cause.severity != "note" and not is_choice and cause.kind not in ("half-excluded", "bypass")
 
 
 def _urgency(problem: tuple[Cause, Answer]) -> tuple[int, bool]:
