@@ -12,10 +12,10 @@ from meshnet.simulate.walk import PacketResult, Pod
 
 
 def simulate_relayed(
-    pod: Pod, flow: Flow, proxy: SidecarBehaviour | None, listener_mark: int = 0
+    pod: Pod, flow: Flow, proxy: SidecarBehaviour | None, listener_mark: int = 0, *, fwmark_accept: bool = False
 ) -> tuple[ConversationTrace, bool]:
     """Return the trace, and whether the conversation completes. Without ``proxy``, the first receiver answers."""
-    conversation = _Relayed(pod, flow, proxy, listener_mark)
+    conversation = _Relayed(pod, flow, proxy, listener_mark, fwmark_accept)
     trace = conversation.run()
     steps = tuple(replace(step, title=_reword(step.title)) for step in trace.steps)
     return replace(trace, steps=steps, summary=_reword(trace.summary)), conversation.is_complete
@@ -26,16 +26,20 @@ def _reword(text: str) -> str:
 
 
 class _Relayed(Conversation):
-    def __init__(self, pod: Pod, flow: Flow, proxy: SidecarBehaviour | None, listener_mark: int) -> None:
+    def __init__(
+        self, pod: Pod, flow: Flow, proxy: SidecarBehaviour | None, listener_mark: int, fwmark_accept: bool
+    ) -> None:
         super().__init__(pod, flow, proxy or SidecarBehaviour())
         self._has_proxy = proxy is not None
         self._listener_mark = listener_mark
+        self._fwmark_accept = fwmark_accept
         self.is_complete = False
 
     def _listener_name(self, result: PacketResult) -> str:
         assert result.sock is not None
-        if not self._legs:
-            result.sock.mark = self._listener_mark
+        # The accepted socket inherits this mark (inet_request_mark).
+        packet_mark = result.packet.mark if self._fwmark_accept and result.packet.protocol == TCP else 0
+        result.sock.mark = (0 if self._legs else self._listener_mark) or packet_mark
         is_captured = any(hop.verdict.startswith(("REDIRECT", "TPROXY")) for hop in self._steps[-1].trace.hops)
         is_same_socket = result.sock.port == self._steps[0].trace.port and result.packet.redirected
         return (

@@ -97,7 +97,13 @@ def _follow(system: System, question: Question, proxy: ListeningSocket | None, w
         unbound = _follow(system, question, proxy, Dialling(replace(way.behaviour, bind=None)))
         doubt = "the proxy's source address: the rules expect ::6, which the namespace lacks"
         return replace(unbound, result="unknown", doubt=doubt) if unbound.recaptured else unbound
-    conversation, works = simulate_relayed(system.pod, question.flow, behaviour, proxy.mark if proxy else 0)
+    conversation, works = simulate_relayed(
+        system.pod,
+        question.flow,
+        behaviour,
+        proxy.mark if proxy else 0,
+        fwmark_accept=system.snapshot.tcp_fwmark_accept,
+    )
     if conversation.steps[-1].trace.end == "undecided":
         return Answer(
             question, "unknown", conversation, proxy, way, doubt=f"a packet {conversation.steps[-1].trace.reason}"

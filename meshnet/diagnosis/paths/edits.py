@@ -171,6 +171,12 @@ def enable_forwarding(system: System) -> Edit:
     return Edit("enable forwarding", edited, _command(system, "sysctl", "-w", setting))
 
 
+def disable_fwmark_accept(system: System) -> Edit:
+    edited = replace(system, snapshot=replace(system.snapshot, tcp_fwmark_accept=False))
+    commands = _command(system, "sysctl", "-w", "net.ipv4.tcp_fwmark_accept=0")
+    return Edit("keep accepted sockets from inheriting the packet's mark", edited, commands)
+
+
 def disable_bridge_netfilter(system: System) -> Edit:
     setting = f"net.bridge.bridge-nf-call-{'iptables' if system.family == 4 else 'ip6tables'}=0"
     links = tuple(value.replace(link, bridge_netfilter=()) for link in system.network.links)

@@ -129,6 +129,8 @@ def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
             if interfaces := {link.name for link in links if getattr(link, name) and link.name in system.addresses}:
                 yield edits.set_sysctl(system, name, number, interfaces & used)
                 yield edits.set_sysctl(system, name, number, interfaces)
+    if system.snapshot.tcp_fwmark_accept:
+        yield edits.disable_fwmark_accept(system)
     if "route_localnet" in reason:
         yield edits.set_sysctl(system, "route_localnet", 1, used)
     if "forwarding" in reason and not failures[0].question.hop:
