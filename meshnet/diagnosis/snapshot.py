@@ -41,6 +41,7 @@ class Snapshot:
     unseen: tuple[Unseen, ...] = ()
     command_prefix: str = ""
     iptables_variants: Mapping[tuple[Family, str], str] = field(default_factory=dict)  # "nft" or "legacy", by table
+    tcp_fwmark_accept: bool = False  # the sysctl: an accepted socket takes the mark of its SYN
 
     @property
     def network(self) -> NetworkConfig:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.subject import LoadedRules
+from meshnet.kernel.links import read_sysctl
 from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.host import NetworkConfig
@@ -51,6 +52,7 @@ class Observation:
     network: NetworkConfig
     programs: Programs
     conntrack_usage: tuple[int, int]
+    tcp_fwmark_accept: bool
 
 
 def observe_namespace(namespace: Namespace, envoy_config: File | None = None) -> Observation:
@@ -58,7 +60,8 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None) ->
     programs = (
         add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )
-    return Observation(namespace.ref, dumps, network, add_haproxy(programs), conntrack_usage(namespace))
+    inherits_mark = read_sysctl(namespace, "net.ipv4.tcp_fwmark_accept").strip() != "0"
+    return Observation(namespace.ref, dumps, network, add_haproxy(programs), conntrack_usage(namespace), inherits_mark)
 
 
 def to_snapshot(observation: Observation) -> Snapshot:
@@ -75,4 +78,5 @@ def to_snapshot(observation: Observation) -> Snapshot:
         unseen=(*(Unseen("rules", entry.what, entry.remedy) for entry in active_rules.unread), *programs.unseen),
         command_prefix=COMMAND_PREFIXES[ref.kind].format(shlex.quote(ref.text)),  # a saved name is untrusted
         iptables_variants=active_rules.variants,
+        tcp_fwmark_accept=observation.tcp_fwmark_accept,
     )

@@ -204,5 +204,6 @@ OBSERVATION = record(
     rules=("dumps", RULES),
     network=NETWORK,
     programs=PROGRAMS,
+    tcp_fwmark_accept=FLAG,
     conntrack_usage=pair(U32, U32),
 )
