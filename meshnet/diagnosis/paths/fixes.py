@@ -77,7 +77,9 @@ def for_any_failure(system: System, failures: Sequence[Answer]) -> Iterator[Edit
     yield from _routing(system, failure)
     for hop in hops:
         changes_packet = Track | SetMark | SetConnectionMark | Translate
-        if any(isinstance(target, changes_packet) for target in targets(hop.rule)):
+        saved = [target.number for target in targets(hop.rule) if isinstance(target, SetConnectionMark)]
+        is_return_path = any(mark.matches(number) for mark in system.restored_marks for number in saved)
+        if not is_return_path and any(isinstance(target, changes_packet) for target in targets(hop.rule)):
             yield edits.delete_rule(system, hop)
     if failure.way and failure.way.behaviour.uses_client_address:
         yield from _return_path(system, failure.way.behaviour.mark)

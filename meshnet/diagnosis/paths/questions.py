@@ -79,11 +79,15 @@ def derive_questions(system: System) -> tuple[list[Question], list[str]]:
     published = find_captures(system.rules, "publish") if system.is_live else []
     published.sort(key=lambda capture: any(isinstance(match, Address) for match in capture.matches))
     questions: dict[object, Question] = {}
+    flows: set[Flow] = set()
     for capture in (*captures, *published[:MAX_PUBLISHED]):
         for question in _about_capture(system, capture):
-            questions.setdefault((question.flow, question.sender, None), question)
+            if capture.purpose == "proxy" or question.flow not in flows:
+                questions.setdefault((question.flow, question.sender, id(capture)), question)
+                flows.add(question.flow)
     for question in (*_about_listeners(system), *_ordinary(system), *_about_front_proxies(system)):
-        questions.setdefault((question.flow, None, question.upstream), question)
+        if question.upstream or question.flow not in flows:
+            questions.setdefault((question.flow, None, question.upstream), question)
     limits = (
         (system.captures, MAX_CAPTURES, "capture rules"),
         (published, MAX_PUBLISHED, "DNAT rules"),

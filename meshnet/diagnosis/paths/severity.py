@@ -11,6 +11,7 @@ from meshnet.diagnosis.paths.system import System
 from meshnet.model.cidr import enclosing_cidr, parse_cidr
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
+from meshnet.rules.extensions.verdicts import Accept
 
 IPV4_LINK_LOCAL = parse_cidr("169.254.0.0/16")
 
@@ -56,7 +57,7 @@ class Weights:
                     return "warning" if question.flow.transport == "tcp" else None  # QUIC is often blocked
         if question.listener is None or question.listener in self._reachable:
             return None
-        is_wanted = self._is_pod or question.listener.process in system.proxies
+        is_wanted = self._is_pod or question.listener.process in system.proxies or self._is_accepted_later(failure)
         is_firewalled = failure.blocker is not None and len(failure.conversation.steps) == 1
         return "warning" if question.flow.transport == "tcp" and (is_wanted or not is_firewalled) else "note"
 
@@ -70,6 +71,9 @@ class Weights:
             return "unknown"
         if self._is_pod and question.direction == "forwarded" and not self._system.is_live:
             return "warning"  # the interface that the rule names may not exist
+        names_port = question.capture and any(isinstance(match, Port) for match in question.capture.matches)
+        if is_inbound and question.flow.transport == "udp" and not (question.listener or names_port):
+            return "warning"  # nothing shows that the host is meant to receive UDP
         if _purpose(question) not in self._working:
             return "error"
         if is_inbound and not selects_by(failure, Address):
@@ -82,6 +86,14 @@ class Weights:
         if blocker:
             return "warning" if question.sender or selects_by(failure, Port) or selects_by(failure, Address) else None
         return "warning" if failure.last.end == "unsent" else "error"
+
+    def _is_accepted_later(self, failure: Answer) -> bool:
+        """Return whether a rule opens the port, but comes after one that blocks everything."""
+        hop = failure.blocker
+        chain = self._system.chain(hop.table, hop.chain) if hop and hop.rule and not hop.rule.matches else None
+        later = chain.rules[hop.number :] if hop and chain else ()
+        matches = (match for rule in later if isinstance(rule.target, Accept) for match in rule.matches)
+        return any(isinstance(match, Port) and (failure.last.port,) * 2 in match.ranges for match in matches)
 
     def _may_dial_elsewhere(self, failure: Answer) -> bool:
         """A DNS proxy has its own resolvers, and a captured range may be virtual addresses that stand for names."""

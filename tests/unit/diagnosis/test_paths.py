@@ -82,6 +82,19 @@ def test_an_excluded_client_hides_nothing(excluded):
     assert [finding.kind for finding in problems(pod_with(rules, socket(8080, WEBAPP)))] == ["no-proxy"] * 2
 
 
+def test_overlapping_redirects_leave_an_exclusion_deliberate():
+    extra = (
+        "-A PREROUTING -p tcp --dport 8080 -j REDIRECT --to-ports 3999\n-A ISTIO_INBOUND -p tcp --dport 22 -j RETURN\n"
+    )
+    assert not problems(pod_with(ISTIO.replace(INBOUND, INBOUND + extra), *LISTENERS, socket(22, WEBAPP)))
+
+
+def test_a_port_that_is_opened_too_late():
+    closed, opened = "-A INPUT -j REJECT", "-A INPUT -p tcp --dport 8080 -j ACCEPT"
+    assert not problems(pod_with(table("filter", closed), socket(8080, WEBAPP)))
+    assert problems(pod_with(table("filter", closed, opened), socket(8080, WEBAPP)))[0].culprit.number == 1
+
+
 def test_no_udp_listener():
     (finding,) = problems(
         pod_with(ISTIO.replace(OUTBOUND, f"{OUTBOUND}-A OUTPUT -p udp -j REDIRECT --to-ports 15002\n"))
