@@ -26,6 +26,7 @@ class Weights:
         self._reachable = {entry.question.listener for entry in passing}
         self._working = {_purpose(entry.question) for entry in passing if entry.first.redirected}
         self._working_proxies = {entry.proxy for entry in passing}
+        self._serves_applications = any(entry.proxy and entry.question.listener for entry in passing)
         self._is_gateway = not self._is_pod and any(q.hop and q.direction == "forwarded" for q in questions)
 
     def is_never_captured(self, question: Question) -> bool:
@@ -74,13 +75,15 @@ class Weights:
         names_port = question.capture and any(isinstance(match, Port) for match in question.capture.matches)
         if is_inbound and question.flow.transport == "udp" and not (question.listener or names_port):
             return "warning"  # nothing shows that the host is meant to receive UDP
+        # A port that no application listens on matters less while those in use work.
+        is_spare = is_inbound and not question.listener and self._serves_applications
         if _purpose(question) not in self._working:
-            return "error"
+            return "warning" if is_spare else "error"
         if is_inbound and not selects_by(failure, Address):
             if question.listener:
                 return "warning" if question.listener in self._reachable else "error"
             is_unlikely = question.flow.port == 53 or (blocker and not selects_by(failure, Port))
-            return None if is_unlikely else "error"
+            return None if is_unlikely else "warning" if is_spare else "error"
         if selects_by(failure, Address) and self._is_block_list(failure):
             return "note"
         if blocker:
@@ -107,7 +110,8 @@ class Weights:
             return False
         if flow.port == 53:
             return not (failure.way and failure.way.is_observed)
-        is_range = any(isinstance(match, Address) and not match.negated for match in question.capture.matches)
+        paths = (path for path in self._system.captures if question.hop and path.last.rule is question.hop.rule)
+        is_range = all(any(isinstance(m, Address) and not m.negated for m in path.matches) for path in paths)
         return is_range and failure.recaptured is not None and failure.proxy in self._working_proxies
 
     def _is_block_list(self, failure: Answer) -> bool:
