@@ -257,6 +257,19 @@ def _lost_packet(system: System, failure: Answer) -> Cause:
     return Cause("dropped", f"the kernel drops {question.direction} traffic", details, advice, question.hop)
 
 
+def hidden_client(answer: Answer) -> Cause | None:
+    """Find source NAT that undoes the proxy's use of its client's address."""
+    way, flow = answer.way, answer.question.flow
+    if not (way and way.is_observed and way.behaviour.uses_client_address) or flow.direction != "in":
+        return None
+    traces = (step.trace for step in answer.conversation.steps if step.by_sidecar and step.trace.source != flow.source)
+    for hop in (hop for trace in traces for hop in trace.hops if hop.rule and hop.verdict in ("SNAT", "MASQUERADE")):
+        summary = "the proxy connects from its client's address, but source NAT replaces it"
+        advice = "if the server should see the client, exempt the proxy's connections from this rule"
+        return Cause("client-address", summary, (), advice, hop, severity="warning")
+    return None
+
+
 def unrouted_mark(system: System, mark: int, details: tuple[str, ...] = ()) -> Cause:
     rules = (rule for rule in system.network.policy_rules if rule.family == system.family)
     table = next((rule.table for rule in rules if rule.mark and rule.mark.matches(mark)), None)

@@ -150,7 +150,9 @@ def _to_application(
 ) -> list[Dialling]:
     flow, mesh, envoy = question.flow, system.mesh, envoy_listener(system, socket)
     local = [entry for entry in own_connections(system, socket) if system.routing.is_local(entry.peer_address)]
-    for entry in sorted(local, key=lambda entry: (entry.peer_port != flow.port, not entry.transparent)):
+    # Without a chosen source address, a connection may be a health check or come from the outbound listener.
+    local.sort(key=lambda entry: (not entry.transparent, entry.address != PASSTHROUGH[system.family]))
+    for entry in sorted(local, key=lambda entry: entry.peer_port != flow.port):
         to_loopback = system.routing.is_loopback(entry.peer_address)
         if entry.peer_port == flow.port or not to_loopback:
             upstream = (entry.peer_address, flow.port) if to_loopback else None

@@ -9,7 +9,7 @@ from itertools import chain
 from meshnet.diagnosis.finding import SEVERITIES, CheckedPath, Finding
 from meshnet.diagnosis.paths import escapes, fixes
 from meshnet.diagnosis.paths.answers import Answer, answer
-from meshnet.diagnosis.paths.causes import Cause, find_cause, unrouted_mark
+from meshnet.diagnosis.paths.causes import Cause, find_cause, hidden_client, unrouted_mark
 from meshnet.diagnosis.paths.edits import Edit
 from meshnet.diagnosis.paths.proxy import is_privileged
 from meshnet.diagnosis.paths.questions import derive_questions
@@ -50,7 +50,7 @@ class Verdict:
         if may_escape and (escape := escapes.find_escape(system, entry, self._weights.is_never_captured(question))):
             return escape
         if entry.result == "works":
-            return escapes.half_excluded(system, entry)
+            return escapes.half_excluded(system, entry) or hidden_client(entry)
         cause = find_cause(system, entry)
         limit = self._weights.limit(entry)
         if limit is None or "unknown" in (limit, cause.severity):
@@ -179,7 +179,9 @@ def _is_fixable(cause: Cause, example: Answer) -> bool:
     question = example.question
     is_firewall = example.blocker and len(example.conversation.steps) == 1 and not selects_by(example, Port)
     is_choice = is_firewall and not (question.capture or question.hop or question.upstream)
-    return cause.severity != "note" and not is_choice and cause.kind not in ("half-excluded", "bypass")
+    return (
+        cause.severity != "note" and not is_choice and cause.kind not in ("half-excluded", "bypass", "client-address")
+    )
 
 
 def _urgency(problem: tuple[Cause, Answer]) -> tuple[int, bool]:
