@@ -48,6 +48,7 @@ nav:
       - CNI plugin settings: reference/cni.md
       - Istio, Linkerd and Kuma settings: reference/dialects.md
       - Lab scenario files: reference/scenarios.md
+      - Snapshots: reference/snapshot.md
       - Performance: reference/performance.md
       - Upgrading: reference/upgrading.md
   - Background:
