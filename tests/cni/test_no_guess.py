@@ -25,6 +25,7 @@ TPROXY = {"sidecar.istio.io/interceptionMode": "TPROXY"}
 READERS = {"nftables": "nft", "iptables-nft": "iptables-nft-save", "iptables-legacy": "iptables-legacy-save"}
 FAULTS = {"crash": "kill -SEGV $$", "half": '{} "$@" | head -n 9', "silent": "true"}
 NAT = "iptables-nft -t nat"
+DUAL_STACK = "ip link add eth0 type veth; ip addr add 10.77.0.2/24 dev eth0; ip addr add fd77::2/64 dev eth0 nodad"
 
 
 def slow(*values):
@@ -101,7 +102,10 @@ CHANGES = {
     "flushed": ("deleted", {}, f"{NAT} -F; nft add table inet firewall"),
     "bypass": ("deleted", {}, f"{NAT} -I OUTPUT -p tcp -d 10.1.2.3 --dport 5432 -j ACCEPT"),
     "wrong-port": ("deleted", {}, f"{NAT} -R ISTIO_IN_REDIRECT 1 -p tcp -j REDIRECT --to-ports 15007"),
-    "dual-stack": ("deleted", {}, "ip link add eth0 type veth; ip addr add fd77::2/64 dev eth0 nodad"),
+    "dual-stack": ("captured", {}, DUAL_STACK),
+    "dual-stack-flushed": ("deleted", {}, f"{DUAL_STACK}; {NAT} -F"),
+    "ipv6-rules-lost": ("deleted", {}, f"{DUAL_STACK}; ip addr add ::6/128 dev lo"),
+    "ipv6-only": ("deleted", {}, "ip link add eth0 type veth; ip addr add fd77::2/64 dev eth0 nodad"),
     "no-route": ("deleted", TPROXY, "ip route flush table 133"),
     "inverted": ("deleted", TPROXY, "ip rule del lookup 133; ip rule add not fwmark 1337 lookup 133"),
     "mark-not-saved": ("deleted", TPROXY, "iptables-nft -t mangle -D PREROUTING 2"),
@@ -126,6 +130,14 @@ def test_only_pods_that_treat_traffic_differently_are_evicted(api, pods, profile
     for name, (_, annotations, script) in CHANGES.items():
         run(start_istio_pod(api, pods, name, **annotations), "sh", "-ec", script)
     assert pods.repair("delete", 1, "--delete-limit", "99") == {name: case[0] for name, case in CHANGES.items()}
+
+
+def test_ipv6_rules_are_required_if_the_proxy_asks_for_them(api, pods):
+    for value in ("true", "false"):
+        run(start_istio_pod(api, pods, value, "legacy", **TPROXY), "sh", "-ec", DUAL_STACK)
+        for container in api.pods[f"shop/{value}"]["spec"]["containers"]:
+            container["env"] = [{"name": "ISTIO_DUAL_STACK", "value": value}]
+    assert pods.repair("delete", 1) == {"true": "deleted", "false": "captured"}
 
 
 def test_healthy_istio_pod_is_not_rewritten(api, pods, config):

@@ -14,7 +14,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import MARK_MASK, ROUTE_PROTOCOL
+from meshnet.model.names import COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL
 from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
@@ -41,6 +41,8 @@ def treats_traffic_differently(session: Session, spec: Spec) -> bool:
     routing = {family: read_routing(family) for family in rules}
     _, spec_families = session.resolve(spec)
     families = tuple(family for family in spec_families if _is_in_use(family, session.facts, routing[family]))
+    if spec.families == "auto" and 4 in families and not _was_set_up_for_ipv6(rules, routing):
+        families = (4,)  # without ISTIO_DUAL_STACK, istio-cni leaves a dual-stack pod's IPv6 alone
     unknown_reason = ""
     for reference in _references(spec, session.facts):
         reason = ""
@@ -64,6 +66,14 @@ def _is_in_use(family: Family, facts: Facts, routing: RoutingState) -> bool:
     if family == 4:
         return facts.global_ipv4 or not facts.global_ipv6
     return facts.global_ipv6 or any(route.protocol == ROUTE_PROTOCOL for route in routing.routes)
+
+
+def _was_set_up_for_ipv6(rules: dict[Family, RuleSet], routing: dict[Family, RoutingState]) -> bool:
+    """Istio adds ::6 to lo when it intercepts IPv6. meshnet's plugin intercepts both families by default."""
+    if 6 in routing and "::6/128" in routing[6].loopback:
+        return True
+    chains = (chain for rule_set in rules.values() for table in rule_set.tables for chain in table.chains)
+    return any(rule.comment.startswith(COMMENT_PREFIX) for chain in chains for rule in chain.rules)
 
 
 def _references(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
