@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 import time
@@ -234,7 +235,7 @@ class Proxy:
             self._relay.add(connection)
         except NotAllowed as refusal:
             connection.refusal_reason = refusal.rule
-            self._close_with_reset(connection)
+            self._reset_after_responses(connection)
         except OSError as error:
             self._fail(connection, error)
         except Exception:
@@ -257,7 +258,25 @@ class Proxy:
         """Record that the destination is unreachable, and reset the client's connection."""
         connection.error = error_text(error)
         self.ledger.record_failure(f"{connection.client} -> {connection.destination}: {connection.error}")
-        self._close_with_reset(connection)
+        self._reset_after_responses(connection)
+
+    def _reset_after_responses(self, connection: Connection) -> None:
+        """Reset the connection once a load balancer has the responses to its earlier requests."""
+        client = connection.client_socket
+        unsent = self._relay.detach(connection)
+        if connection.direction != "inbound" or (not unsent and tcp.is_flushed(client)):
+            self._close_with_reset(connection)
+            return
+
+        async def deliver() -> None:
+            with contextlib.suppress(OSError):  # including the timeout
+                async with asyncio.timeout(tcp.FLUSH_STALL_SECONDS):
+                    await tcp.send(client, unsent)
+                await tcp.flush(client, lambda: True)
+            connection.connect_task = None
+            self._close_with_reset(connection)
+
+        connection.connect_task = asyncio.create_task(deliver())
 
     def _close_with_reset(self, connection: Connection) -> None:
         """Close the connection and send the client a TCP reset, as a closed port would."""
@@ -273,7 +292,7 @@ class Proxy:
             self._close(connection)
         elif connection.refusal_reason is not None:
             self.ledger.headers_refused += 1
-            self._close_with_reset(connection)
+            self._reset_after_responses(connection)
         else:
             self.ledger.broken += 1
             self.abort(connection, error)

@@ -116,17 +116,27 @@ class Relay:
         for side in (client, upstream):
             self._epoll.register(side.fd, READ_EVENTS)
         if connection.filter is not None:
-            if data := connection.filter.resume():
+            try:
+                data = connection.filter.resume()
+            except NotAllowed as refusal:
+                self._refuse(connection, refusal)
+                return
+            if data:
                 client.bytes_read += len(data)
                 self._buffer_until_writable(client, data)
             self._review_filter(client)
 
-    def detach(self, connection: Connection) -> None:
-        """Stop relaying a connection whose sockets stay open."""
-        client = self._sides[connection.client_socket.fileno()]
+    def detach(self, connection: Connection) -> bytes:
+        """Stop relaying a connection whose sockets stay open. Return the data that was buffered for the client."""
+        client = self._sides.get(connection.client_socket.fileno())
+        if client is None:
+            return b""
         for side in (client, client.other):
-            self._epoll.unregister(side.fd)
+            with contextlib.suppress(FileNotFoundError):  # ``add`` may have failed halfway
+                self._epoll.unregister(side.fd)
+        unsent = client.other.unsent
         self.remove(connection)
+        return unsent
 
     def buffered_bytes(self, connection: Connection) -> int:
         """Return how many bytes were read from the client but not yet written to the server."""
@@ -215,10 +225,13 @@ class Relay:
         except BlockingIOError:
             return
         except NotAllowed as refusal:
-            connection.refusal_reason = refusal.rule
-            self._on_finished(connection, refusal.rule)
+            self._refuse(connection, refusal)
         except OSError as error:
             self._handle_error(current_side, error)
+
+    def _refuse(self, connection: Connection, refusal: NotAllowed) -> None:
+        connection.refusal_reason = refusal.rule
+        self._on_finished(connection, refusal.rule)
 
     def _apply_filter(self, source: Side, data: memoryview) -> memoryview:
         connection = source.connection

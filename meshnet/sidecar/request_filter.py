@@ -78,6 +78,10 @@ class RequestFilter(StreamFilter):
         if client != self.next_client:
             if self._lost_track:
                 raise NotAllowed("cannot change to another client after a malformed HTTP response")
+            if self._response is not None and self._response.ends_connection:
+                # The load balancer will retry this request, so a new connection would run it twice.
+                self._server_closed, self._buffer = True, b""
+                return b""
             self.next_client = client
             self.paused = self.can_resume = True
             return b""

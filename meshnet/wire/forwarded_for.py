@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
 
@@ -9,6 +11,7 @@ MAX_HEAD_BYTES = 32 * 1024
 """The default limit in nginx (large_client_header_buffers)."""
 
 HTTP_VERSIONS = (b" HTTP/1.1", b" HTTP/1.0")
+CONTROL_BYTE = re.compile(rb"[\x00-\x08\n\x0e-\x1f]")
 
 
 def parse_forwarded_for(data: bytes) -> list[str] | None:
@@ -20,7 +23,8 @@ def parse_forwarded_for(data: bytes) -> list[str] | None:
     request_line, line_end, _ = data.partition(b"\r\n")
     has_invalid_method = data and not data[:1].isalpha()
     has_invalid_version = line_end and not request_line.endswith(HTTP_VERSIONS)
-    if has_invalid_method or has_invalid_version:
+    is_other_protocol = not line_end and CONTROL_BYTE.search(request_line)  # such as AMQP, which never sends CRLF
+    if has_invalid_method or has_invalid_version or is_other_protocol:
         return []
     head, head_end, _ = data.partition(b"\r\n\r\n")
     if not head_end:

@@ -10,6 +10,12 @@ def _header_name(line: bytes) -> bytes:
     return line.partition(b":")[0].strip().lower()
 
 
+def _ends_connection(response: h11.Response) -> bool:
+    values = b",".join(value for name, value in response.headers if name == b"connection")
+    options = {option.strip() for option in values.lower().split(b",")}
+    return b"close" in options or (response.http_version == b"1.0" and b"keep-alive" not in options)
+
+
 class RequestBody:
     """The body that follows a request's ``head``. Raises ValueError if its framing is malformed or ambiguous.
 
@@ -71,6 +77,7 @@ class ResponseTracker:
 
     def __init__(self, head: bytes) -> None:
         self.state = "incomplete"
+        self.ends_connection = False
         self._parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_RESPONSE_HEAD_BYTES)
         method = head.partition(b" ")[0]
         if method not in (b"HEAD", b"CONNECT"):  # no other method affects the response's length
@@ -89,6 +96,8 @@ class ResponseTracker:
             while self.state == "incomplete" and (event := self._parser.next_event()) is not h11.NEED_DATA:
                 if self._parser.their_state is h11.SWITCHED_PROTOCOL:
                     self.state = "switched"
+                elif isinstance(event, h11.Response):
+                    self.ends_connection = _ends_connection(event)
                 elif isinstance(event, h11.EndOfMessage):
                     self.state = "complete"
         except h11.RemoteProtocolError:

@@ -251,3 +251,22 @@ def test_each_request_on_a_shared_connection_has_its_own_client(pod, pipelined, 
                 assert [replies.readline() for _ in range(4)][-1] == f"{client or CLIENT[4]} 300000\n"
     logged = [json.loads(line)["client"].partition(":")[0] for line in log.read_text().splitlines()]
     assert logged == [client or CLIENT[4] for client in clients[1:]]
+
+
+@pytest.mark.parametrize(("next_client", "refused"), [(b"unknown", 1), (b"203.0.113.2", 0)])
+def test_a_failed_request_does_not_truncate_the_previous_response(pod, next_client, refused):
+    pod.load(4, rules(4, "tproxy"))
+    settings = Settings(client_address="x-forwarded-for", trusted_peers=(parse_cidr(CLIENT[4]),))
+    request = b"GET / HTTP/1.1\r\nX-Forwarded-For: %s\r\n\r\n"
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
+    with start_sidecar(settings, pod.pod) as sidecar, pod.client.socket(4) as balancer:
+        balancer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        with listen(pod.pod, 80) as listener:  # closed before the next client connects
+            balancer.connect((POD[4], 80))
+            balancer.sendall(request % b"203.0.113.1" + request % next_client)
+            server = listener.accept()[0]
+        with server:
+            server.recv(1000)
+            server.sendall(response)
+            words = play(balancer, [("read", UNTIL_END, 0.005)])[0].split()
+        assert (int(words[0]), words[-1], sidecar.stats()["headers_refused"]) == (len(response), "reset", refused)

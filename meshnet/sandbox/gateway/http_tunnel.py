@@ -12,7 +12,7 @@ from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sandbox.gateway.receive import wait_readable
 from meshnet.wire.hostname import join_host_port
 
-MAX_HEAD_BYTES = 1 << 14
+MAX_HEAD_BYTES = 1 << 16
 END_OF_HEADERS = b"\r\n\r\n"
 
 

@@ -6,10 +6,11 @@ prevent request smuggling, the headers are parsed and rebuilt, and the body's le
 
 from __future__ import annotations
 
+import re
 import socket
 
 from meshnet.sandbox.gateway.bridge import CHUNK_BYTES, open_bridge
-from meshnet.sandbox.gateway.http_tunnel import END_OF_HEADERS, auth_headers, receive_head
+from meshnet.sandbox.gateway.http_tunnel import END_OF_HEADERS, MAX_HEAD_BYTES, auth_headers, receive_head
 from meshnet.sandbox.gateway.proxy_address import ProxyAddress
 from meshnet.sidecar import tcp
 from meshnet.wire.hostname import join_host_port
@@ -22,6 +23,9 @@ HEADER_VALUE_CHARS = frozenset(range(0x20, 0x100)) - {0x7F} | {0x09}
 DROPPED_HEADERS = (b"host", b"connection", b"proxy-connection", b"keep-alive", b"upgrade", b"proxy-authorization")
 
 MAX_LENGTH_DIGITS = 18
+
+INTERIM_STATUS = re.compile(rb"HTTP/1\.[01] 1\d\d")
+KEEP_ALIVE_HEADER = re.compile(rb"\r\n(?:connection|keep-alive):[^\r\n]*", re.IGNORECASE)
 
 BAD_REQUEST_HEAD = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
 
@@ -42,11 +46,32 @@ def forward_request(proxy_socket: socket.socket, proxy: ProxyAddress, host: str,
             pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
     async def relay_response(client: socket.socket) -> None:
+        await _relay_response_head(proxy_socket, client)
         while data := await tcp.receive(proxy_socket, CHUNK_BYTES):
             await tcp.send(client, data)
         client.shutdown(socket.SHUT_WR)
 
     return open_bridge(proxy_socket, send_request, relay_response)
+
+
+async def _relay_response_head(proxy_socket: socket.socket, client: socket.socket) -> None:
+    """Add "Connection: close". tinyproxy omits it, and the client's next request would be lost."""
+    pending = b""
+    while b"HTTP/1.".startswith(pending[:7]):
+        head, end, rest = pending.partition(END_OF_HEADERS)
+        if b"\n" in head.replace(b"\r\n", b""):
+            break  # with bare line feeds, ``end`` could be part of the body
+        if not end:
+            if len(pending) > MAX_HEAD_BYTES or not (data := await tcp.receive(proxy_socket, CHUNK_BYTES)):
+                break
+            pending += data
+        elif INTERIM_STATUS.match(head):
+            await tcp.send(client, head + end)
+            pending = rest
+        else:
+            pending = KEEP_ALIVE_HEADER.sub(b"", head) + b"\r\nConnection: close" + end + rest
+            break
+    await tcp.send(client, pending)
 
 
 async def _send_body(body: RequestBody, client: socket.socket, proxy_socket: socket.socket) -> None:

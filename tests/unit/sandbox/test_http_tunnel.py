@@ -59,7 +59,7 @@ def test_refusals(proxy: ProxyAddress, port: int, status: str, advice: str) -> N
         (b"HTTP/1.1 500 \x1b[1m\r\n\r\n", r"the proxy refused CONNECT a.example:443: 500 \x1b[1m"),
         (b"SSH-2.0-OpenSSH\r\n\r\n", "the proxy's reply is not HTTP (check the scheme and port in --proxy)"),
         (b"HTTP/1.1 200 OK\r\n", "connection closed before the end of the HTTP headers"),
-        (b"HTTP/1.1 200 OK\r\n" + b"a" * MAX_HEAD_BYTES, "HTTP headers too large (more than 16384 bytes)"),
+        (b"HTTP/1.1 200 OK\r\n" + b"a" * MAX_HEAD_BYTES, "HTTP headers too large (more than 65536 bytes)"),
     ],
 )
 def test_malformed_replies(reply: bytes, message: str) -> None:

@@ -55,7 +55,7 @@ def test_rewritten_head_contains_exactly_one_request(parts: list[bytes]) -> None
     assert not any(byte in head.replace(b"\r\n", b"") for byte in b"\r\n\x0b")
 
 
-async def exchange(request: bytes) -> tuple[bytes, bytes]:
+async def exchange(request: bytes, reply: bytes = b"HTTP/1.1 200 OK\r\n\r\nanswer") -> tuple[bytes, bytes]:
     """Send ``request`` through the forwarder. Return (bytes received by the proxy, bytes received by the client)."""
     received = bytearray()
 
@@ -65,7 +65,7 @@ async def exchange(request: bytes) -> tuple[bytes, bytes]:
             if not data:
                 return
             received.extend(data)
-        writer.write(b"HTTP/1.1 200 OK\r\n\r\nanswer")
+        writer.write(reply)
 
     async with serving(handle) as port:
         upstream = socket.create_connection(("127.0.0.1", port))
@@ -84,7 +84,7 @@ def test_only_the_first_request_is_forwarded() -> None:
     request = b"POST / HTTP/1.1\r\nContent-Length: 3\r\n\r\nend" + second * 1000
     received, response = asyncio.run(exchange(request))
     assert received.endswith(b"Connection: close\r\nContent-Length: 3\r\n\r\nend")
-    assert response == b"HTTP/1.1 200 OK\r\n\r\nanswer"
+    assert response == b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nanswer"
 
 
 def test_rejection_includes_the_reason() -> None:
@@ -101,3 +101,14 @@ def test_a_chunked_upload_is_forwarded_up_to_its_end() -> None:
     received, response = asyncio.run(exchange(head + b"03;a=b\r\nabc\r\n0\r\nDigest: end\r\n\r\n" + head))
     assert received.endswith(b"chunked\r\n\r\n3\r\nabc\r\n0\r\nDigest: end\r\n\r\n")
     assert response.endswith(b"answer")
+
+
+def test_only_the_final_response_announces_the_close():
+    reply = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nConnection: %s\r\n\r\n" + bytes(100_000)
+    request = b"GET / HTTP/1.1\r\nCookie: " + b"a" * 20_000 + b"end\r\n\r\n"
+    assert asyncio.run(exchange(request, reply % b"keep-alive"))[1] == reply % b"close"
+
+
+@pytest.mark.parametrize("reply", [b"HTTP/1.1 200 OK\r\nA", b"HTTP/1.1 200 OK\n\nbody\r\n\r\n", b"other\r\n\r\n"])
+def test_malformed_responses_are_unchanged(reply):
+    assert asyncio.run(exchange(b"GET /end HTTP/1.1\r\n\r\n", reply))[1] == reply

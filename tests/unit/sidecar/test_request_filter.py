@@ -46,7 +46,7 @@ def test_an_upgraded_connection_is_no_longer_parsed(requests):
     assert (requests.from_client(SECOND), requests.finished) == (SECOND, True)
 
 
-@pytest.mark.parametrize("data", [b"\x16\3\1", b"PRI * HTTP/2.0\r\n\r\n"])
+@pytest.mark.parametrize("data", [b"\x16\3\1", b"PRI * HTTP/2.0\r\n\r\n", b"AMQP\0\0\x09\1", b"PING\n"])
 def test_other_protocols_pass(requests, data):
     assert (requests.from_client(data), requests.finished) == (data, True)
 
@@ -65,3 +65,17 @@ def test_a_malformed_response_prevents_only_a_change_of_client(requests):
     assert requests.from_client(first()) == first()
     with pytest.raises(NotAllowed):
         requests.from_client(SECOND)
+
+
+@pytest.mark.parametrize(
+    ("head", "forwarded"),
+    [
+        (OK + b"Connection: TE, Close\r\n", b""),
+        (b"HTTP/1.0 200 OK\r\n", b""),
+        (b"HTTP/1.0 200 OK\r\nConnection: Keep-Alive\r\n", SECOND),
+    ],
+)
+def test_no_request_follows_a_response_that_ends_the_connection(requests, head, forwarded):
+    requests.from_client(first() + SECOND)
+    requests.from_server(head + b"Content-Length: 0\r\n\r\n")
+    assert requests.resume() + requests.resume() == forwarded
