@@ -141,6 +141,8 @@ class Proxy:
             self.ledger.accepted[listener.direction] += 1
             try:
                 client_socket.setblocking(False)
+                if not client_socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+                    configure_socket(client_socket)  # it connected before the listener had these options
                 connection = self._admit(listener, client_socket, endpoint_from_sockaddr(client_sockaddr))
             except OSError:  # the client has already disconnected
                 client_socket.close()
