@@ -83,7 +83,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     monkeypatch.setattr(tracing, "send_and_trace", lambda *_: fake.real)
     monkeypatch.setattr(tracing, "matched_rules", lambda events, _: events)
     monkeypatch.setattr(tracing, "watch_packets", fake.watch_packets)
-    for module in (diagnose, probes, observing):
+    for module in (diagnose, probes):
         monkeypatch.setattr(module, "listening_sockets", lambda _: fake.sockets)
     return fake
 
