@@ -1,6 +1,8 @@
-"""Collect ipsets from the lines of ``ipset save`` and from ipset commands."""
+"""Collect ipsets from the lines of ``ipset save`` or ``ipset list``, and from ipset commands."""
 
 from __future__ import annotations
+
+import re
 
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, UnknownSyntax
@@ -9,6 +11,8 @@ from meshnet.rules.parsing import parse_range
 
 TYPES = ("hash:ip", "hash:net", "hash:ip,port", "hash:net,port", "bitmap:ip", "bitmap:port")
 PROTOCOLS = {"": 6, "tcp": 6, "udp": 17, "sctp": 132}
+LISTING_FIELDS = ("Type:", "Revision:", "Header:", "Size in memory:", "References:", "Number of entries:", "Members:")
+LISTED_MEMBER = re.compile(r"\d|[0-9a-f]{0,4}:[0-9a-f]{0,4}:")
 IGNORED_FLAGS = ("-!", "-exist", "--exist", "-q", "-quiet")
 
 
@@ -38,6 +42,14 @@ class IpSets:
             self._members.pop(argument, None)  # the other set of a swap
             if not name:
                 self.forget_members()
+
+    def add_listing(self, name: str, fields: dict[str, str], members: list[str]) -> None:
+        self._types.pop(name, None)
+        self._members.pop(name, None)
+        if fields.get("Number of entries") == str(len(members)):
+            self.apply(["create", name, fields["Type"], *fields.get("Header", "").split()])
+            for member in members:
+                self.apply(["add", name, *member.split()])
 
     def forget_members(self) -> None:
         self._members.clear()

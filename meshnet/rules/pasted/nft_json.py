@@ -67,6 +67,8 @@ def _statement(statement: Any) -> str:
             if isinstance(right, list) and not is_implied and "flags" in key:
                 value = value.replace(",", " | ")
             return f"{key} {value}" if is_implied else f"{key} {operator} {value}"
+        case "match", {"left": left, "right": right, "op": "!"}:
+            return f"{_expression(left)} ! {_expression(right)}"
         case ("counter" | "log", _) | (_, None):
             return _word(kind)
         case "mangle", {"key": key, "value": value}:
@@ -136,6 +138,8 @@ def _packet_field(kind: str, body: Any) -> str:
     match kind, body:
         case "payload", {"protocol": protocol, "field": field} if len(body) == 2:
             return f"{_word(protocol)} {_word(field)}"
+        case "tcp option", {"name": name}:
+            return " ".join(_word(word) for word in ("tcp", "option", name, body.get("field")) if word)
         case "meta", {"key": key} if key in INTERFACE_KEYS:
             return str(key)
         case "meta" | "ct" | "socket" | "rt", {"key": str(key)}:

@@ -14,10 +14,10 @@ from meshnet.model.errors import RulesError, RuleSyntaxError
 from meshnet.model.value import replace, value
 from meshnet.rules.iptables.listing import CHAIN_HEADER, GAP
 from meshnet.rules.iptables.parse import CHANGES, SHORT_COMMANDS, hidden_tables
-from meshnet.rules.pasted.ipsets import IpSets
+from meshnet.rules.pasted.ipsets import LISTED_MEMBER, LISTING_FIELDS, IpSets
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.nft_json import to_commands
-from meshnet.rules.pasted.shell import PROMPT, Shell, command_location, find_tool
+from meshnet.rules.pasted.shell import PROMPT, TOOL, Shell, command_location, find_tool
 from meshnet.rules.ruleset import quote
 
 HINT = "use the complete output of iptables-save, ip6tables-save or nft list ruleset"
@@ -37,6 +37,12 @@ RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR]
 LISTING_ROW = re.compile(r"\s(?:--|[-!]f|anywhere|\S*/0)(?:\s|$)|\ssource\s+destination$")
 ELLIPSIS = re.compile(r"[\[(<]? ?(?:\.{3,}+|…|snip|truncated)(?:[\w ]{0,40}(?:\.{3,}+|…)?)? ?[\])>]?|--More--.*")
 FILTER = re.compile(r"\| *(?:e?grep(?! -v ['\"]?\^?#)|head|tail|sort|awk|sed)\b")
+PARTIAL_NFT_LISTING = re.compile(r"\blist (?:chain|set|map|counter|flowtable)s?\b")
+TERSE_OPTION = re.compile(r"-[a-z]{0,8}t[a-z]{0,8}|--terse")
+TOOL_ERROR = re.compile(r"ip6?tables[\w-]*(?: v[\d.]+(?: \(\w+\))?)?: |Error: |Bad argument ")
+FILE_HEREDOC = re.compile(r"""(?=(?:sudo )?(?:cat [^>|]*+(?:>|\| *(?:sudo )?tee )|tee ))[^<]*+<<-? *['"]?(\w+)""")
+OTHER_WRITER = re.compile(r"(?:sudo )?(?:ufw (?:allow|deny|reject|limit|enable|default)|firewall-cmd .*--(?:add|re))")
+WG_QUICK_HOOK = re.compile(r"(?:Pre|Post)(Up|Down) *= *")
 QUOTED_OR_COMMENT = re.compile(r'"[^"]*"|#.*')
 
 
@@ -71,7 +77,8 @@ class Sections:
         self._shell = Shell()
         self._source = Source()
         self._listing: Section | None = None
-        self._is_nft_output = self._is_filtered = False
+        self._is_nft_output = self._is_filtered = self._is_terse = self._is_partial = False
+        self._heredoc: tuple[str, ...] = ()  # the delimiter and line of one that is written to a file
         self._number = 0
         self._locations: set[tuple[str, ...]] = set()
         try:
@@ -79,7 +86,7 @@ class Sections:
                 self._read(self._next())
             if self._file_load_line and self._locations:
                 self._number = self._file_load_line
-                raise RuleSyntaxError("the command loads rules from a file, which meshnet doesn't open")
+                raise RuleSyntaxError("the command loads rules from a file or program, which meshnet doesn't open")
         except RuleSyntaxError as error:
             raise RulesError(f"{name}:{self._number}: {error}", HINT) from None
 
@@ -111,7 +118,10 @@ class Sections:
         elif NFT_START.match(line):
             self._nft_statement(line)
         elif IPSET_LINE.match(line):
+            self._require_unfiltered()
             self.ipsets.apply(line.split())
+        elif line.startswith("Name: ") and self._peek().startswith("Type: "):
+            self._listed_ipset(line.removeprefix("Name: "))
         elif ELLIPSIS.fullmatch(line):
             self.ipsets.forget_members()
             if self._listing:
@@ -122,6 +132,17 @@ class Sections:
             self._listing.lines.append((self._number, line))
         else:
             self._shell_line(line)
+
+    def _listed_ipset(self, name: str) -> None:
+        self._listing = None
+        fields = {}
+        while self._peek().startswith(LISTING_FIELDS):
+            key, _, text = self._next().partition(":")
+            fields[key] = text.strip()
+        members = []
+        while LISTED_MEMBER.match(self._peek()):
+            members.append(self._next())
+        self.ipsets.add_listing(name, fields, members)
 
     def _comment(self, line: str) -> None:
         if tables := hidden_tables(line):
@@ -139,6 +160,8 @@ class Sections:
         is_listing = any(re.fullmatch(r"-[nvx]*[LS][nvx]*|--list(-rules)?|list", word) for word in arguments)
         self._is_nft_output = tool == "nft" and is_listing
         if is_listing or tool.endswith(("-save", "-restore")):
+            self._is_terse = tool == "nft" and any(map(TERSE_OPTION.fullmatch, arguments))
+            self._is_partial = tool == "nft" and bool(PARTIAL_NFT_LISTING.search(" ".join(arguments)))
             self._is_filtered = bool(FILTER.search(line))
             self._listing = None
             source = _describe_source(tool, arguments)
@@ -150,6 +173,15 @@ class Sections:
     def _require_unfiltered(self) -> None:
         if self._is_filtered:
             raise RuleSyntaxError("rules may be missing, because the command's output went through a filter")
+
+    def _add_nft(self, line: str) -> None:
+        if self._is_partial:
+            raise RuleSyntaxError("rules may be missing, because the command lists only part of a table")
+        if self._is_terse and "@" in line:
+            raise RuleSyntaxError("the members of this set are missing, because nft -t leaves them out")
+        if line.startswith("flush ruleset") and self.iptables and self.iptables[-1].kind == "command":
+            raise RuleSyntaxError("this also removes the iptables rules above, unless they use iptables-legacy")
+        self.nft.append((self._number, line))
 
     def _saved_table(self, line: str) -> None:
         self._require_unfiltered()
@@ -188,7 +220,8 @@ class Sections:
             document, _ = json.JSONDecoder().raw_decode("".join(parts))
         except (ValueError, RecursionError):
             raise RuleSyntaxError("invalid JSON; is the output of nft -j truncated?") from None
-        self.nft += [(self._number, command) for command in to_commands(document)]
+        for command in to_commands(document):
+            self._add_nft(command)
 
     def _nft_statement(self, line: str) -> None:
         self._require_unfiltered()
@@ -203,7 +236,7 @@ class Sections:
             if line and line[0] != "#":
                 if depth != 2 and ELLIPSIS.fullmatch(line):
                     raise RuleSyntaxError("part of the table was left out")
-                self.nft.append((self._number, self._shell.variables.expand(line) if "$" in line else line))
+                self._add_nft(self._shell.variables.expand(line) if "$" in line else line)
                 syntax = QUOTED_OR_COMMENT.sub("", line) if '"' in line or "#" in line else line
                 depth += syntax.count("{") - syntax.count("}")
             if depth <= 0 or not self._lines:
@@ -214,11 +247,20 @@ class Sections:
         if prompt := PROMPT.match(line):
             line = line[prompt.end() :]
             self._source, self._listing, self._is_filtered = Source(), None, False
+            self._is_terse = self._is_partial = False
+        elif hook := WG_QUICK_HOOK.match(line):
+            line = line[hook.end() :] if hook[1] == "Up" else ""
+            if "%i" in line and TOOL.search(line):
+                raise RuleSyntaxError("the value of %i is unknown; replace it with the name of the interface")
         elif line.startswith("-t "):
             line = f"{'ip6tables' if self._source.family == 6 else 'iptables'} {line}"
         elif RULE_FRAGMENT.match(line):
             header = "table inet NAME {" if line[0].islower() else "*nat"
             raise RuleSyntaxError(f"expected a table header such as {header} before this line: {line[:80]}")
+        if heredoc := FILE_HEREDOC.match(line):
+            self._heredoc = heredoc[1], str(self._number)
+        elif (line,) == self._heredoc[:1]:
+            self._heredoc = ()
         for words, is_certain in self._shell.commands(line):
             self._shell_command(words, is_certain, line[:MAX_COMMAND_CONTEXT])
         if not prompt:
@@ -228,14 +270,18 @@ class Sections:
         tool, arguments = find_tool(words)
         if tool == "ipset":
             self.ipsets.apply(arguments)
+            if "save" in arguments:
+                self._is_filtered = bool(FILTER.search(line))
             if not is_certain:
                 self.ipsets.forget_members()
         elif self._add_command(tool, arguments):
             _require_known(arguments, is_certain)
-            self._locations.add(command_location(words[: -len(arguments) - 1]))
+            if TOOL_ERROR.match(self._peek()) and {"-N", "-D", "-F", "-X", "delete"}.isdisjoint(arguments):
+                raise RuleSyntaxError("the next line says that this command failed; remove both lines")
+            self._locations.add(command_location(words[: -len(arguments) - 1]) + self._heredoc)
             if len(self._locations) > 1:
-                raise RuleSyntaxError("the commands run on different hosts or in different namespaces")
-        elif _loads_file(tool, arguments, line):
+                raise RuleSyntaxError("the commands run on different hosts or in different namespaces or scripts")
+        elif _loads_file(tool, arguments, line) or OTHER_WRITER.match(line):
             self._file_load_line = self._number
         elif tool:
             self._note_source(tool, arguments, line)
@@ -250,11 +296,14 @@ class Sections:
             while arguments[:1] in (["--"], ["-a"], ["-e"], ["-n"]):
                 arguments = arguments[1:]
             if is_change := bool(NFT_START.match(statement := " ".join(arguments))):
-                self.nft.append((self._number, statement))
+                self._is_terse = self._is_partial = False
+                self._add_nft(statement)
             return is_change
         if not tool or tool.endswith(("-save", "-restore")):
             return False
         table, words = _split_global_options(arguments)
+        if words[:1] == ["-6" if "6" in tool else "-4"]:
+            del words[0]
         start = next((index for index, word in enumerate(words) if SHORT_COMMANDS.get(word, word) in CHANGES), None)
         if start is None:
             return any(word.startswith("$") for word in words[:1])
@@ -266,7 +315,8 @@ class Sections:
 
 
 def _loads_file(tool: str, arguments: list[str], line: str) -> bool:
-    return "<<" not in line and ("-f" in arguments if tool == "nft" else tool.endswith("-restore") and "<" in line)
+    has_input = "<" in line or "|" in line or any(re.match(r"[\w~-]*+[./]\w", word) for word in arguments[-1:])
+    return "<<" not in line and ("-f" in arguments if tool == "nft" else tool.endswith("-restore") and has_input)
 
 
 def _require_known(arguments: list[str], is_certain: bool) -> None:

@@ -11,7 +11,7 @@ TOOL = re.compile(r"ip6?tables(?:-legacy|-nft)?(?:-save|-restore)?|nft|ipset")
 PROMPT = re.compile(
     r"(?:\([\w.-]+\) )?"
     r"(?:(?:\[[^\]]{1,200}\]|[\w.-]+[@:][^\s#$]*+(?: [~/\w][^\s#$]*+)? ?|[/~][^\s#$]*+ ?|\w*sh-[\d.]+|\w+)[#$%]"
-    r"|[$%\u276f\u279c]|\++|PS [^>]{1,200}>)(?:\s+|$)"
+    r"|[$%\u276f\u279c]|\++|\[#\]|PS [^>]{1,200}>)(?:\s+|$)"
 )
 TOKEN = re.compile(
     r"""\#.*|[\d&]?[<>]++[&-]?\s*+[^\s;|&]*|&&|\|\||[;|&]"""
@@ -28,6 +28,8 @@ WRAPPERS = (
     "sudo", "doas", "env", "exec", "command", "time", "timeout", "busybox", "nsenter", "ip", "kubectl", "oc", "docker",
     "podman", "ssh", "RUN", "-", "*", "Running", "running", "Executing", "executing",
 )  # fmt: skip
+SCRIPT_RUNNER = re.compile(r"\b(?:(?:ba|da|a|z)?sh -[eux]{0,3}c|eval)$")
+MAX_WRAPPER_WORDS = 32
 MAX_EXPANSION = 4 << 20
 
 
@@ -50,7 +52,8 @@ class Variables:
 
 
 class Shell:
-    def __init__(self) -> None:
+    def __init__(self, *, is_nested: bool = False) -> None:
+        self._is_nested = is_nested
         self.variables = Variables()
         self._depth = 0  # of conditions, loops and functions
         self._has_exited = False
@@ -61,7 +64,7 @@ class Shell:
         for operator, tokens in _split_commands(PROGRAM_PATH.sub(r"\1", line)):
             self._track_blocks(tokens)
             is_certain = not self._depth and not self._has_exited and _always_runs(previous, operator)
-            self._has_exited |= is_certain and tokens == ["exit", "0"]
+            self._has_exited |= is_certain and tokens in (["exit"], ["exit", "0"])
             if tokens[0] in ("export", "readonly", "local", "declare", "else", *BLOCK_STARTS):
                 del tokens[0]
             if tokens[:1] in (["for"], ["read"], ["unset"]):
@@ -73,7 +76,19 @@ class Shell:
                 del tokens[0]
             previous = [word for token in tokens for word in self._expand(token)]
             if previous:
-                yield previous, is_certain
+                yield from self._unwrap(previous, is_certain)
+
+    def _unwrap(self, words: list[str], is_certain: bool) -> Iterator[tuple[list[str], bool]]:
+        """Yield the command, or those that it passes to ``sh -c`` or ``eval``."""
+        runner = SCRIPT_RUNNER.search(" ".join(words[-3:-1]))
+        if not runner or not TOOL.search(words[-1]):
+            yield words, is_certain
+            return
+        if self._is_nested:
+            raise RuleSyntaxError("the command is nested in several shells, and meshnet doesn't run scripts")
+        wrapper = words[: -1 - len(runner[0].split())][:MAX_WRAPPER_WORDS]
+        for inner, always_runs in Shell(is_nested=True).commands(words[-1]):
+            yield wrapper + inner, is_certain and always_runs
 
     def _track_blocks(self, tokens: list[str]) -> None:
         first, last = tokens[0], tokens[-1]
