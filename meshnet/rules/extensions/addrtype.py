@@ -14,6 +14,7 @@ from meshnet.rules.match import (
     NftContext,
     PacketTest,
     Simulator,
+    Unsure,
     iptables_negation,
     nft_negation,
 )
@@ -101,3 +102,42 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     negated = tokens.parse_negation()
     tokens.expect("local")
     return [AddressType("source" if "saddr" in tokens.keywords else "destination", ("LOCAL",), negated)]
+
+
+@value
+class FrameType(Match):
+    """Matches the link-layer type of a packet. A packet for a single host is taken to come in a unicast frame."""
+
+    kind: str
+    negated: bool
+
+    may_be_undecided = True
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        def test(packet: Packet) -> bool | Unsure:
+            address = packet.connection.original[3] if packet.connection else packet.destination
+            groups = ("multicast", "broadcast") if packet.family == 4 else ("multicast",)
+            kind = next((kind for kind in groups if simulator.has_address_type(address, (kind.upper(),), "")), "host")
+            if kind != "host" and packet.in_interface in ("", "lo"):
+                return Unsure(f"the frame type of a locally sent {kind} is unknown")
+            return (kind == self.kind) != self.negated
+
+        return simulator.custom_test(("pkttype", self.kind), self.negated, test)
+
+
+def _parse_frame_type(text: str, negated: bool) -> Match:
+    if text not in ("unicast", "host", "broadcast", "multicast"):
+        raise UnknownSyntax
+    return FrameType("host" if text == "unicast" else text, negated)
+
+
+@parses_iptables_match("pkttype")
+def frame_type_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    del family
+    return [_parse_frame_type(option.value, option.negated) for option in options]
+
+
+@parses_nft_match("pkttype")
+def frame_type_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    negated = tokens.parse_negation()
+    return [_parse_frame_type(tokens.next(), negated)]

@@ -9,10 +9,10 @@ from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, iptables_negation
-from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
+from meshnet.rules.nftables.nft_tokens import NftTokens, parse_element
+from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
-    from meshnet.rules.nftables.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 Direction = Literal["", "ORIGINAL", "REPLY"]
 
@@ -20,6 +20,7 @@ STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT
 """In the order in which iptables-save prints them."""
 
 NFT_STATES = ("invalid", "established", "related", "new", "untracked")
+TUPLE_POSITIONS = {"src": 1, "srcport": 2, "dst": 3, "dstport": 4}
 NAT_STATES = ("SNAT", "DNAT")
 
 
@@ -110,13 +111,14 @@ class ConnectionField(Match):
     is_reply: bool
     position: int
     bounds: tuple[int, int]
+    negated: bool = False
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         def test(packet: Packet) -> bool:
             if packet.connection is None:
                 return False
             five_tuple = packet.connection.reply if self.is_reply else packet.connection.original
-            return self.bounds[0] <= five_tuple[self.position] <= self.bounds[1]
+            return (self.bounds[0] <= five_tuple[self.position] <= self.bounds[1]) != self.negated
 
         return simulator.custom_test(self.tokens, test=test)
 
@@ -139,7 +141,7 @@ def _parse_states(option: Option) -> frozenset[str]:
 
 @parses_iptables_match("conntrack", "state")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    del family
+    fields = []
     states: frozenset[str] = frozenset()
     negated = False
     direction: Direction = ""
@@ -150,8 +152,23 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
         elif option.name == "--ctdir" and not option.negated and option.value in ("ORIGINAL", "REPLY"):
             direction = "REPLY" if option.value == "REPLY" else "ORIGINAL"
         else:
-            raise UnknownSyntax
-    return [Conntrack(states, negated, direction)]
+            fields.append(_parse_tuple_field(option, family))
+    if fields and states and any((state in states) != negated for state in ("INVALID", "UNTRACKED")):
+        raise UnknownSyntax  # a packet without a connection passes on its state alone
+    return [Conntrack(states, negated, direction), *fields]
+
+
+def _parse_tuple_field(option: Option, family: Family) -> Match:
+    """Parse an option such as ``--ctorigdstport``."""
+    side, field = option.name[:8], option.name[8:]
+    if side not in ("--ctorig", "--ctrepl") or field not in TUPLE_POSITIONS:
+        raise UnknownSyntax
+    if field.endswith("port"):
+        bounds = parse_port_range(option.value)
+    else:
+        bounds = parse_element("ipv4_addr" if family == 4 else "ipv6_addr", option.value)
+    tokens = ("-m", "conntrack", *option.tokens())
+    return ConnectionField(tokens, side == "--ctrepl", TUPLE_POSITIONS[field], bounds, option.negated)
 
 
 @parses_nft_match("ct direction")

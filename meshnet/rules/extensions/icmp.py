@@ -38,6 +38,10 @@ TYPES_BY_NAME: dict[Family, dict[str, int]] = {
         "ind-neighbor-advert": 142, "mld2-listener-report": 143,
     },
 }  # fmt: skip
+NFT_CODES = {
+    "icmp": ("net-unreachable", "host-unreachable", "prot-unreachable", "port-unreachable", "frag-needed"),
+    "icmpv6": ("no-route", "admin-prohibited", "2", "addr-unreachable", "port-unreachable"),
+}
 ANY_CODE = (0, 255)
 ANY_TYPE = 255
 """iptables' number for ``--icmp-type any``."""
@@ -100,3 +104,13 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     negated = tokens.parse_negation()
     types = tuple(_parse_type(token, family) for token in tokens.parse_values())
     return [Protocol((PROTOCOLS[protocol],)), IcmpType(types, negated=negated)]
+
+
+@parses_nft_match("icmp code", "icmpv6 code")
+def code_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    protocol, _ = tokens.keywords
+    tokens.restrict_family(4 if protocol == "icmp" else 6)
+    negated = tokens.parse_negation()
+    text = tokens.next()
+    code = NFT_CODES[protocol].index(text) if text in NFT_CODES[protocol] else parse_number(text, maximum=255)
+    return [Protocol((PROTOCOLS[protocol],)), IcmpType((), (code, code), negated)]

@@ -107,6 +107,12 @@ def _parse_ports(text: str) -> tuple[int, int]:
     return parse_range(text.replace(":", "-"), "-", maximum=65535)
 
 
+def _expand_abbreviation(options: dict[str, str], full_name: str) -> dict[str, str]:
+    """iptables accepts any prefix of an option, and ``--to`` is common in scripts."""
+    expanded = {full_name if full_name.startswith(name) else name: text for name, text in options.items()}
+    return check_options(expanded, full_name, *FLAGS)
+
+
 def _nat_flags(options: dict[str, str]) -> tuple[str, ...]:
     return tuple(name for name in FLAGS if name in options)
 
@@ -114,21 +120,20 @@ def _nat_flags(options: dict[str, str]) -> tuple[str, ...]:
 @parses_iptables_target("REDIRECT")
 def redirect_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    check_options(options, "--to-ports", "--to-port", *FLAGS)
-    text = options.get("--to-ports", options.get("--to-port"))
+    text = _expand_abbreviation(options, "--to-ports").get("--to-ports")
     return Translate("REDIRECT", ports=_parse_ports(text) if text is not None else None, flags=_nat_flags(options))
 
 
 @parses_iptables_target("MASQUERADE")
 def masquerade_from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
-    text = check_options(options, "--to-ports", *FLAGS).get("--to-ports")
+    text = _expand_abbreviation(options, "--to-ports").get("--to-ports")
     return Translate("MASQUERADE", ports=_parse_ports(text) if text is not None else None, flags=_nat_flags(options))
 
 
 @parses_iptables_target("DNAT")
 def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    check_options(options, "--to-destination", *FLAGS)
+    options = _expand_abbreviation(options, "--to-destination")
     if "--to-destination" not in options:
         raise UnknownSyntax
     return _parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options))
@@ -136,7 +141,7 @@ def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
 
 @parses_iptables_target("SNAT")
 def snat_from_iptables(options: dict[str, str], family: Family) -> Target:
-    check_options(options, "--to-source", *FLAGS)
+    options = _expand_abbreviation(options, "--to-source")
     if "--to-source" not in options:
         raise UnknownSyntax
     return _parse_translation(options["--to-source"], "SNAT", family, _nat_flags(options))
@@ -172,7 +177,7 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
     if family is not None:
         tokens.position += 1
         tokens.restrict_family(family)
-    if not tokens.consume("to"):
+    if not tokens.consume("to") and tokens.keywords[0] not in ("dnat", "snat"):  # OpenWrt leaves out "to"
         return None, None
     text = tokens.next()
     if text == ":":

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from meshnet.model.cidr import Family
 from meshnet.model.value import value
+from meshnet.rules.extensions.history import clause_tokens
 from meshnet.rules.fields import InterfaceNames
 from meshnet.rules.match import UNDECIDED, Action, Match, PacketTest, Simulator, Target, Unsure
+from meshnet.rules.parsing import Option, parses_iptables_match
 
 
 @value
@@ -65,3 +68,26 @@ class OnBridge(Match):
         enters = simulator.field_test("in_interface", others, negated=True)
         leaves = simulator.field_test("out_interface", others, negated=True)
         return lambda packet: (not self.incoming or enters(packet)) and (not self.outgoing or leaves(packet)) and unsure
+
+
+@value
+class BridgePort(Match):
+    """``-m physdev``, whose result is known only for packets that didn't arrive on a bridge."""
+
+    tokens: tuple[str, ...]
+    without_bridge: bool
+
+    may_be_undecided = True
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        unsure = Unsure("the rule depends on the packet's bridge ports")
+        plain = ("", *simulator.plain_interfaces)
+        return simulator.custom_test(
+            self.tokens, test=lambda packet: self.without_bridge if packet.in_interface in plain else unsure
+        )
+
+
+@parses_iptables_match("physdev")
+def bridge_port_from_iptables(options: list[Option], family: Family) -> list[Match]:
+    del family
+    return [BridgePort(clause_tokens("physdev", options), all(option.negated for option in options))]

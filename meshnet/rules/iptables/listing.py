@@ -230,6 +230,10 @@ MATCH_PATTERNS: list[Conversion] = [
         lambda m: f"-m statistic --mode random {_negation(m[1])}--probability {m[2]}",
     ),
     (r"\brt type:(\d+)", lambda m: f"-m rt --rt-type {m[1]}"),
+    (r"\brpfilter((?: (?:loose|validmark|accept-local|invert))*)", lambda m: f"-m rpfilter{m[1].replace(' ', ' --')}"),
+    (r"PKTTYPE (!?)= (\w+)", lambda m: f"-m pkttype {_negation(m[1])}--pkt-type {m[2]}"),
+    (r"PHYSDEV match((?: +(?:! )?--physdev-(?:is-\w+|\w+ \S+))+)", lambda m: f"-m physdev{m[1]}"),
+    (r"(! )?(ct(?:orig|repl)(?:src|dst)(?:port)?) (\S+)", lambda m: f"-m conntrack {_negation(m[1])}--{m[2]} {m[3]}"),
     (r"nfacct-name (\S+)", lambda m: f"-m nfacct --nfacct-name {m[1]}"),
     (r"(?<!\S)icmp ([a-z]+-[a-z-]+)", lambda m: f"-m icmp --icmp-type {m[1]}"),
     (

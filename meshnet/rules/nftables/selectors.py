@@ -116,7 +116,7 @@ def _fib_matches(inputs: set[str], result: str, text: str, family: Family) -> Ke
         return (ReversePath("iif" in inputs, "mark" in inputs, negated=text != "exists"),)
     if result != "type" or inputs - {"iif"} not in ({"saddr"}, {"daddr"}):
         raise UnknownSyntax
-    if text not in ("local", "unicast", "broadcast", "multicast", "anycast"):
+    if text not in ("unspec", "local", "unicast", "broadcast", "multicast", "anycast"):
         raise UnknownSyntax
     side: Literal["source", "destination"] = "source" if "saddr" in inputs else "destination"
     match = AddressType(side, (text.upper(),), limit_iface="in" if "iif" in inputs else "")

@@ -27,6 +27,7 @@ from meshnet.rules.nftables.arithmetic import parse_assignment
 from meshnet.rules.nftables.lookups import NamedSets, Operand
 from meshnet.rules.nftables.nft_rule import JUMPS, VERDICTS, find_parser, split_comment
 from meshnet.rules.nftables.nft_tokens import OPERATOR_TOKENS, NftTokens, parse_element
+from meshnet.rules.nftables.numeric import name_constants
 from meshnet.rules.nftables.selectors import FAMILY_WORDS, NEVER, TRACKED, Selector, matches_for
 from meshnet.rules.parsing import BIT_OPERATORS, NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
@@ -54,12 +55,12 @@ RATE = re.compile(
     r"|quota (?:over |until )?\d+ \w+(?: used \d+ \w+)?) "
 )
 ATTACHED_OPERATOR = re.compile(r'("[^"]*")|[&|^]|[!=<>]=|(?<=to ):(?=[a-z])')
-ROUTING_HEADER = re.compile(r"rt type \d+ ")
+ABSENT_FEATURE = re.compile(r"(?:rt type \d+|tcp option mptcp (?:exists|1)|ip frag-off & (?:8191|0x1fff) != (?:0x)?0) ")
 
 
 def parse_for_family(text: str, sets: NamedSets, family: Family, line: int = 0, handle: int = 0) -> Rule | None:
     """Return the rule as it applies to one IP family, or None if it is only for the other. This never fails."""
-    words, comment = split_comment(_separate_operators(text))
+    words, comment = split_comment(name_constants(_separate_operators(text)))
     parser = _Parser(NftTokens(words, sets.simple), sets, family)
     matches: list[Match] = []
     steps: list[Match | Target] = []
@@ -255,14 +256,14 @@ class _Parser:
     def _phrase(self) -> Items | None:
         tokens = self.tokens
         text = " ".join(tokens.items[tokens.position : tokens.position + MAX_STATEMENTS]) + " "
-        for pattern in (PASSIVE, RATE, ROUTING_HEADER, SIMPLE_MATCH):
+        for pattern in (PASSIVE, RATE, ABSENT_FEATURE, SIMPLE_MATCH):
             if match := pattern.match(text):
                 words = self._take(len(match[0].rstrip()))
                 if pattern is PASSIVE:
                     return [PassiveTarget(" ".join(words))]
                 if pattern is RATE:
                     return [History(words, when_idle="over" not in words)]
-                if pattern is ROUTING_HEADER:
+                if pattern is ABSENT_FEATURE:
                     return [Constant(words, False)]
                 if EFFECT_WORDS.isdisjoint(words) and words[-1] not in CONTINUATIONS - {"}"}:
                     return [*_implied_protocol(tokens, words[0]), UnknownMatch(self._sets.identify(words))]
