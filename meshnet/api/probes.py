@@ -106,7 +106,7 @@ def trace(
     # and skip the nat table.
     packet = replace(packet, sport=packet.sport or secrets.choice(EPHEMERAL_PORTS))
     with _open_for_tracing(netns, pid) as namespace, _open_peer(peer) as peer_namespace:
-        loaded_rules, active_rules = read_namespace(namespace, for_tracing=True)
+        loaded_rules, active_rules = read_namespace(namespace)
         assert loaded_rules.network is not None
         flow = packet.flow(loaded_rules.network)
         sockets = listening_sockets(namespace)
@@ -115,7 +115,7 @@ def trace(
         events = tracing.send_and_trace(namespace, flow, peer_namespace, rule_numbers, answers.append)
     rules = loaded_rules.ruleset(flow.family)
     kernel_matches = tracing.matched_rules(events, rules)
-    has_two_sources = active_rules.has_legacy_rules and bool(active_rules.tables)
+    has_two_sources = active_rules.has_legacy_rules and bool(active_rules.tables or active_rules.order_warnings)
     results = []
     for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
         predicted, listener = branch.result.trace, branch.result.listener

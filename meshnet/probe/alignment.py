@@ -21,6 +21,7 @@ def align(predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool)
     if predicted and predicted[-1].table in tied and isinstance(find_target(rules, predicted[-1]), Drop | Reject):
         # The other tied chains ran only if they came first.
         optional |= {rule.position for rule in (*predicted, *real) if rule.table in tied - {predicted[-1].table}}
+    optional |= set(_preempted_by_nat(predicted, real, rules))
     predicted, real = (
         tuple(replace(rule, optional=rule.position in optional) for rule in path) for path in (predicted, real)
     )
@@ -28,6 +29,28 @@ def align(predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool)
         return predicted, _in_chain_order(real, predicted)
     is_reordered = Counter(_required(predicted)) == Counter(_required(real))
     return (_in_chain_order(predicted, real) if tied and is_reordered else predicted), real
+
+
+def _preempted_by_nat(predicted: Path, real: Path, rules: RuleSet) -> Iterator[tuple[str, str, int]]:
+    """Yield the rules of nat chains that run only if they come before the tied chain that translates."""
+    translations = {
+        slot: rule.table
+        for slot, rule in _with_slots(predicted, rules)
+        if slot[0] == "nat" and rule.verdict.startswith(("DNAT", "SNAT", "REDIRECT", "MASQUERADE"))
+    }
+    for slot, rule in (*_with_slots(predicted, rules), *_with_slots(real, rules)):
+        if translations.get(slot, rule.table) != rule.table:
+            yield rule.position
+
+
+def _with_slots(path: Path, rules: RuleSet) -> Iterator[tuple[tuple[str, str, int], MatchedRule]]:
+    """Yield each rule with the type, hook and priority of the base chain that led to it."""
+    slot = ("", "", 0)
+    for rule in path:
+        table = rules.table(rule.table)
+        if table and (chain := table.chain(rule.chain)) and (base := table.base_chain_info(chain)):
+            slot = base.kind, base.hook, base.priority
+        yield slot, rule
 
 
 def _required(path: Path) -> Iterator[tuple[str, str, int]]:

@@ -221,7 +221,10 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
     all_events = tuple(events)
     matched = []
     for index, event in enumerate(all_events):
-        rule_table = rules.table(event.table)
+        # If both iptables variants use a table, one of the two has the variant in its name.
+        qualified = f"{'legacy' if event.mark_is_before_rule else 'nft'} {event.table}"
+        table_name = qualified if rules.table(qualified) else event.table
+        rule_table = rules.table(table_name)
         chain = rule_table.chain(event.chain) if rule_table is not None else None
         if chain is None or not 0 < event.number <= len(chain.rules):
             continue
@@ -229,7 +232,7 @@ def matched_rules(events: Iterable[Event], rules: RuleSet) -> tuple[MatchedRule,
         if event.mark_is_before_rule:
             mark = all_events[index + 1].mark if index + 1 < len(all_events) else None
         rule_text = chain.rules[event.number - 1].display_text
-        matched.append(MatchedRule(event.table, event.chain, event.number, event.verdict, mark, rule_text))
+        matched.append(MatchedRule(table_name, event.chain, event.number, event.verdict, mark, rule_text))
     return tuple(matched)
 
 

@@ -287,9 +287,8 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
         session.apply(pod_spec("redirect"))
     if variant == "legacy":
         load(pod, variant)
-        assert run_command_line(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
-        stderr = capsys.readouterr().err
-        assert "both iptables-legacy and nftables" in stderr
+        _, report = run_trace(capsys, "--netns", pod.name, "--out", "--uid", "1000", "--dst", REMOTE[4])
+        assert report["agree"], report
         return
     raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -m owner --uid-owner 1000 -j ACCEPT\nCOMMIT\n"
     run(pod.pod, f"iptables-{variant}-restore", text=raw)
@@ -302,8 +301,12 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
     assert report["agree"], report
 
 
-def test_both_variants_at_once_are_refused(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:
-    load(pod, "nft")
-    load(pod, "legacy")
-    assert run_command_line(["trace", "--netns", pod.name, "--out", "--dst", REMOTE[4]]) == 4
-    assert "both iptables-nft and iptables-legacy have active" in capsys.readouterr().err
+@pytest.mark.parametrize("order", [("nft", "legacy"), ("legacy", "nft")])
+def test_both_variants_at_once(pod, order, capsys):
+    ports = {"nft": 81, "legacy": 82}
+    for name in order:
+        rules = f"*nat\n:X -\n-A OUTPUT -j X\n-A X -p tcp --dport {ports[name]} -j REDIRECT --to-ports 90\nCOMMIT\n"
+        run(pod.pod, f"iptables-{name}-restore", text=rules)
+    for port, rule in (("81", "nat X 1"), ("82", "legacy nat X 1")):
+        _, report = run_trace(capsys, "--netns", pod.name, "--out", "--dst", REMOTE[4], "--dport", port)
+        assert report["agree"] and rule in locations(report["real"]), report

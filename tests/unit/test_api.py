@@ -133,21 +133,21 @@ def test_the_peer_is_opened_and_closed_again(pod: FakePod) -> None:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_trace_rejects_rules_in_both_iptables_variants(pod: FakePod, family: int) -> None:
+def test_watch_rejects_rules_in_both_iptables_variants(pod: FakePod, family: int) -> None:
     nat_rules = table("nat", "-A OUTPUT -j ACCEPT")
     pod.saved = {name: {4: "", 6: "", family: nat_rules} for name in ("nft", "legacy")}
     with pytest.raises(UnsupportedError, match=f"iptables-nft and iptables-legacy have active IPv{family}"):
-        meshnet.trace(PACKET, netns="pod")
+        next(meshnet.watch(netns="pod"))
     notes = meshnet.explain(netns="pod").notes
     assert notes, "explain picks one variant and adds a note"
 
 
-def test_trace_rejects_nftables_combined_with_legacy_rules(pod: FakePod) -> None:
+def test_watch_rejects_nftables_combined_with_legacy_rules(pod: FakePod) -> None:
     pod.tables["meshnet"] = (NFT_TABLE_COMMENT, "table inet meshnet {\n}\n")
     meshnet.trace(PACKET, netns="pod")
     pod.saved = {"nft": {4: "", 6: ""}, "legacy": RULES}
     with pytest.raises(UnsupportedError, match="both iptables-legacy and nftables"):
-        meshnet.trace(PACKET, netns="pod")
+        next(meshnet.watch(netns="pod"))
 
 
 def test_unreadable_table_is_reported(pod: FakePod) -> None:
