@@ -40,6 +40,7 @@ class Link:
     is_bridge: bool = False
     master: str = ""  # the bridge or bond that receives this interface's packets
     bridge_netfilter: tuple[Family, ...] = ()  # the families for which br_netfilter runs the IP hooks on this bridge
+    hairpin: str = ""  # "off" or "promiscuous" for a bridge without a port in hairpin mode
 
     def primary_address(self, family: Family) -> int | None:
         """Return the first address of ``family`` as an integer, or None. REDIRECT and TPROXY use it by default."""

@@ -66,6 +66,7 @@ def _read_interface(namespace: Namespace, interface: Interface, addresses: tuple
         accept_local=is_enabled("accept_local"),
         is_bridge=interface.kind == "bridge",
         master=interface.master,
+        hairpin=interface.hairpin,
         bridge_netfilter=_bridge_netfilter(namespace, interface) if interface.kind == "bridge" else (),
     )
 

@@ -45,12 +45,12 @@ def _preempted_by_nat(predicted: Path, real: Path, rules: RuleSet) -> Iterator[t
 
 def _with_slots(path: Path, rules: RuleSet) -> Iterator[tuple[tuple[str, str, int], MatchedRule]]:
     """Yield each rule with the type, hook and priority of the base chain that led to it."""
-    slot = ("", "", 0)
+    slots = {}
     for rule in path:
         table = rules.table(rule.table)
         if table and (chain := table.chain(rule.chain)) and (base := table.base_chain_info(chain)):
-            slot = base.kind, base.hook, base.priority
-        yield slot, rule
+            slots[rule.table] = base.kind, base.hook, base.priority
+        yield slots.get(rule.table, ("", "", 0)), rule
 
 
 def _required(path: Path) -> Iterator[tuple[str, str, int]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, enclosing_cidr
 from meshnet.model.host import Address, Link, NetworkConfig
 from meshnet.model.routing import (
     DEFAULT_METRIC,
@@ -16,17 +16,17 @@ from meshnet.model.routing import (
     LOCAL_TABLE,
     MAIN_TABLE,
     PolicyRule,
-    Route,
 )
-from meshnet.model.value import replace, value
+from meshnet.model.value import replace
 from meshnet.rules.packet import Packet
+from meshnet.simulate.route_table import MULTIPATH, RouteTable, route_result, table_name
+from meshnet.simulate.route_table import RouteResult as RouteResult
 
 MULTICAST = {4: Cidr(4, 0xE0000000, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL_MULTICAST = Cidr(4, 0xE0000000, 24)  # 224.0.0.0/24
 ALL_HOSTS = {4: 0xE0000001, 6: 0xFF02 << 112 | 1}
 LINK_LOCAL6 = Cidr(6, 0xFE80 << 112, 10)
 BLOCKING_ROUTE_TYPES = frozenset(("blackhole", "unreachable", "prohibit"))
-MULTIPATH = "has several next hops; ask the kernel with `ip route get`"
 FRA_L3MDEV = 19
 LIMITED_BROADCAST = 0xFFFFFFFF
 MAX_CACHED_ROUTES = 65536
@@ -37,75 +37,6 @@ NO_TRANSPORT = (0, 0, 0)
 Lookup = tuple[int, int, int, str, str, int, TransportKey]  # the arguments of Routing.find
 
 
-@value
-class RouteResult:
-    """The result of a route lookup.
-
-    ``kind`` is the route type, such as local, unicast or blackhole. ``source`` is the preferred source address.
-    ``selected_by`` describes the deciding policy rule, as in "fwmark 0x539". It is set only for fwmark rules and for
-    rules that block the packet. If the route is unknown, ``kind`` is "undecided" and ``selected_by`` says why.
-    """
-
-    kind: str
-    link: str
-    table: int
-    source: int | None = None
-    selected_by: str = ""
-    gateway: int | None = None
-
-    def __str__(self) -> str:
-        if self.kind == "undecided":
-            return f"undecided: {self.selected_by}"
-        details = f"table {_table_name(self.table)}"
-        if self.selected_by:
-            details += f", {self.selected_by}"
-        if self.kind == "local":
-            return f"routed to this host ({details})"
-        return f"{self.kind} route via {self.link} ({details})"
-
-
-def _route_result(route: Route) -> RouteResult:
-    if route.kind == "undecided":
-        reason = "a route is missing from the input or unsupported; pass the output of `ip route show table all`"
-        return RouteResult("undecided", "", route.table, selected_by=reason)
-    if route.kind == "unicast" and not route.device:
-        reason = f"the route to {route.destination} {MULTIPATH}"
-        return RouteResult("undecided", "", route.table, route.source, reason)
-    gateway = parse_address(route.gateway)[1] if route.gateway else None
-    return RouteResult(route.kind, route.device, route.table, route.source, gateway=gateway)
-
-
-def _table_name(table: int) -> str:
-    return {LOCAL_TABLE: "local", MAIN_TABLE: "main", DEFAULT_TABLE: "default"}.get(table, str(table))
-
-
-class _Table:
-    """A routing table with longest prefix matching. If two routes have the same CIDR, the first one added wins."""
-
-    def __init__(self) -> None:
-        # prefix length -> network address -> route
-        self._by_prefix: dict[int, dict[int, RouteResult]] = {}
-        # (prefix length, number of host bits, routes by network address), with the longest prefix first
-        self._longest_first: list[tuple[int, int, dict[int, RouteResult]]] = []
-
-    def add(self, cidr: Cidr, route: RouteResult) -> None:
-        self._by_prefix.setdefault(cidr.prefix, {}).setdefault(cidr.network, route)
-        bits = ADDRESS_BITS[cidr.family]
-        self._longest_first = [
-            (prefix, bits - prefix, self._by_prefix[prefix]) for prefix in sorted(self._by_prefix, reverse=True)
-        ]
-
-    def find(self, address: int, suppress_prefix: int | None = None) -> RouteResult | None:
-        """Return the most specific route to an address, or None."""
-        for prefix, host_bits, networks in self._longest_first:
-            network_address = address >> host_bits << host_bits
-            route = networks.get(network_address)
-            if route is not None:
-                is_suppressed = suppress_prefix is not None and prefix <= suppress_prefix
-                return None if is_suppressed and route.kind in ("unicast", "local") else route
-        return None
-
-
 class Routing:
     """The routing tables and policy rules of one address family."""
 
@@ -113,7 +44,7 @@ class Routing:
         self.family = family
         self.links = {link.name: link for link in network.links}
         self.forwarding_enabled = family in network.forwarding_families
-        self._tables: dict[int, _Table] = {}
+        self._tables: dict[int, RouteTable] = {}
         for link in network.links:
             for cidr, implicit_route in _implicit_routes(link, family):
                 if network.assume_subnet_routes or implicit_route.table == LOCAL_TABLE:
@@ -121,7 +52,7 @@ class Routing:
         for route in sorted(network.routes, key=lambda route: route.metric or DEFAULT_METRIC[family]):
             # The local table's broadcast and multicast routes follow from the addresses.
             if route.family == family and (route.table != LOCAL_TABLE or route.kind == "local"):
-                self._table(route.table).add(route.destination, _route_result(route))
+                self._table(route.table).add(route.destination, route_result(route))
         default_rules = [
             PolicyRule(family, None, LOCAL_TABLE, priority=0),
             PolicyRule(family, None, MAIN_TABLE, priority=32766),
@@ -134,9 +65,9 @@ class Routing:
         self._selects_transport = any(rule.ip_protocol or rule.source_ports or rule.ports for rule in rules)
         self._cache: dict[Lookup, RouteResult | None] = {}
 
-    def _table(self, number: int) -> _Table:
+    def _table(self, number: int) -> RouteTable:
         """Return the routing table with this number, creating it if necessary."""
-        return self._tables.setdefault(number, _Table())
+        return self._tables.setdefault(number, RouteTable())
 
     def find(
         self,
@@ -378,7 +309,7 @@ class Routing:
         if route is None or route.kind in BLOCKING_ROUTE_TYPES:
             return f"no route back to the source, and rp_filter={link.rp_filter}" if link.rp_filter else ""
         if route.kind != "unicast" and not (route.kind == "local" and link.accept_local):
-            return f"martian source: the address has a {route.kind} route (table {_table_name(route.table)})"
+            return f"martian source: the address has a {route.kind} route (table {table_name(route.table)})"
         if route.link == link.name or (route.kind == "local" and link.name == "lo"):
             return ""
         if not any(address.family == 4 for address in link.addresses):

@@ -14,37 +14,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from meshnet.model.cidr import Family
-from meshnet.model.flow import Disposition, Flow
+from meshnet.model.flow import Flow
 from meshnet.model.hooks import Stage
 from meshnet.model.host import Link, NetworkConfig
-from meshnet.rules.match import ACCEPTED, DROPPED, REJECTED
+from meshnet.rules.match import ACCEPTED
 from meshnet.rules.packet import ACK, ICMP, NEW, PROTOCOL_NUMBERS, SYN, TCP, Packet, Sock
 from meshnet.rules.ruleset import RuleSet
-from meshnet.rules.trace import End, Hop, ProxyPorts, Trace
+from meshnet.rules.trace import ProxyPorts, Trace
 from meshnet.simulate import nat
 from meshnet.simulate.chains import CompiledRules
 from meshnet.simulate.conntrack import Connections
+from meshnet.simulate.results import PacketResult as PacketResult
+from meshnet.simulate.results import dropped, stopped_by_rule, to_trace, unsent
 from meshnet.simulate.routing import BLOCKING_ROUTE_TYPES, RouteResult, Routing
 from meshnet.simulate.sockets import Sockets
 from meshnet.simulate.world import SimulatedKernel
-
-
-class PacketResult:
-    """The outcome of simulating a packet.
-
-    ``packet``: the packet in its final state.
-    ``end``: how its path ended, such as "delivered" or "dropped".
-    ``reason``: a phrase for the user, such as "leaves via eth0".
-    ``sock``: the socket that received the packet, if any.
-    """
-
-    __slots__ = ("end", "packet", "reason", "sock")
-
-    def __init__(self, packet: Packet, end: End, reason: str, sock: Sock | None = None) -> None:
-        self.packet = packet
-        self.end = end
-        self.reason = reason
-        self.sock = sock
 
 
 class Pod:
@@ -141,11 +125,11 @@ class Pod:
         routing = self._routing[packet.family]
         if not sock.transparent and packet.source and not routing.is_local(packet.source):
             if packet.source == packet.destination:
-                return _unsent(packet, "its local route gives an unbound socket no usable source; add `src` to it")
-            return _unsent(packet, "the source address isn't local and the socket isn't transparent")
+                return unsent(packet, "its local route gives an unbound socket no usable source; add `src` to it")
+            return unsent(packet, "the source address isn't local and the socket isn't transparent")
         error = self._route_out(packet, sock, routing)
         if error:
-            return _unsent(packet, error)
+            return unsent(packet, error)
         rules = self._rules.get(packet.family)
         stopped = self._run_hook(packet, rules)
         if stopped is None:
@@ -211,7 +195,7 @@ class Pod:
                 if packet.sender is None:  # an incoming packet
                     packet.route = None  # its new route is looked up after this hook
                 elif error := self._reroute(packet, packet.sender, self._routing[packet.family]):
-                    return _dropped(packet, f"rerouting failed after its destination changed: {error}")
+                    return dropped(packet, f"rerouting failed after its destination changed: {error}")
         return self._run_stage(packet, rules, "after_nat")
 
     def _run_stage(self, packet: Packet, rules: CompiledRules, stage: Stage) -> PacketResult | None:
@@ -220,11 +204,11 @@ class Pod:
             old_mark = packet.mark
             verdict = chain.run_with_policy(packet)
             if verdict not in (None, ACCEPTED):
-                return _stopped_by_rule(packet, verdict)
+                return stopped_by_rule(packet, verdict)
             if chain.reroutes and packet.mark != old_mark and packet.sender is not None:
                 error = self._reroute(packet, packet.sender, self._routing[packet.family])
                 if error:
-                    return _dropped(packet, f"rerouting failed after its mark changed: {error}")
+                    return dropped(packet, f"rerouting failed after its mark changed: {error}")
         return None
 
     def _reroute(self, packet: Packet, sock: Sock, routing: Routing) -> str:
@@ -241,7 +225,7 @@ class Pod:
                 break
             verdict = chain.run_with_policy(packet)
             if verdict not in (None, ACCEPTED):
-                return _stopped_by_rule(packet, verdict)
+                return stopped_by_rule(packet, verdict)
         nat.rewrite_packet(packet, self.connections)
         return None
 
@@ -270,9 +254,9 @@ class Pod:
         is_loopback = routing.is_loopback
         # IPv6 makes these two checks before PREROUTING (ip6_input.c).
         if packet.family == 6 and link != "lo" and (is_loopback(packet.source) or is_loopback(packet.destination)):
-            return _dropped(packet, "the address ::1 is only valid on lo")
+            return dropped(packet, "the address ::1 is only valid on lo")
         if packet.family == 6 and routing.is_multicast(packet.source):
-            return _dropped(packet, "a multicast address is not a valid source")
+            return dropped(packet, "a multicast address is not a valid source")
         rules = self._rules.get(packet.family)
         if interface is not None and interface.is_bridge:
             stopped = self._enter_bridge(packet, interface, rules)
@@ -283,7 +267,7 @@ class Pod:
         if packet.route is None:  # only packets that were sent to lo already have a route
             error = self._route_in(packet, link, routing)
             if error:
-                return _dropped(packet, error)
+                return dropped(packet, error)
         assert packet.route is not None
         if packet.route.kind in ("local", "broadcast", "multicast"):
             return self._input(packet, rules)
@@ -305,6 +289,12 @@ class Pod:
             packet.note(f"br_netfilter on {bridge.name} discards TPROXY's socket; set net.bridge.{sysctl}=0")
             packet.tproxy_socket = None
             packet.redirected = packet.connection is not None and packet.connection.destination_translated
+        if bridge.hairpin and packet.source == packet.destination != destination:
+            fix = "run `bridge link set dev PORT hairpin on`"
+            reason = f"DNAT returns it to its sender, but {bridge.name} has no hairpin port; {fix}"
+            if bridge.hairpin == "promiscuous":  # kubelet uses this instead, but it doesn't always work
+                return PacketResult(packet, "undecided", f"is undecided on a promiscuous bridge: {reason}")
+            return dropped(packet, reason)
         if not is_switched or packet.destination != destination:
             return None
         packet.route = RouteResult("unicast", bridge.name, table=0)
@@ -376,9 +366,9 @@ class Pod:
         route: RouteResult | None = packet.route
         assert route is not None
         if not routing.forwarding_enabled:
-            return _dropped(packet, "the destination isn't local and IP forwarding is disabled")
+            return dropped(packet, "the destination isn't local and IP forwarding is disabled")
         if packet.tproxy_socket is not None:  # ip_forward.c drops packets that have a socket
-            return _dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
+            return dropped(packet, "TPROXY assigned it to a socket, but there is no local route for its mark")
         return self._run_forward_hooks(packet, rules, route.link)
 
     def _run_forward_hooks(self, packet: Packet, rules: CompiledRules | None, link: str) -> PacketResult:
@@ -391,45 +381,7 @@ class Pod:
         return stopped or PacketResult(packet, "forwarded", f"is forwarded via {link}")
 
     def trace(self, result: PacketResult) -> Trace:
-        """Convert a simulation result to an immutable Trace."""
-        packet, sock = result.packet, result.sock
-        port = packet.port
-        # Check whether TPROXY handed the packet to a listening socket (``peer`` is None).
-        if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
-            port = packet.tproxy_socket.port  # TPROXY doesn't rewrite the packet, so report the listener's port
-        disposition = self._disposition(result, port)
-        return Trace(
-            packet.family,
-            tuple(Hop(*hop) for hop in packet.hops),
-            result.end,
-            result.reason,
-            disposition,
-            packet.source,
-            packet.source_port,
-            packet.destination,
-            port,
-            packet.mark,
-            packet.out_interface if result.end in ("left", "forwarded") else "",
-            sock.name if sock is not None else "",
-            packet.redirected,
-        )
-
-    def _disposition(self, result: PacketResult, port: int) -> Disposition:
-        """Classify a result for the user, for example as "direct", "inbound-proxy" or "dropped".
-
-        ``port`` is the port that the packet reached.
-        """
-        match result.end:
-            case "undecided":
-                return "undecided"
-            case "rejected":
-                return "rejected"
-            case "dropped" | "unsent":
-                return "dropped"
-            case "delivered":
-                return self.proxies.classify(port) if result.packet.redirected else "direct"
-            case _:  # the packet left the pod
-                return "redirected" if result.packet.redirected else "direct"
+        return to_trace(result, self.proxies)
 
 
 def _martian_reason(packet: Packet, interface: Link, routing: Routing) -> str:
@@ -440,27 +392,3 @@ def _martian_reason(packet: Packet, interface: Link, routing: Routing) -> str:
             if routing.is_loopback(address):
                 return f"martian {side}: 127.0.0.0/8 is not allowed on {interface.name} because route_localnet is 0"
     return ""
-
-
-def _unknown_route(packet: Packet, routing_error: str) -> PacketResult | None:
-    _, _, reason = routing_error.partition("undecided: ")
-    return PacketResult(packet, "undecided", f"is undecided at the route lookup: {reason}") if reason else None
-
-
-def _dropped(packet: Packet, reason: str) -> PacketResult:
-    return _unknown_route(packet, reason) or PacketResult(packet, "dropped", f"is dropped: {reason}")
-
-
-def _unsent(packet: Packet, reason: str) -> PacketResult:
-    return _unknown_route(packet, reason) or PacketResult(packet, "unsent", f"can't be sent: {reason}")
-
-
-def _stopped_by_rule(packet: Packet, verdict: str | None) -> PacketResult:
-    """Return the result for a packet that a rule or chain policy has just stopped."""
-    _, table, chain, number, _, description, _ = packet.hops[-1]
-    location = f"rule {number} of {table} {chain}" if number else f"the policy of {table} {chain}"
-    if verdict == DROPPED:
-        return PacketResult(packet, "dropped", f"is dropped by {location}")
-    if verdict == REJECTED:
-        return PacketResult(packet, "rejected", f"is rejected by {location}")
-    return PacketResult(packet, "undecided", f"is undecided at {location}: {description.removeprefix('undecided: ')}")

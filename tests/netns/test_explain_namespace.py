@@ -219,3 +219,21 @@ def test_trace_through_tied_chains(pod, listen):
     listen(pod.pod, 80)
     result = trace(pod)
     assert result.agree and len(result.real) == 3
+
+
+@pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="br_netfilter is not loaded")
+@pytest.mark.parametrize("setting", ["br0 promisc off", "br0 promisc on", "port type bridge_slave hairpin on"])
+def test_container_reaches_its_own_published_port(scratch, listen, setting):
+    host, container = scratch(), scratch()
+    scratch.add_bridge(host, "br0", POD, {"port": (container, CLIENT)})
+    scratch.forward(host)
+    links.write_sysctl(host, BRIDGE_SYSCTLS[4], 1)
+    run(host, "ip", "link", "set", "dev", *setting.split())
+    rules = f"*nat\n-A PREROUTING -j DNAT --to {CLIENT[4]}\n-A POSTROUTING -j MASQUERADE\nCOMMIT\n"
+    run(host, "iptables-nft-restore", text=rules)
+    result = explain(SimpleNamespace(pod=host, name=host.ref.text), 4)
+    if setting.endswith("promisc on"):
+        assert result.result == "undecided"
+        return
+    assert result.receiver_sees == source_seen(listen(container, 80), container, POD[4])
+    assert ("hairpin" in result.summary) == setting.endswith("off")

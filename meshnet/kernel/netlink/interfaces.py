@@ -12,7 +12,8 @@ from meshnet.model.cidr import Family
 # From linux/rtnetlink.h and linux/if_link.h.
 GET_LINK, IFINFOMSG_SIZE, IFF_UP = 18, 16, 1
 NAME, LINK, MASTER, LINK_INFO, LINK_NAMESPACE = 3, 5, 10, 18, 37
-INFO_KIND, INFO_DATA = 1, 2
+INFO_KIND, INFO_DATA, INFO_PORT_DATA = 1, 2, 5
+PROMISCUITY, PORT_HAIRPIN = 30, 4
 BRIDGE_CALLS_IPTABLES: dict[Family, int] = {4: 36, 6: 37}
 
 
@@ -26,6 +27,7 @@ class Interface:
     master: str = ""
     parent: str = ""
     calls_iptables: tuple[Family, ...] = ()
+    hairpin: str = ""  # "off" or "promiscuous" for a bridge without a port in hairpin mode
 
 
 def read_interfaces() -> tuple[Interface, ...]:
@@ -36,6 +38,7 @@ def read_interfaces() -> tuple[Interface, ...]:
         raise kernel_error(error.errno or 0, "listing interfaces") from error
     entries = [(struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
     names = {index: decode_string(attrs[NAME]) for (index, _), attrs in entries}
+    hairpin_bridges = {int.from_bytes(attrs[MASTER], sys.byteorder) for _, attrs in entries if _is_hairpin_port(attrs)}
     interfaces = []
     for (index, flags), attrs in entries:
         info = parse_attributes(attrs.get(LINK_INFO, b""))
@@ -45,5 +48,13 @@ def read_interfaces() -> tuple[Interface, ...]:
         if kind == "veth" or LINK_NAMESPACE in attrs:
             parent = ""
         calls = tuple(family for family, option in BRIDGE_CALLS_IPTABLES.items() if any(options.get(option, b"")))
-        interfaces.append(Interface(names[index], kind, bool(flags & IFF_UP), master, parent, calls))
+        hairpin = ""
+        if kind == "bridge" and index not in hairpin_bridges:
+            hairpin = "promiscuous" if any(attrs.get(PROMISCUITY, b"")) else "off"
+        interfaces.append(Interface(names[index], kind, bool(flags & IFF_UP), master, parent, calls, hairpin))
     return tuple(interfaces)
+
+
+def _is_hairpin_port(attrs: dict[int, bytes]) -> bool:
+    port_data = parse_attributes(attrs.get(LINK_INFO, b"")).get(INFO_PORT_DATA, b"")
+    return MASTER in attrs and any(parse_attributes(port_data).get(PORT_HAIRPIN, b""))

@@ -34,6 +34,7 @@ FAMILY_SIGNS: dict[Family, re.Pattern[str]] = {
     4: re.compile(r" (?:-[sd]|--to-\w+|--on-ip| ) \d+\.\d+\.\d"),
     6: re.compile(r" (?:-[sd]|--to-\w+|--on-ip| ) \[?[0-9a-f]*:[0-9a-f]*:|--icmpv6-type|icmp6-"),
 }
+ROUTING_COMMAND = re.compile(r"\bip (?:-[46] )?(?:rule|route) (?:add|replace) ")
 MAIN_TABLES = ("raw", "mangle", "nat", "filter")
 
 
@@ -81,6 +82,8 @@ def read_pasted(text: str, name: str, family: Family | None = None) -> PastedRul
     is_listing = any(section.kind in ("-S", "-L") for section in sections.iptables)
     if is_listing and not any(rule_set.table("nat") for rule_set in rule_sets):
         notes.append(f"{name} has no nat table, so redirects are missing; use the output of iptables -t nat -S")
+    if number := next((number for number, line in sections.skipped if ROUTING_COMMAND.search(line)), 0):
+        notes.append(f"{name}:{number}: ip rule and ip route commands are ignored; explain reads routes from --network")
     return PastedRules(tuple(by_family.values()), sections.ipsets.build(), tuple(dict.fromkeys(unread)), tuple(notes))
 
 

@@ -123,15 +123,18 @@ class Sections:
         elif line.startswith("Name: ") and self._peek().startswith("Type: "):
             self._listed_ipset(line.removeprefix("Name: "))
         elif ELLIPSIS.fullmatch(line):
-            self.ipsets.forget_members()
-            if self._listing:
-                self._listing.lines.append((self._number, GAP))
-            else:
-                self.gap_line = self._number
+            self._gap()
         elif self._listing and self._continues_listing(self._listing, line):
             self._listing.lines.append((self._number, line))
         else:
             self._shell_line(line)
+
+    def _gap(self) -> None:
+        self.ipsets.forget_members()
+        if self._listing:
+            self._listing.lines.append((self._number, GAP))
+        else:
+            self.gap_line = self._number
 
     def _listed_ipset(self, name: str) -> None:
         self._listing = None

@@ -52,3 +52,8 @@ def test_answers(text, result):
 def test_refusals(text, reason):
     with pytest.raises(RulesError, match=reason):
         rules_from_text(text, "paste", None)
+
+
+def test_ignored_routing_commands_are_mentioned():
+    (note,) = rules_from_text(f"{DROP}\nip -4 rule add fwmark 1 table 100", "paste", None).notes
+    assert note.startswith("paste:2: ip rule")

@@ -1,0 +1,93 @@
+"""How a simulated packet's path ends."""
+
+from __future__ import annotations
+
+from meshnet.model.flow import Disposition
+from meshnet.rules.match import DROPPED, REJECTED
+from meshnet.rules.packet import Packet, Sock
+from meshnet.rules.trace import End, Hop, ProxyPorts, Trace
+
+
+class PacketResult:
+    """The outcome of simulating a packet.
+
+    ``packet``: the packet in its final state.
+    ``end``: how its path ended, such as "delivered" or "dropped".
+    ``reason``: a phrase for the user, such as "leaves via eth0".
+    ``sock``: the socket that received the packet, if any.
+    """
+
+    __slots__ = ("end", "packet", "reason", "sock")
+
+    def __init__(self, packet: Packet, end: End, reason: str, sock: Sock | None = None) -> None:
+        self.packet = packet
+        self.end = end
+        self.reason = reason
+        self.sock = sock
+
+
+def to_trace(result: PacketResult, proxies: ProxyPorts) -> Trace:
+    """Convert a simulation result to an immutable Trace."""
+    packet, sock = result.packet, result.sock
+    port = packet.port
+    # Check whether TPROXY handed the packet to a listening socket (``peer`` is None).
+    if result.end == "delivered" and packet.tproxy_socket is not None and packet.tproxy_socket.peer is None:
+        port = packet.tproxy_socket.port  # TPROXY doesn't rewrite the packet, so report the listener's port
+    disposition = _disposition(result, port, proxies)
+    return Trace(
+        packet.family,
+        tuple(Hop(*hop) for hop in packet.hops),
+        result.end,
+        result.reason,
+        disposition,
+        packet.source,
+        packet.source_port,
+        packet.destination,
+        port,
+        packet.mark,
+        packet.out_interface if result.end in ("left", "forwarded") else "",
+        sock.name if sock is not None else "",
+        packet.redirected,
+    )
+
+
+def _disposition(result: PacketResult, port: int, proxies: ProxyPorts) -> Disposition:
+    """Classify a result for the user, for example as "direct", "inbound-proxy" or "dropped".
+
+    ``port`` is the port that the packet reached.
+    """
+    match result.end:
+        case "undecided":
+            return "undecided"
+        case "rejected":
+            return "rejected"
+        case "dropped" | "unsent":
+            return "dropped"
+        case "delivered":
+            return proxies.classify(port) if result.packet.redirected else "direct"
+        case _:  # the packet left the pod
+            return "redirected" if result.packet.redirected else "direct"
+
+
+def _unknown_route(packet: Packet, routing_error: str) -> PacketResult | None:
+    _, _, reason = routing_error.partition("undecided: ")
+    return PacketResult(packet, "undecided", f"is undecided at the route lookup: {reason}") if reason else None
+
+
+def dropped(packet: Packet, reason: str) -> PacketResult:
+    return _unknown_route(packet, reason) or PacketResult(packet, "dropped", f"is dropped: {reason}")
+
+
+def unsent(packet: Packet, reason: str) -> PacketResult:
+    return _unknown_route(packet, reason) or PacketResult(packet, "unsent", f"can't be sent: {reason}")
+
+
+def stopped_by_rule(packet: Packet, verdict: str | None) -> PacketResult:
+    """Return the result for a packet that a rule or chain policy has just stopped."""
+    _, table, chain, number, _, description, _ = packet.hops[-1]
+    location = f"rule {number} of {table} {chain}" if number else f"the policy of {table} {chain}"
+    if verdict == DROPPED:
+        return PacketResult(packet, "dropped", f"is dropped by {location}")
+    if verdict == REJECTED:
+        return PacketResult(packet, "rejected", f"is rejected by {location}")
+    return PacketResult(packet, "undecided", f"is undecided at {location}: {description.removeprefix('undecided: ')}")
