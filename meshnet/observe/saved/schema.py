@@ -91,7 +91,9 @@ NFT_TABLE = record(
     dormant=FLAG,
     base_chains=many(BASE_CHAIN, MAX_TABLES),
 )
-DEVICE = record(Interface, name=NAME, kind=NAME, up=("is_up", FLAG), master=NAME, parent=NAME, calls_iptables=FAMILIES)
+DEVICE = record(
+    Interface, name=NAME, kind=NAME, up=("is_up", FLAG), master=NAME, parent=NAME, calls_iptables=FAMILIES, hairpin=NAME
+)
 RULES = record(
     RuleDumps,
     iptables=many(IPTABLES, 2, least=2),
@@ -112,6 +114,7 @@ INTERFACE = record(
     bridge=("is_bridge", FLAG),
     master=NAME,
     bridge_netfilter=FAMILIES,
+    hairpin=NAME,
 )
 ROUTE = record(
     Route,
