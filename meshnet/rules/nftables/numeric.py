@@ -20,7 +20,7 @@ NUMBER = re.compile(r"(?<=[ ,(])\d\w*+(?![^ ,)])")
 def name_constants(rule: str) -> str:
     if " . " in rule:  # in a concatenation, a number may belong to another selector
         return rule
-    return COMPARISON.sub(_name_operands, rule)
+    return COMPARISON.sub(_name_operands, rule) if any(map(rule.__contains__, NAMES)) else rule
 
 
 def _name_operands(comparison: re.Match[str]) -> str:

@@ -81,7 +81,7 @@ def _strip_decoration(line: str) -> str:
         line = CODE_MARKUP.sub("", line)
     if line.startswith("\\*") or ("\\_" in line and '"' not in line):  # Markdown's escapes
         line = line.replace("\\_", "_").removeprefix("\\")
-    if not line or line.startswith(("-A ", ":", "}", "chain ")):
+    if not line or line.startswith(("-A ", ":", "}", "chain ", "ip saddr ", "ip daddr ", "meta l4proto ")):
         return line
     if prefix := PREFIX.match(line):
         line = line[prefix.end() :].lstrip()
