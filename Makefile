@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup setup-demo setup-lab demo lab fuzz test test-long test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
+.PHONY: setup setup-demo setup-lab demo lab fuzz test test-slow test-long test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
 
 # Install the test dependencies. setup-demo and setup-lab install smaller subsets.
 setup:
@@ -26,7 +26,11 @@ lab: setup-lab
 	$(PYTHON) -m meshnet lab run --all --report $(REPORT)
 
 test: setup
-	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "not long" tests
+	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "not long and not slow" tests
+
+# The tests that take over a second for each case. CI runs them once.
+test-slow: setup
+	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "slow and not long" tests
 
 # Run the parameter combinations that `make test` leaves out, and use more random examples.
 test-long: setup

@@ -161,6 +161,7 @@ def test_any_input_gets_a_valid_cni_reply(
     assert snapshot(bystander) == before
 
 
+@pytest.mark.slow
 @pytest.mark.hypothesis
 def test_no_input_touches_another_pod(
     temp_defaults: None, tmp_path: Path, capfd: pytest.CaptureFixture[str], scratch: Scratch
@@ -222,6 +223,7 @@ def test_oversized_configuration_is_rejected(pod: Namespace) -> None:
     assert json.loads(process.stdout)["code"] == 6
 
 
+@pytest.mark.slow
 def test_stdin_that_never_closes_times_out() -> None:
     environment = {"PATH": "/usr/sbin:/usr/bin", "CNI_COMMAND": "STATUS"}
     read, write = os.pipe()

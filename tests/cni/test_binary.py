@@ -109,6 +109,7 @@ def node_config(config: ConfigFactory, **extra: Any) -> dict[str, Any]:
     return config(stateDir="/run/meshnet-cni", logFile="/run/log", removeRulesOnDelete=True, **extra)
 
 
+@pytest.mark.slow
 def test_running_plugin_keeps_its_directory_locked(packed: Path) -> None:
     """Otherwise an update could remove modules that it hasn't loaded yet."""
     directory = os.open(packed, os.O_RDONLY)
@@ -133,6 +134,7 @@ def test_running_plugin_keeps_its_directory_locked(packed: Path) -> None:
     os.close(directory)
 
 
+@pytest.mark.slow
 def test_every_verb_on_a_bare_node(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     before = snapshot(pod)
     settings, netns = node_config(config), netns_path(pod)
@@ -148,6 +150,7 @@ def test_every_verb_on_a_bare_node(bare_node: Path, config: ConfigFactory, pod: 
     assert snapshot(pod) == before
 
 
+@pytest.mark.slow
 def test_every_verb_on_a_node_with_nftables_only(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     for tool in (bare_node / "usr/sbin").iterdir():
         tool.unlink()
@@ -179,6 +182,7 @@ def test_api_access_with_a_yaml_kubeconfig(bare_node: Path, config: ConfigFactor
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
+@pytest.mark.slow
 def test_api_access_over_tls(bare_node: Path, config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     api = FakeApi()
     try:
@@ -200,6 +204,7 @@ def test_api_access_over_tls(bare_node: Path, config: ConfigFactory, pod: Namesp
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
+@pytest.mark.slow
 def test_pod_with_a_user_namespace(bare_node: Path, config: ConfigFactory) -> None:
     for path in start_userns_pod("0 200000 65536"):
         with open_namespace(namespace_ref(path)) as namespace:
@@ -221,6 +226,7 @@ def test_meshnet_init_is_included(bare_node: Path, pod: Namespace) -> None:
     assert b"kind: Interception" in spec.stdout, spec.stderr
 
 
+@pytest.mark.slow
 def test_errors_are_cni_error_objects(bare_node: Path) -> None:
     process = run_in_chroot(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), {"CNI_COMMAND": "ADD"}, b"{")
     assert json.loads(process.stdout)["code"] == 4

@@ -52,6 +52,7 @@ def runtime(request: pytest.FixtureRequest, node: Namespace, tmp_path: Path, sta
     return Runtime(node, chain(request.param, "0.3.1", tmp_path, state_settings), portmap)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS)
 def test_every_supported_verb(runtime: Runtime, pod: Namespace, version: str, tmp_path: Path) -> None:
     runtime.network["cniVersion"] = version
@@ -96,6 +97,7 @@ def test_version(version: str) -> None:
     assert reply == {"cniVersion": version, "supportedVersions": list(SUPPORTED_VERSIONS)}
 
 
+@pytest.mark.slow
 def test_gc_removes_only_unlisted_attachments(config: Callable[..., Any], scratch: Scratch, tmp_path: Path) -> None:
     live, dead, gone, other = scratch(), scratch(), scratch(), scratch()
     settings = config(removeRulesOnDelete=True)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     ConfigFactory = Callable[..., dict[str, Any]]
 
 
+@pytest.mark.slow
 def test_check_lists_each_difference(config: ConfigFactory, pod: Namespace) -> None:
     netns = netns_path(pod)
     call("ADD", "meshnet-cni", config(), "one", netns)
@@ -63,6 +64,7 @@ def test_check_detects_a_rule_inserted_first(config: ConfigFactory, pod: Namespa
     call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))
 
 
+@pytest.mark.slow
 def test_replies_from_localhost_need_their_rule_or_the_sysctl(config: ConfigFactory, pod: Namespace) -> None:
     settings = config(interception={"inbound": {"ports": [80], "connectTo": "loopback"}})
     call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
@@ -97,6 +99,7 @@ def test_prev_result_is_required(config: ConfigFactory, pod: Namespace, verb: st
     assert caught.value.code == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["ADD", "CHECK"])
 def test_invalid_namespace_paths(config: ConfigFactory, tmp_path: Path, verb: str) -> None:
     plain, fifo = tmp_path / "plain", tmp_path / "fifo"
@@ -178,6 +181,7 @@ def test_status_reports_a_missing_kubeconfig_or_failing_tool(
     assert "missing kernel module" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
 def test_locked_namespace_returns_try_later(config: ConfigFactory, pod: Namespace) -> None:
     with NamespaceLock(pod), pytest.raises(PluginError) as caught:
         call("ADD", "meshnet-cni", config(), "one", netns_path(pod))

@@ -28,6 +28,7 @@ CNI_DIRECTORIES = {"net.d": "/etc/cni/net.d", "bin": "/opt/cni/bin"}
 """The directories that ``ctr`` uses. They cannot be configured."""
 
 
+@pytest.mark.slow
 def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[str, str]) -> None:
     directory = tmp_path / "containerd"
     machine = Machine(directory)

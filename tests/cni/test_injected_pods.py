@@ -48,6 +48,7 @@ def test_multus_passes_no_previous_result(config, pod):
     assert "MESHNET_OUT" in run(pod, "nft", "list", "ruleset")
 
 
+@pytest.mark.slow
 def test_add_check_and_repair_use_the_pod_s_own_spec(api, pods, config):
     manifest = injected_pod()
     manifest["metadata"]["annotations"] = {SPEC_ANNOTATION: '{"outbound": {"port": 15999}}'}

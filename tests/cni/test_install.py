@@ -60,6 +60,7 @@ def cni(node: Node, *args: str, code: int = 0, entry: bool = False) -> str:
     return result.out + result.err
 
 
+@pytest.mark.slow
 def test_install_ready_uninstall(node: Node, packed: Path) -> None:
     node.put("10-n.conf", SINGLE_PLUGIN_CONF)
     before = {path: path.read_bytes() for path in node.networks.iterdir()}
@@ -77,6 +78,7 @@ def test_install_ready_uninstall(node: Node, packed: Path) -> None:
     assert not list((node.root / "opt/cni/bin").iterdir())
 
 
+@pytest.mark.slow
 def test_install_waits_for_a_partly_written_network(node: Node) -> None:
     node.put("10-n.conflist", CONFLIST[:40])
     output = cni(node, "install", "--wait", "0.6", entry=True, code=1)
@@ -84,6 +86,7 @@ def test_install_waits_for_a_partly_written_network(node: Node) -> None:
     assert (node.networks / "10-n.conflist").read_text() == CONFLIST[:40]
 
 
+@pytest.mark.slow
 def test_invalid_entry_is_rejected_before_anything_is_written(node: Node) -> None:
     node.put("10-n.conflist", CONFLIST)
     for entry in ("{", "[]", '{"interception": {"inbound": {"mode": "up"}}}', '{"excludeNamespace": []}', "{}"):
@@ -116,6 +119,7 @@ def eventually(read_value: Callable[[], Any], expected: object, seconds: float =
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_watch_restores_an_overwritten_entry(node: Node, start_watch: Callable[..., subprocess.Popen[str]]) -> None:
     child = start_watch()
     assert child.stderr is not None
@@ -133,6 +137,7 @@ def test_watch_restores_an_overwritten_entry(node: Node, start_watch: Callable[.
     assert node.plugin_types("05-earlier.conflist") == ["bridge", "meshnet-cni"], "stopping must not uninstall"
 
 
+@pytest.mark.slow
 def test_taint_is_removed_once_the_node_is_ready(
     node: Node, packed: Path, start_watch: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -156,6 +161,7 @@ def test_taint_is_removed_once_the_node_is_ready(
         api.close()
 
 
+@pytest.mark.slow
 def test_install_survives_a_kill_at_any_point(node: Node, packed: Path) -> None:
     """A killed install leaves no stray configuration file, and the next install completes the job."""
     node.put("10-n.conflist", CONFLIST)

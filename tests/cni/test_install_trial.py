@@ -33,6 +33,7 @@ def write_plugin(directory, text, mode=0o755):
     return str(directory)
 
 
+@pytest.mark.slow
 def test_plugin_from_the_package_sets_up_a_pod(tmp_path, network, pod, config):
     assert install(tmp_path).out == "installed\n"
     assert "meshnet-cni" in network.read_text()

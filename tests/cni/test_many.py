@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 CONCURRENCY = 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [16, pytest.param(100, marks=pytest.mark.long)])
 def test_many_pods_eight_at_a_time(config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int) -> None:
     pods = [scratch() for _ in range(count)]
@@ -52,6 +53,7 @@ def test_many_pods_eight_at_a_time(config: ConfigFactory, scratch: Scratch, tmp_
     assert not list((tmp_path / "state" / "net").iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [20, pytest.param(200, marks=pytest.mark.long)])
 def test_pods_in_random_order_with_kills_then_gc(
     config: ConfigFactory, scratch: Scratch, tmp_path: Path, count: int

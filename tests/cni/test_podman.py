@@ -25,6 +25,7 @@ __all__ = ["packed"]
 LEASES = Path("/var/lib/cni/networks")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["bridge", "ptp"])
 def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[str, str], first: str) -> None:
     podman = Podman(tmp_path / "podman")
@@ -58,6 +59,7 @@ def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[s
     assert not list((tmp_path / "state" / "mesh").iterdir())
 
 
+@pytest.mark.slow
 def test_podman_runs_the_packed_plugin(packed: Path, tmp_path: Path, state_settings: dict[str, str]) -> None:
     podman = Podman(tmp_path / "podman", packed / "meshnet-cni")
     podman.network("mesh", chain("bridge", tmp_path, state_settings))
@@ -77,6 +79,7 @@ def network_name() -> Iterator[str]:
     shutil.rmtree(LEASES / name, ignore_errors=True)
 
 
+@pytest.mark.slow
 def test_podman_network_is_changed_only_if_named(
     tmp_path: Path, state_settings: dict[str, str], network_name: str
 ) -> None:

@@ -88,6 +88,7 @@ def pods(tmp_path: Path, api: FakeApi, scratch: Scratch) -> Node:
     return Node(tmp_path, api, scratch)
 
 
+@pytest.mark.slow
 def test_effect_of_each_policy(api: FakeApi, pods: Node, config: Callable[..., Any]) -> None:
     for name in ("missed", "fine", "foreign", "gone"):
         api.put(injected_pod(name))
@@ -113,6 +114,7 @@ def test_effect_of_each_policy(api: FakeApi, pods: Node, config: Callable[..., A
     assert api.pods["shop/missed"]["metadata"]["labels"] == {}
 
 
+@pytest.mark.slow
 def test_only_pods_with_a_controller_are_evicted(api: FakeApi, pods: Node) -> None:
     for name in ("bare", "budget", "first", "second", "static"):
         api.put(injected_pod(name))
@@ -198,6 +200,7 @@ def test_decoy_namespace_is_ignored(api: FakeApi, pods: Node, scratch: Scratch) 
     assert "ISTIO_OUTPUT" in run(pod, "iptables-nft-save")
 
 
+@pytest.mark.slow
 def test_a_pod_that_containerd_started_without_the_plugin(tmp_path: Path, state_settings: dict[str, str]) -> None:
     needs("containerd", "curl")
     machine = Machine(tmp_path / "node")

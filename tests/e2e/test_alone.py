@@ -27,17 +27,20 @@ def run_with_leak_check(*arguments: str, grace_seconds: int = 10) -> subprocess.
     return subprocess.run(argv, env=env, capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.slow
 def test_leak_check_detects_leftovers() -> None:
     for command in ("touch /dev/shm/x", "sleep 60 &", "ip link add x type bridge", "ip rule add fwmark 1 lookup 7"):
         result = run_with_leak_check("sh", "-c", command, grace_seconds=1)
         assert result.returncode == EXIT_LEFTOVERS, f"{command}: {result.stdout}{result.stderr}"
 
 
+@pytest.mark.slow
 def test_a_run_leaves_nothing() -> None:
     result = run_with_leak_check(*RUN)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("signal", "code"), [("INT", 130), ("KILL", 137), ("TERM", 143)])
 def test_signalled_run_leaves_nothing(signal: str, code: int) -> None:
     result = run_with_leak_check("--signal", signal, "--when", "[b]ase-id", *RUN)
@@ -45,6 +48,7 @@ def test_signalled_run_leaves_nothing(signal: str, code: int) -> None:
     assert "ever ran" not in result.stderr
 
 
+@pytest.mark.slow
 def test_root_server_is_killed_with_the_lab() -> None:
     """Kill the lab after launch.py has exec'd Envoy, which is later than in the previous test."""
     result = run_with_leak_check("--signal", "KILL", "--when", "[e]nvoy -c", *RUN)
@@ -52,6 +56,7 @@ def test_root_server_is_killed_with_the_lab() -> None:
     assert "ever ran" not in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.needs("zookeeper")
 def test_jvms_exit_when_run_is_killed() -> None:
     result = run_with_leak_check("--signal", "KILL", "--when", "[Q]uorumPeerMain", *LAB, "run", "zookeeper")
@@ -59,6 +64,7 @@ def test_jvms_exit_when_run_is_killed() -> None:
     assert "ever ran" not in result.stderr
 
 
+@pytest.mark.slow
 def test_up_and_down_leave_nothing(tmp_path: Path) -> None:
     spec = tmp_path / "spec.yaml"
     spec.write_text("apiVersion: meshnet/v1\nkind: Interception\n")
@@ -77,6 +83,7 @@ def test_up_and_down_leave_nothing(tmp_path: Path) -> None:
     assert "mnlab-pod" in result.stdout.split("lab stopped")[0]
 
 
+@pytest.mark.slow
 def test_only_single_user_scenarios_run_without_root() -> None:
     nobody = (*as_user(65534), "unshare", "-rn")
     env = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": "/nonexistent", "PYTHONDONTWRITEBYTECODE": "1"}

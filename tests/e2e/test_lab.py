@@ -28,6 +28,7 @@ def json_output(capsys: pytest.CaptureFixture[str]) -> dict:
     return json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.slow
 def test_json_has_expected_predicted_and_measured(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["lab", "run", "without-rules", "source-kept-embedded", "-o", "json"]) == 0
     by_name = {item["name"]: item for item in json_output(capsys)["scenarios"]}
@@ -39,6 +40,7 @@ def test_json_has_expected_predicted_and_measured(capsys: pytest.CaptureFixture[
     assert by_name["source-kept-embedded"]["predicted"]["tproxy nft ipv6"] == {"client": "fd00:244:9::20"}
 
 
+@pytest.mark.slow
 def test_failed_run_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Use an impossible expectation, to prove that the lab really compares outcomes."""
     text = (
@@ -53,6 +55,7 @@ def test_failed_run_is_shown_with_evidence(monkeypatch, capsys: pytest.CaptureFi
     assert "SYN 127.0.0.6" in out and "sidecar connections: inbound 1" in out and "MESHNET_" in out
 
 
+@pytest.mark.slow
 def test_server_failure_shows_its_stderr(monkeypatch, capsys, tmp_path: Path) -> None:
     broken = tmp_path / "envoy"
     broken.write_text("#!/bin/sh\necho out of order >&2\nexit 7\n")
@@ -78,6 +81,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.slow
 @pytest.mark.needs("tcpdump")
 def test_tcpdump_reads_pcap_files(report: Path) -> None:
     files = sorted(report.rglob("*.pcap"))
@@ -108,6 +112,7 @@ def test_report_includes_text_and_json(report: Path) -> None:
     assert len(json.loads(report.joinpath("report.json").read_text())["scenarios"]) == len(REPORTED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "dark"), [(390, False), (1200, True)], ids=["phone", "dark"])
 @pytest.mark.needs("chromium")
 def test_a_browser_shows_every_scenario(report: Path, tmp_path: Path, width: int, dark: bool) -> None:

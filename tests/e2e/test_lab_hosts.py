@@ -41,6 +41,7 @@ def prefix():
     lab("down", option)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("curl", "nginx-stream", "squid", "haproxy", "cgroup v2")
 @pytest.mark.parametrize("case", sample(CASES, every=len(CASES), name=lambda case: case[0].rpartition("/")[2]))
 def test_suggested_commands(case, prefix):

@@ -110,6 +110,7 @@ def test_a_changed_project_is_installed_again(checkout: Checkout, changed: str) 
     assert [line.split()[0] for line in checkout.calls()] == ["pip"]
 
 
+@pytest.mark.slow
 def test_steps_are_announced_and_warnings_are_not_shown(checkout: Checkout) -> None:
     result = checkout.setup("demo", PIP_SECONDS="6")
     assert result.stdout == ""

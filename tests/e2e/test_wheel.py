@@ -37,11 +37,13 @@ def run(python: Path, cwd: Path, *arguments: str) -> subprocess.CompletedProcess
     return subprocess.run([python, *arguments], cwd=cwd, env=env, capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.slow
 def test_meshnet_is_imported_from_wheel(python: Path, tmp_path: Path) -> None:
     result = run(python, tmp_path, "-c", "import meshnet; print(meshnet.__file__)")
     assert str(python.parents[1]) in result.stdout, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sidecar", ["envoy", "embedded"])
 @pytest.mark.root
 def test_example_passes(python: Path, tmp_path: Path, sidecar: str) -> None:
@@ -52,6 +54,7 @@ def test_example_passes(python: Path, tmp_path: Path, sidecar: str) -> None:
     assert "6 passed" in result.stdout, result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_wheel_includes_scenarios(python: Path, tmp_path: Path) -> None:
     result = run(python, tmp_path, "-m", "meshnet", "lab", "run", "without-rules", "source-kept-embedded")

@@ -93,6 +93,7 @@ def test_any_step_fails(namespace: Namespace, backend: str, case: str, has_forei
     assert snapshot(namespace) != before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finish", ["apply", "remove"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])

@@ -7,6 +7,8 @@ import socket
 import sys
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.netns.sandboxed import SandboxHost, public_install
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ def greet(accepted: socket.socket) -> None:
         accepted.sendall(b"outside")
 
 
+@pytest.mark.slow
 def test_connecting_to_an_unlisted_host_fails_the_test(namespace: Namespace) -> None:
     with public_install() as directory:
         outside = SandboxHost(namespace, directory)

@@ -117,6 +117,7 @@ def run_pytest(inside, tmp_path):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tests", "code"), [(OUTCOMES, 2), (UNRELATED, 0)], ids=["outcomes", "unrelated"])
 def test_same_reports_as_without_the_plugin(run_pytest, tests, code):
     results, output = run_pytest(tests)
@@ -124,6 +125,7 @@ def test_same_reports_as_without_the_plugin(run_pytest, tests, code):
     assert results[0] == code
 
 
+@pytest.mark.slow
 def test_violations_and_crashes_fail(run_pytest):
     (_, results), output = run_pytest(CONNECT + VIOLATIONS, "-rN")
     assert [report[1] for report in results["reports"]] == ["failed"] * 7, output

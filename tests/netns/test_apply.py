@@ -196,6 +196,7 @@ def test_remove_keeps_shared_tables(namespace: Namespace, backend: str, mode: st
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
     """diff detects every kind of tampering, and apply repairs it without changing anything else."""

@@ -113,6 +113,7 @@ def test_verify_takes_no_datagrams_from_a_running_server(pod):
         assert b"live" in iter(lambda: server.recv(100), b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_watch_under_steady_traffic_and_a_burst(pod, backend, family):

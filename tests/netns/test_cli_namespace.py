@@ -38,6 +38,7 @@ def netns_name(namespace: Namespace) -> str:
     return namespace.ref.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> None:
     """A namespace with foreign rules is unchanged after apply and remove."""
@@ -72,6 +73,7 @@ def test_full_round_trip(namespace: Namespace, pod_file: str, backend: str) -> N
     assert second_removal.code == 0 and second_removal.data["changed"] is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_foreign_rules_in_shared_tables_are_kept(namespace: Namespace, pod_file: str, backend: str) -> None:
     """Compares the save output of both families after apply, after a second spec, and after remove."""
@@ -192,6 +194,7 @@ def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
     assert "iptables" in result.err and "not installed" in result.err
 
 
+@pytest.mark.slow
 def test_xtables_lock_is_busy(namespace: Namespace, tmp_path: Path) -> None:
     """In the namespace it started in, meshnet shares the legacy tools' lock, and waits for it with a timeout."""
     lock = tmp_path / "xtables.lock"

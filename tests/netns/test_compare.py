@@ -59,6 +59,7 @@ def find_mismatch(world: FuzzNetwork, flow: Flow, rules: RuleSet) -> str:
     return fuzz.disagreement(world, Pod([rules], world.host(SETTINGS)), fuzz.replace(flow, source_port=world.port))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
 def test_the_kernel_confirms_the_example(world: FuzzNetwork, golden: tuple[str, RuleSet]) -> None:
     name, rule_set = golden

@@ -49,6 +49,7 @@ def test_an_empty_namespace_is_healthy_and_stays_empty(pod: Pod) -> None:
     assert active_rules(pod) == before
 
 
+@pytest.mark.slow
 def test_shadowed_rule_in_meshnet_table(pod: Pod, spec_file: str) -> None:
     """A rule after a catch-all is reported. Rules that match only while a sidecar is running are not."""
     netns_option = ("--netns", pod.name)

@@ -38,6 +38,7 @@ def mixed_pods():
         doctor_all("-o", "json")
 
 
+@pytest.mark.slow
 def test_each_namespace_gets_a_row():
     code, out = in_new_host("mixed_pods")
     report = json.loads(out)

@@ -28,6 +28,7 @@ def case(script):
     return pytest.param(script, marks=marks, id=script.stem)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [case(script) for script in SCRIPTS])
 def test_names_the_cause_and_is_quiet_after_the_cure(script):
     if "br-netfilter" in script.name and not Path("/proc/sys/net/bridge").exists():

@@ -370,6 +370,7 @@ def test_foreign_marks_are_overwritten(sidecar: Sidecar) -> None:
     assert "kube-proxy" in sidecar.findings("warning")["mark-collision"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("spec", [REDIRECT, TPROXY])
 def test_verify_with_a_running_proxy(sidecar: Sidecar, spec: str, backend: str) -> None:

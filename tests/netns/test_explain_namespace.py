@@ -198,6 +198,7 @@ def test_published_port_of_podman(scratch, listen, tmp_path, backend):
         assert change.seen == seen == "10.88.0.1" and change.reason.startswith("podman masquerades")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["legacy", pytest.param("nft", marks=pytest.mark.long)])
 def test_trace_observes_the_handshake_and_ignores_limited_logging(pod, listen, variant):
     run(pod.pod, "nft", "-f", "-", text=PROXY_TABLE.format("ip proxy"))

@@ -9,6 +9,7 @@ from tests.seed import SEED
 pytestmark = pytest.mark.needs("envoy", "haproxy", "nginx", "cgroup v2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "numbers", [range(1), pytest.param(range(1, 10), marks=pytest.mark.long)], ids=("short", "long")
 )

@@ -13,6 +13,7 @@ from tests.seed import SEED
 FLOW_COUNT = 340
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["nft", "legacy", "nftables"])
 def test_simulator_and_kernel_agree(backend: str, family: int) -> None:

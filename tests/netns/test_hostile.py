@@ -150,6 +150,7 @@ def test_managed_chain_referenced_by_a_foreign_rule(namespace: Namespace, backen
     assert "MESHNET" not in run(namespace, f"{tool}-save")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["-A OUTPUT -m comment --comment meshnet:x", "-A MESHNET_X", "-A OUTPUT"])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 def test_many_small_rules(namespace: Namespace, backend: str, rule: str) -> None:

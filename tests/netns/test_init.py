@@ -94,6 +94,7 @@ def test_repeated_tproxy_runs_add_only_one_policy_rule(namespace: Namespace, var
         assert len(rules) == 1, rules
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("args", [DUAL_STACK_FLAGS, TPROXY_FLAGS], ids=["redirect", "tproxy"])
 def test_cleanup_needs_no_flags_and_leaves_nothing(

@@ -188,6 +188,7 @@ def test_failure_at_any_step_is_rolled_back(namespace: Namespace, backend: str, 
     assert step > 2
 
 
+@pytest.mark.slow
 def test_killed_at_any_step(scratch, backend: str) -> None:
     for step in range(100):
         namespace = scratch()
@@ -236,6 +237,7 @@ def test_backend_switch_deletes_sets_after_rules(
     assert in_sync(namespace, LONG_SPEC, other_backend)
 
 
+@pytest.mark.slow
 def test_sets_are_deleted_without_the_ipset_tool(namespace: Namespace, backend: str, tmp_path: Path) -> None:
     """The sets may be created from a host with ipset, and later removed from an image without it."""
     path = tmp_path / "spec.yaml"
@@ -253,6 +255,7 @@ def test_sets_are_deleted_without_the_ipset_tool(namespace: Namespace, backend: 
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_set_used_by_a_foreign_rule_is_reported(namespace: Namespace, backend: str) -> None:
     apply(namespace, long_spec(), backend)
     name = next(name for name in set_names(namespace) if name.startswith("MESHNET_4_"))

@@ -85,6 +85,7 @@ def test_failed_switch_restores_every_position(namespace: Namespace, backend: st
     assert list_foreign_rules(namespace, backend) == foreign_rules
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transition", TRANSITIONS)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_after_a_kill_the_next_run_finishes(namespace: Namespace, backend: str, transition: str) -> None:

@@ -203,6 +203,7 @@ def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
     assert snapshot(pod.pod) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_draining_with_a_zero_timeout(pod: Pod, backend: str, mode: str) -> None:
     before = snapshot(pod.pod)

@@ -121,6 +121,7 @@ def test_rules_block_external_loopback_packets(pod: Pod, backend: str) -> None:
     assert received(pod, CLIENT[4], POD[4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_verify_checks_localhost_delivery_and_isolation(namespace: Namespace, backend: str, mode: str) -> None:
     """Only the proxy may reach 127.0.0.1 with the client's address, and doing so requires the policy rule."""

@@ -146,6 +146,7 @@ def test_open_inbound_connection_survives(pod: Pod, backend: str, mode: str, fam
     connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_any_segment_breaks_open_connections(pod: Pod, backend: str, family: int) -> None:
     """With ``enrol: any-segment``, existing connections cannot keep bypassing the sidecar."""

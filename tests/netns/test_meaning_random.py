@@ -43,6 +43,7 @@ def failed_probes(spec: Spec, backend: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @SLOW
 @given(spec=specs())

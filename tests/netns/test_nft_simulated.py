@@ -44,6 +44,7 @@ def by_chain(rules: RuleSet) -> dict[str, object]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
 def test_every_case_round_trips_through_nft(scratch: Scratch, profile: str) -> None:
     namespace = scratch()
@@ -57,6 +58,7 @@ def test_every_case_round_trips_through_nft(scratch: Scratch, profile: str) -> N
         assert [by_chain(rules) for rules in printed] == [by_chain(rules) for rules in expected], path.name
 
 
+@pytest.mark.slow
 def test_explain_uses_the_active_table(pod: Pod, tmp_path: Path) -> None:
     spec = tmp_path / "pod.yaml"
     spec.write_text("apiVersion: meshnet/v1\nkind: Interception\ninbound: {mode: tproxy}\n")

@@ -104,6 +104,7 @@ WITHOUT_NFT = (
 ADD_FOREIGN_CONTENT = "add counter inet meshnet mine; add rule inet meshnet nat_out meta length 33 counter name mine"
 
 
+@pytest.mark.slow
 def test_unprintable_table_is_replaced(namespace: Namespace, tmp_path: Path) -> None:
     """nft before 1.1 crashes on sets that later versions wrote."""
     env = fake_nft_env(
@@ -151,6 +152,7 @@ def test_a_missing_nft_writes_nothing(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_works_without_iptables(namespace: Namespace) -> None:
     hide_tools_script = (
         "for directory in /usr/sbin /sbin /usr/bin /bin /usr/local/sbin /usr/local/bin; do "
@@ -203,6 +205,7 @@ def test_switching_backends_in_both_directions(namespace: Namespace, iptables_ba
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iptables_backend", IPTABLES_BACKENDS)
 @pytest.mark.parametrize("to_nftables", [True, False], ids=["to nftables", "from nftables"])
 def test_killed_switch_leaves_complete_rules(namespace: Namespace, iptables_backend: str, to_nftables: bool) -> None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 FACTS = Facts(global_ipv6=True, resolvers=(parse_cidr("10.96.0.10/32"), parse_cidr("fd00:96::a/128")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @given(spec=specs())
 def test_any_spec(inside: Namespace, backend: str, spec: Spec) -> None:

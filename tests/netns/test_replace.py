@@ -91,6 +91,7 @@ def test_killed_between_two_steps(pod: Pod, listeners: Listeners, backend: str, 
     assert_intercepted(pod, "after the change")
 
 
+@pytest.mark.slow
 def test_new_connections_during_replacements(pod: Pod, listeners: Listeners, backend: str) -> None:
     """Switch specs twenty times while a client and the application keep opening connections."""
     apply(pod, REDIRECT, backend)
@@ -126,6 +127,7 @@ def assert_intercepted_during(pod: Pod, listeners: Listeners, work: Callable[[in
     assert "application" not in listeners.hits and "remote" not in listeners.hits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("desired", [REDIRECT, TPROXY], ids=["redirect", "tproxy"])
 def test_new_connections_while_moving_to_another_backend(

@@ -153,6 +153,7 @@ def assert_matches_ip(namespace: Namespace, family: Family) -> rtnetlink.Routing
     return routing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_rules_and_routes(pod: Namespace, family: Family, seed: int) -> None:
     rng = random.Random(seed * 2 + family)
@@ -185,6 +186,7 @@ def assert_entries_round_trip(namespace: Namespace, family: Family) -> None:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_dump_spanning_many_datagrams(pod: Namespace, family: Family) -> None:
     """One datagram holds 32 KiB, which is only a few hundred routes."""
     count = 3000

@@ -34,6 +34,7 @@ def is_loadable(rule_set: RuleSet) -> bool:
     return not any(isinstance(item, UnknownMatch) for rule in rule_set.rules() for item in rule.matches)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
 def test_rule_sets_round_trip(namespace: Namespace, variant: str) -> None:
     tried = 0

@@ -177,6 +177,7 @@ def test_loopback_is_isolated_except_for_host_ports(outside: SandboxHost) -> Non
     assert get(outside, "127.0.0.1:80 ::1:80 local.test:80", "--host-port", "80")[0] == ["outside"] * 3
 
 
+@pytest.mark.slow
 def test_a_transparent_proxy_sees_every_connection(outside: SandboxHost) -> None:
     proxy = f"{PYTHON} {outside.directory}/transparent.py"
     replies, stderr = get(outside, "shop.test:80 10.99.0.2:80", "--with", proxy, "--deny", "10.99.0.2")
@@ -240,6 +241,7 @@ def test_proxy_does_not_import_planted_modules(outside: SandboxHost) -> None:
     assert not (outside.home / "imported").exists()
 
 
+@pytest.mark.slow
 def test_open_connections_are_not_inherited(outside: SandboxHost) -> None:
     """Files are inherited, except the two that ``meshnet.run`` uses for records and errors."""
     with socket.create_server(("127.0.0.1", 0)) as server, open(os.devnull) as file:
@@ -265,12 +267,14 @@ def test_ssh_accepts_the_system_config(outside: SandboxHost, user: int) -> None:
     assert "port 2222" in result.stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_exec_failures_use_shell_exit_codes(outside: SandboxHost) -> None:
     missing, directory = outside.run("run", "no-such-command"), outside.run("run", "/tmp")
     assert (missing.returncode, missing.stderr) == (127, "meshnet: no-such-command: command not found\n")
     assert (directory.returncode, directory.stderr) == (126, "meshnet: /tmp: Permission denied\n")
 
 
+@pytest.mark.slow
 def test_a_forbidden_user_namespace_is_explained(outside: SandboxHost) -> None:
     script = f"echo 0 >/proc/sys/user/max_user_namespaces; exec {PYTHON} -m meshnet run true"
     environment = {"PYTHONPATH": str(outside.directory), "PATH": os.environ["PATH"]}
@@ -281,6 +285,7 @@ def test_a_forbidden_user_namespace_is_explained(outside: SandboxHost) -> None:
     assert "sudo sysctl -w user.max_user_namespaces=" in result.stderr
 
 
+@pytest.mark.slow
 def test_twenty_sandboxes_at_the_same_time(outside: SandboxHost) -> None:
     argv = ("run", PYTHON, f"{outside.directory}/get.py", "shop.test:80")
     running = [outside.start(*argv) for _ in range(20)]
@@ -321,11 +326,13 @@ def try_to_escape(outside: SandboxHost, *meshnet_args: str, user: int) -> tuple[
     return json.loads(result.stdout), capture.packets()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", [USER, 0])
 def test_every_escape_attempt_fails(outside: SandboxHost, user: int) -> None:
     assert try_to_escape(outside, "run", "--udp", "--deny", "*", "--", user=user) == ([], [])
 
 
+@pytest.mark.slow
 def test_escape_attempts_succeed_without_a_sandbox(outside: SandboxHost) -> None:
     """This control shows that the previous test can fail."""
     outside.program = ()

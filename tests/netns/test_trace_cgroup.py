@@ -8,6 +8,7 @@ from tests.netns.commands import meshnet
 from tests.netns.snapshot import run
 
 
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 def test_the_packet_is_sent_from_the_cgroup(pod):
     group = Path(cgroups.mount_point(), f"meshnet-trace-{os.getpid()}")

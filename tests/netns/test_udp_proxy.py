@@ -238,6 +238,7 @@ def test_one_socket_with_several_destinations(site, setup):
             assert client.recvfrom(9)[1][:2] == destination
 
 
+@pytest.mark.slow
 @setups(MAIN_SETUPS, quick=("in-tproxy",))
 def test_nothing_is_sent_after_the_conntrack_entry_has_expired(site, setup):
     site.apply(setup.fields)

@@ -63,6 +63,7 @@ def test_examples(host, backend, example, probe, outcome):
     assert links.interface_names(host) == ("lo", "lan0")
 
 
+@pytest.mark.slow
 def test_return_path_is_checked_beside_a_running_proxy(host):
     host, _ = host
     spec = applied(host, "front-proxy")
@@ -92,6 +93,7 @@ def test_backend_without_its_route(host, macs):
     assert set(failures(spec, host).values()) == {"no route"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_peer", [False, True])
 def test_gateway_is_probed_on_its_real_interface(host, through_peer):
     host, lan = host
@@ -127,6 +129,7 @@ def test_strict_rp_filter_is_not_mistaken_for_a_fault(host):
     assert result.ok and "rp_filter" in result.not_probed[0].reason
 
 
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_recreated_cgroup(host, backend):
@@ -172,6 +175,7 @@ def firewall(host, tool, rule):
     shell(host, f"for t in iptables-{tool} ip6tables-{tool}; do $t {rule}; done")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "tool", "target"),
     [("iptables-legacy", "legacy", "REJECT"), pytest.param("nftables", "nft", "DROP", marks=pytest.mark.long)],
@@ -185,6 +189,7 @@ def test_closed_ports_are_the_firewalls_business(host, backend, tool, target):
     assert "blocked by the firewall in filter INPUT: 10 of the inbound probes" in str(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["legacy", pytest.param("nft", marks=pytest.mark.long)])
 def test_gateway_behind_a_firewall_that_drops_by_default(host, tool):
     host, _ = host

@@ -17,6 +17,7 @@ SPEC = "docs/examples/minimal.yaml"
 FLAGS = ("-p", "15001", "-z", "15006", "-u", "1337", "-m", "REDIRECT", "-i", "*", "-b", "*")
 
 
+@pytest.mark.slow
 def test_every_command_uses_nftables(namespace: Namespace) -> None:
     netns_args = ("--netns", namespace.ref.text)
     before = snapshot(namespace)

@@ -185,6 +185,7 @@ def test_a_namespace_is_explained_with_its_own_addresses(pod: FakePod) -> None:
         meshnet.explain(meshnet.Spec(), netns="pod")
 
 
+@pytest.mark.slow
 def test_compare_ignores_how_rules_are_written(tmp_path: Path) -> None:
     spec = meshnet.Spec(families=(4,))
     saved = tmp_path / "saved.txt"
@@ -229,6 +230,7 @@ def test_exports_are_imported_lazily() -> None:
     assert process.stdout == "module 'meshnet' has no attribute 'nothing'\n"
 
 
+@pytest.mark.slow
 def test_type_checkers_see_the_signatures(tmp_path: Path) -> None:
     (tmp_path / "use.py").write_text(
         "import meshnet\n"

@@ -177,6 +177,7 @@ def test_an_agent_uninstalls_if_its_daemon_set_was_deleted(
     assert node.plugin_types("10-a.conflist") == (["bridge"] if deleted else ["bridge", "meshnet-cni"])
 
 
+@pytest.mark.slow
 def test_plugin_uses_a_separate_service_account(
     on_node: Any, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.unit.cli.commands import HEAD, parse_json
 
 if TYPE_CHECKING:
@@ -14,6 +16,7 @@ def write_file(directory: Path, name: str, text: str) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_spec_equals_itself(run_cli: Any, spec_file: str) -> None:
     code, out, _ = run_cli("compare", spec_file, spec_file)
     assert code == 0
@@ -23,6 +26,7 @@ def test_spec_equals_itself(run_cli: Any, spec_file: str) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_different_specs_give_an_example_packet(run_cli: Any, tmp_path: Path) -> None:
     first = write_file(tmp_path, "a.yaml", f"{HEAD}outbound: {{excludePorts: [22]}}\nfamilies: [ipv4]\n")
     second = write_file(tmp_path, "b.yaml", f"{HEAD}outbound: {{excludePorts: [23]}}\nfamilies: [ipv4]\n")
@@ -37,6 +41,7 @@ def test_different_specs_give_an_example_packet(run_cli: Any, tmp_path: Path) ->
     )
 
 
+@pytest.mark.slow
 def test_spec_equals_its_iptables_rules(run_cli: Any, tmp_path: Path, spec_file: str) -> None:
     import json
 
@@ -58,6 +63,7 @@ def test_spec_equals_its_iptables_rules(run_cli: Any, tmp_path: Path, spec_file:
     assert run_cli("compare", saved, saved6, "--family", "4")[0] == 2, "IPv6 addresses are invalid in IPv4 rules"
 
 
+@pytest.mark.slow
 def test_spec_equals_its_nftables_table(run_cli: Any, tmp_path: Path) -> None:
     spec_file = write_file(tmp_path, "pod.yaml", f"{HEAD}inbound: {{mode: redirect}}\n")
     code, text, _ = run_cli("compile", spec_file, "--backend", "nftables")
@@ -110,5 +116,6 @@ def test_ipsets_are_compared_with_nftables_sets(run_cli: Any, tmp_path: Path) ->
     assert run_cli("doctor", spec)[0] == run_cli("doctor", spec, "--backend", "nftables")[0] == 0
 
 
+@pytest.mark.slow
 def test_blank_line_separates_families_that_differ(run_cli: Any) -> None:
     assert "\n\nIPv6: " in run_cli("compare", "docs/examples/minimal.yaml", "docs/examples/selected.yaml")[1]

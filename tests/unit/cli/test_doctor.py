@@ -75,6 +75,7 @@ def test_a_shadowed_rule_of_both_families(run_cli: Any, tmp_path: Path) -> None:
     assert [(finding["family"], finding["shadowed_by"][0]["number"]) for finding in result["findings"]] == [(None, 1)]
 
 
+@pytest.mark.slow
 def test_finding_shows_spec_line(run_cli: Any, tmp_path: Path) -> None:
     text = f"{HEAD}profile: istio\nfamilies: [ipv4]\noutbound: {{excludePorts: [22]}}\n"
     spec = write_file(tmp_path, text, "pod.yaml")

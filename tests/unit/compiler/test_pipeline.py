@@ -144,6 +144,7 @@ def test_rule_order_in_raw():
     ]
 
 
+@pytest.mark.slow
 @given(specs())
 def test_every_rule_has_a_valid_origin_and_target(spec):
     compiled = compile_spec(spec, FACTS)
@@ -160,6 +161,7 @@ def test_every_rule_has_a_valid_origin_and_target(spec):
     assert {(entry.table, entry.rule.target.chain) for entry in compiled.entries} <= chains
 
 
+@pytest.mark.slow
 @given(specs())
 def test_the_same_spec_gives_the_same_program(spec):
     assert compile_spec(spec, FACTS) == compile_spec(spec, FACTS)

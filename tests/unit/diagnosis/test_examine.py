@@ -25,6 +25,7 @@ def check(text, **settings):
     return diagnose(rules_from_text(text, "rules", 4), PodSettings(**settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sample(CASES, every=8, name=lambda path: path.name))
 def test_meshnet_rules_are_healthy(path):
     diagnosis = diagnose(case_rules(path), PodSettings(), thorough=True)
@@ -38,6 +39,7 @@ def test_uid_or_gid_alone_exempts_sidecar(path):
         assert diagnosis.healthy and diagnosis.complete, str(diagnosis)
 
 
+@pytest.mark.slow
 def test_second_uid_is_shadowed_in_istio_profile():
     (path,) = (path for path in CASES if path.name == "tproxy-sidecar-identities")
     notes = diagnose(case_rules(path, "istio"), PodSettings(), thorough=True).with_severity("note")

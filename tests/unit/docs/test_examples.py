@@ -167,6 +167,7 @@ def test_the_options_reference_is_up_to_date() -> None:
     assert (ROOT / "docs/reference/options.md").read_text(encoding="utf-8") == render_options(), "run make docs"
 
 
+@pytest.mark.slow
 def test_the_explain_guide_shows_real_output(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(ROOT)
     guide = Path("docs/guides/explain.md").read_text(encoding="utf-8")

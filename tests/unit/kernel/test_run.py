@@ -172,6 +172,7 @@ def test_ctrl_c_kills_and_reaps_the_child(tmp_path):
         os.kill(int(pid_file.read_text()), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", interrupting.CALLS)
 def test_ctrl_c_at_any_step_leaves_no_process_and_no_open_file(call):
     result = subprocess.run([sys.executable, interrupting.__file__, call], capture_output=True, text=True, timeout=120)

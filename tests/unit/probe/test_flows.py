@@ -122,6 +122,7 @@ def test_disabled_family_has_no_probes() -> None:
     } == {6}
 
 
+@pytest.mark.slow
 @given(specs())
 def test_probes_of_any_spec(random_spec) -> None:
     """Flows are unique, match the spec's prediction, and use a link of the layout."""

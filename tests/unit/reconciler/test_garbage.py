@@ -88,6 +88,7 @@ CHAINS = st.sampled_from(("OUTPUT", "PREROUTING", "MESHNET_A", "ISTIO_OUTPUT", "
 RULES = st.tuples(CHAINS, st.lists(st.sampled_from([*TOKENS, "\n"]), max_size=12).map(" ".join))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adopting", [False, True])
 @settings(max_examples=300, deadline=None)
 @given(rules=st.lists(RULES, max_size=8))
@@ -123,6 +124,7 @@ SET = st.builds('set {} {{\n type ifname\n elements = {{ "{}" }}\n}}\n'.format, 
 RULE = st.builds('oifname "{}" counter packets 1 bytes 2 jump {} comment "{}"\n'.format, QUOTED, NAME, QUOTED)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(parts=st.lists(st.one_of(CHAIN, SET, RULE, st.just("}\n")), max_size=12))
 def test_table_with_arbitrary_names(parts: list[str]) -> None:

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_spec
@@ -19,6 +20,7 @@ from tests.strategies import specs
 FACTS = Facts(resolvers=(parse_cidr("10.96.0.10"), parse_cidr("2001:db8::a")))
 
 
+@pytest.mark.slow
 @given(specs())
 def test_plan_has_tagged_rules_and_routes(spec):
     program = compile_spec(spec, FACTS)
@@ -30,6 +32,7 @@ def test_plan_has_tagged_rules_and_routes(spec):
                 assert extract_comment(rule).startswith(f"{COMMENT_PREFIX}{table.table}.")
 
 
+@pytest.mark.slow
 @given(specs())
 def test_every_plan_can_be_loaded(spec):
     """The fake rejects targets in the wrong table, inbound owner matches, jumps to missing chains, and loops."""

@@ -153,6 +153,7 @@ def test_rendered_tables_parse_completely(path: Path, traced: bool) -> None:
                 assert rule.comment.startswith("meshnet:")
 
 
+@pytest.mark.slow
 @given(specs())
 def test_random_tables_round_trip(spec) -> None:
     try:

@@ -75,6 +75,7 @@ def test_large_transfer_in_both_directions(server_context: ssl.SSLContext, versi
     assert not bridge.BACKGROUND_TASKS
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("trusted")
 def test_half_close_is_delayed_until_after_the_reply(server_context: ssl.SSLContext) -> None:
     async def run() -> None:

@@ -162,6 +162,7 @@ def test_envoy_accepts_every_client_header(address_header: Any, connect_to: Any,
     validate_with_envoy(build_bootstrap(options), tmp_path)
 
 
+@pytest.mark.slow
 @given(spec=strategies.specs(), ports=st.lists(st.integers(1, 65535), max_size=3, unique=True))
 def test_envoy_accepts_the_bootstrap_of_any_spec(spec: Spec, ports: list[int], tmp_path: Path) -> None:
     families = (4, 6) if spec.families == "auto" else spec.families

@@ -100,6 +100,7 @@ def load_case(name: str) -> Spec:
     return load_text(path.read_text(), name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("name", sample(sorted(path.name for path in CASES_DIRECTORY.iterdir()), every=4))
@@ -126,6 +127,7 @@ def test_backends_agree_for_each_istio_config(case: dict[str, object], profile: 
 MAX_RULES = 60
 
 
+@pytest.mark.slow
 @SLOW
 @given(specs(), st.sampled_from((4, 6)), st.sampled_from(PROFILES))
 def test_backends_agree_for_any_spec(spec: Spec, family: Family, profile: Profile) -> None:
@@ -140,6 +142,7 @@ def test_backends_agree_for_any_spec(spec: Spec, family: Family, profile: Profil
         assert describe_difference(compare_backends(program, family)) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "minimum"), [("redirect-inbound-ports", 8), ("redirect-own-pod-direct", 8)])
 def test_a_missing_rule_is_detected(name: str, minimum: int) -> None:
     """Guards against a comparison that always reports equality."""
@@ -153,6 +156,7 @@ def test_a_missing_rule_is_detected(name: str, minimum: int) -> None:
     assert sum(bool(text) for text in differences) >= minimum, differences
 
 
+@pytest.mark.slow
 def test_packets_are_dropped_without_a_tproxy_listener() -> None:
     """iptables' TPROXY drops the packet itself. nftables' tproxy continues, so it needs an extra drop rule."""
     program = compile_spec(load_case("tproxy-inbound-ports"), RESOLVERS)
@@ -174,6 +178,7 @@ def _rule(rule_set: RuleSet, indexes: tuple[int, ...]):
     return rule_set.tables[indexes[0]].chains[indexes[1]].rules[indexes[2]]
 
 
+@pytest.mark.slow
 def test_packets_without_an_owner() -> None:
     """Such packets match ``! --uid-owner`` in iptables, but not ``skuid !=`` in nftables.
 

@@ -63,6 +63,7 @@ def random_flows(rule_set: RuleSet, rng: random.Random, count: int) -> list[Flow
     return flows
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
 def test_swapping_independent_rules_makes_no_difference(golden: tuple[str, RuleSet]) -> None:
@@ -74,6 +75,7 @@ def test_swapping_independent_rules_makes_no_difference(golden: tuple[str, RuleS
         assert compare(side(rule_set), side(other)).equal
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
 def test_random_packets_confirm_reported_equality(golden: tuple[str, RuleSet]) -> None:
@@ -252,6 +254,7 @@ def test_a_thousand_exclusions(kind: str) -> None:
         assert difference.flow.port == 1000 + 7 * 777
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 def test_a_real_rule_set_equals_itself() -> None:
     rule_set = dict(goldens())["tproxy.golden"]

@@ -165,6 +165,7 @@ def test_compare_does_not_trust_names():
     assert "iptables-save" in compared(*[rules("xt match recent drop")] * 2).undecided
 
 
+@pytest.mark.slow
 def test_damaged_rules_give_an_answer_or_a_refusal():
     rng = random.Random(SEED)
     text = "".join(kernel_cases.table(case, 4) for case in kernel_cases.CASES.values())

@@ -115,6 +115,7 @@ def test_simulation_matches_prediction(text: str) -> None:
     assert disagreements(spec(text)) == []
 
 
+@pytest.mark.slow
 @given(specs())
 def test_simulation_matches_prediction_for_any_spec(source_spec: Spec) -> None:
     assert disagreements(source_spec) == []

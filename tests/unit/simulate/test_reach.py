@@ -85,6 +85,7 @@ def test_accept_does_not_shadow_a_later_hook() -> None:
     assert shadowed(text) == [(at("INPUT", 2), (at("INPUT", 1),))]
 
 
+@pytest.mark.slow
 def test_shadowed_by_port_translation() -> None:
     text = table("nat", "-A PREROUTING -p tcp -m tcp --dport 80 -j REDIRECT --to-ports 15006") + table(
         "filter", "-A INPUT -i eth0 -p tcp -m tcp --dport 80 -m conntrack --ctstate NEW -j DROP"
@@ -175,6 +176,7 @@ def test_unreachable_merged_run() -> None:
     assert shadowed(table("mangle", "-A OUTPUT -j ACCEPT", *lines)) == [(at("OUTPUT", 2), (at("OUTPUT", 1),))]
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 @pytest.mark.parametrize("golden", sample(goldens(), every=9, name=lambda golden: golden[0]))
 def test_unreachable_rules_never_match_and_can_be_deleted(golden: tuple[str, RuleSet]) -> None:

@@ -17,6 +17,7 @@ from meshnet.spec.load import load_text
 from tests.strategies import specs
 
 
+@pytest.mark.slow
 @given(specs())
 def test_round_trip(spec: Spec) -> None:
     text = to_yaml(spec)
@@ -24,11 +25,13 @@ def test_round_trip(spec: Spec) -> None:
     assert load_text(json.dumps(to_document(spec)), "s.json") == spec
 
 
+@pytest.mark.slow
 @given(specs())
 def test_yaml_1_1_parser_gets_the_same_data(spec: Spec) -> None:
     assert yaml.safe_load(to_yaml(spec)) == to_document(spec)
 
 
+@pytest.mark.slow
 @given(specs())
 def test_spec_survives_reformatting_by_pyyaml(spec: Spec) -> None:
     assert load_text(yaml.safe_dump(to_document(spec)), "s.yaml") == spec

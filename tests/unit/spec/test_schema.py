@@ -106,6 +106,7 @@ def test_the_examples_are_valid(example: Path) -> None:
     VALIDATOR.validate(yaml.safe_load(text.replace("\t", "  ")))
 
 
+@pytest.mark.slow
 @given(specs())
 def test_every_spec_is_valid(spec: Spec) -> None:
     VALIDATOR.validate(to_document(spec))
