@@ -36,7 +36,10 @@ COMMANDS = (
     "apt-get update -qq",
     f"DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends {' '.join(PACKAGES.split())}",
     f"{AS_USER} python3 -m venv {HOME}/venv",
-    f"{AS_USER} {HOME}/venv/bin/pip install --quiet . mitmproxy",
+    f"{AS_USER} {HOME}/venv/bin/pip install --quiet .",
+    # On Python 3.11, mitmproxy pins an older h11 than meshnet accepts.
+    f"{AS_USER} python3 -m venv {HOME}/mitmproxy",
+    f"{AS_USER} {HOME}/mitmproxy/bin/pip install --quiet mitmproxy",
     "unshare --net python3 tests/systems/run_clients.py --inside",
 )
 
@@ -245,8 +248,8 @@ def try_client(client: str, command: str, mode: str) -> str:
 
 
 def run_as_user(*args: str) -> subprocess.CompletedProcess[str]:
-    """Run a command as the ordinary user, who has meshnet and mitmproxy in a virtual environment."""
-    environment = {"HOME": str(HOME), "PATH": f"{HOME}/venv/bin:{os.environ['PATH']}"}
+    """Run a command as the ordinary user, who has meshnet and mitmproxy in virtual environments."""
+    environment = {"HOME": str(HOME), "PATH": f"{HOME}/venv/bin:{HOME}/mitmproxy/bin:{os.environ['PATH']}"}
     argv = ["runuser", "-u", HOME.name, "--", *args]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.run(argv, env=environment, cwd=HOME, text=True, check=False, **streams)
