@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+from pathlib import Path
 from threading import Event
 from typing import Any
 
@@ -21,6 +22,7 @@ from meshnet.cni.agent.repair import POLICIES, PodReport, Policy, repair_node
 from meshnet.cni.agent.repair_loop import RepairLoop, format_reports
 from meshnet.cni.install import manifests as builder
 from meshnet.cni.install.installer import DesiredState, Installer, Plan
+from meshnet.cni.install.manifests import READY_FILE_VARIABLE
 from meshnet.cni.install.manifests import init_container as build_fragment
 from meshnet.cni.install.node import parse_entry, parse_spec_fields, why_not_ready
 from meshnet.cni.install.paths import PROFILES, resolve_paths
@@ -54,6 +56,14 @@ install_options = with_options(
     ),
     click.option("--entry", metavar="FILE", help='JSON file with the plugin configuration, without the "type" key.'),
     network_option,
+)
+ready_file_option = click.option(
+    "--ready-file",
+    metavar="FILE",
+    default="",
+    envvar=READY_FILE_VARIABLE,
+    help="`watch` creates this file once its own plugin and settings are installed, and `ready` requires it. "
+    f"Default: ${READY_FILE_VARIABLE}.",
 )
 dry_run_option = click.option("-n", "--dry-run", is_flag=True, help="Show the changes without making them.")
 
@@ -124,7 +134,8 @@ def uninstall(dry_run: bool, output_format: str, **options: Any) -> int:
     help="Remove this taint from the node once the plugin is ready.",
 )
 @click.option("--node", metavar="NAME", default="", help="The node's name in Kubernetes. Required with --remove-taint.")
-def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
+@ready_file_option
+def watch(daemon_set: str, taint: str, node: str, ready_file: str, **options: Any) -> None:
     """Install the plugin and keep it installed until SIGTERM or SIGINT.
 
     If several instances run on a node, only the newest one changes files.
@@ -135,14 +146,15 @@ def watch(daemon_set: str, taint: str, node: str, **options: Any) -> None:
     """
     if taint and not node:
         raise click.UsageError("--remove-taint requires --node")
-    agent_options = watcher.AgentOptions(daemon_set, taint, node)
+    agent_options = watcher.AgentOptions(daemon_set, taint, node, ready_file)
     watcher.watch(_desired_state(**options), agent_options, output.print_log, _stop_event())
 
 
 @cni.command()
 @path_options
 @network_option
-def ready(**options: Any) -> int:
+@ready_file_option
+def ready(ready_file: str, **options: Any) -> int:
     """Check that the plugin is installed and can write rules on this node.
 
     If not, prints the reason and exits with code 1.
@@ -151,7 +163,10 @@ def ready(**options: Any) -> int:
     Example:
       meshnet cni ready --root /host
     """
-    if problem := why_not_ready(resolve_paths(**options)):
+    problem = why_not_ready(resolve_paths(**options))
+    if not problem and ready_file and not Path(ready_file).exists():
+        problem = "the node has an earlier installation, which this agent has not replaced; see the agent's log"
+    if problem:
         output.print_log(problem)
         return EXIT_NEGATIVE
     output.print_result("ready", "text")

@@ -120,6 +120,30 @@ def eventually(read_value: Callable[[], Any], expected: object, seconds: float =
 
 
 @pytest.mark.slow
+def test_an_agent_is_not_ready_on_an_earlier_installation(node, start_watch, packed, tmp_path, monkeypatch):
+    node.put("10-n.conflist", CONFLIST)
+    cni(node, "install", entry=True)
+    link, ready_file = node.root / "opt/cni/bin/meshnet-cni", tmp_path / "ready"
+    earlier = link.readlink()
+    broken = tmp_path / "broken"
+    broken.mkdir()
+    (broken / "meshnet-cni").write_text("not a program")
+    ready_file.touch()  # left by a killed agent
+
+    child = start_watch("--packed", str(broken), "--ready-file", str(ready_file))
+    assert "waiting" in child.stderr.readline()
+    assert link.readlink() == earlier
+    assert "ready" in cni(node, "ready")
+    assert "earlier installation" in cni(node, "ready", "--ready-file", str(ready_file), code=1)
+
+    monkeypatch.setenv("MESHNET_READY_FILE", str(ready_file))
+    start_watch("--packed", str(packed))
+    eventually(ready_file.exists, True)
+    assert link.readlink() != earlier
+    assert "ready" in cni(node, "ready", "--ready-file", str(ready_file))
+
+
+@pytest.mark.slow
 def test_watch_restores_an_overwritten_entry(node: Node, start_watch: Callable[..., subprocess.Popen[str]]) -> None:
     child = start_watch()
     assert child.stderr is not None

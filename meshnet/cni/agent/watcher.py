@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from threading import Event
 
 from meshnet.cni.agent.daemon_set import DaemonSetWatch
@@ -35,12 +36,13 @@ class AgentOptions:
 
     ``daemon_set`` is the agent's DaemonSet, as ``namespace/name``. If set, the plugin gets tokens for the service
     account of the same name, and deleting the DaemonSet uninstalls the plugin. ``taint`` is the key of a taint to
-    remove from ``node`` once it is ready.
+    remove from ``node`` once it is ready. ``ready_file`` is created once this agent has installed its plugin and entry.
     """
 
     daemon_set: str = ""
     taint: str = ""
     node: str = ""
+    ready_file: str = ""
 
 
 def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], None], stop: Event) -> None:
@@ -48,6 +50,8 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
 
     Raises UsageError if ``options.daemon_set`` is malformed or used outside a pod.
     """
+    if options.ready_file:
+        Path(options.ready_file).unlink(missing_ok=True)
     account = None
     daemon_set = None
     if options.daemon_set:
@@ -76,7 +80,11 @@ def watch(desired: DesiredState, options: AgentOptions, log: Callable[[str], Non
             return "the DaemonSet was deleted"
         return "" if agent.try_to_lead() else "standing by: a newer agent has taken over this node"
 
-    Watcher(installer, log, run_tasks_and_wait, standby_reason=standby_reason).run()
+    def report_installed() -> None:
+        if options.ready_file and not Path(options.ready_file).exists():
+            Path(options.ready_file).touch()
+
+    Watcher(installer, log, run_tasks_and_wait, standby_reason=standby_reason).run(report_installed)
     agent.resign()
     if daemon_set and daemon_set.is_deleted(DELETION_WAIT_SECONDS):
         for notice in installer.uninstall().notices:
@@ -155,10 +163,11 @@ class Watcher:
         self._backoff = 0.0
         self._last_write: float | None = None
 
-    def run(self) -> None:
+    def run(self, on_installed: Callable[[], None] = lambda: None) -> None:
         """Poll until ``wait`` returns False."""
         while True:
-            self.poll()
+            if self.poll():
+                on_installed()
             if not self._wait(POLL_SECONDS):
                 return
 

@@ -27,6 +27,8 @@ HOST_ROOT = "/host"
 PACKED_DIR = "/opt/meshnet/meshnet-cni"
 """Location of the self-contained plugin in the image built from ``scripts/Containerfile``."""
 
+READY_FILE_VARIABLE = "MESHNET_READY_FILE"
+
 REPAIR_MEMORY_LIMIT = "1Gi"
 """Only reached while checking a pod with a very large rule set."""
 
@@ -298,7 +300,8 @@ def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
         "image": cluster.image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["meshnet", "cni", "watch", *path_arguments, *install_arguments, *taint_arguments],
-        "env": [_node_name_env()],
+        # A variable, because an older image would reject the flag.
+        "env": [_node_name_env(), {"name": READY_FILE_VARIABLE, "value": "/run/meshnet-ready"}],
         "securityContext": {"privileged": True, "runAsUser": 0},  # the readiness probe creates a network namespace
         "readinessProbe": {
             "exec": {"command": ["meshnet", "cni", "ready", *path_arguments]},

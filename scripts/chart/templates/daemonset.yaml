@@ -54,6 +54,7 @@ spec:
           command: {{ toJson $watch }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: MESHNET_READY_FILE, value: /run/meshnet-ready}
           securityContext: {privileged: true, runAsUser: 0}
           readinessProbe:
             exec:
