@@ -39,8 +39,10 @@ def microsocks() -> Iterator[str]:
         yield f"127.0.0.1:{port}"
 
 
-@pytest.mark.parametrize(("host", "server"), [("localhost", "127.0.0.1"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")])
+@pytest.mark.parametrize(("host", "server"), [("localhost", ""), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")])
 def test_through_real_proxies(tinyproxy: str, microsocks: str, host: str, server: str) -> None:
+    # microsocks tries only a name's first address, which for localhost is ::1 on many machines.
+    server = server or socket.getaddrinfo(host, 80, type=socket.SOCK_STREAM)[0][4][0]
     for proxy in (f"http://me:secret@{tinyproxy}", f"socks5://me:secret@{microsocks}"):
         assert asyncio.run(echo_via(proxy, host, server=server)) == ECHO_REPLY
 
