@@ -41,6 +41,8 @@ def _context() -> ssl.SSLContext:
     """Return the TLS client context. It is cached because loading the CA certificates takes 50 ms."""
     context = ssl.create_default_context()
     context.options |= ssl.OP_NO_RENEGOTIATION  # so that a write never has to wait for a read
+    # OpenSSL 3 otherwise refuses to send the rest of an upload once the proxy has half-closed without close_notify.
+    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     return context
 
 
