@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from meshnet.kernel import links, netns
-from meshnet.kernel.netlink import flow_routes
+from meshnet.kernel.netlink import flow_routes, link_state
 from meshnet.kernel.netlink.interfaces import read_interfaces
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netns import Namespace
@@ -244,6 +244,9 @@ class ProbeTestbed:
                 links.add_address(self.peer, peer_interface, f"{format_address(family, subnet + 2)}/{prefix_length}")
             links.bring_up(self.pod, name)
             links.bring_up(self.peer, peer_interface)
+            for namespace, end in ((self.pod, name), (self.peer, peer_interface)):
+                with namespace.entered():
+                    link_state.wait_until_running(end)
             pod_mac = links.mac_address(self.pod, name)
             peer_mac = links.mac_address(self.peer, peer_interface)
             link = PodLink(name, pod_addresses, peer_addresses, outside_addresses)

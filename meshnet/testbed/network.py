@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Self
 
 from meshnet.kernel import links, netns
+from meshnet.kernel.netlink import link_state
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family
 
@@ -17,7 +18,7 @@ EVERYWHERE: Addresses = {4: "0.0.0.0/0", 6: "::/0"}
 FORWARDING_SYSCTLS = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 ZEROED_SYSCTLS = (
     *(f"ipv4/conf/*/{name}" for name in ("rp_filter", "route_localnet", "src_valid_mark")),
-    *(f"ipv6/conf/*/{name}" for name in ("disable_ipv6", "accept_dad", "accept_ra")),
+    *(f"ipv6/conf/*/{name}" for name in ("disable_ipv6", "accept_dad", "accept_ra", "addr_gen_mode")),
     *FORWARDING_SYSCTLS.values(),
     "ipv4/ip_nonlocal_bind",
     "bridge/bridge-nf-call-ip*tables",
@@ -69,6 +70,8 @@ class Network:
         links.add_veth(one[0], interface, other[0], interface)
         for host, addresses in (one, other):
             self.assign(host, interface, addresses)
+        for host, _ in (one, other):
+            self._wait_until_ready(host, interface)
 
     def add_bridge(
         self, router: Namespace, name: str, gateway: Addresses, ports: Mapping[str, tuple[Namespace, Addresses]]
@@ -82,6 +85,11 @@ class Network:
             self.route(host, via=gateway)
         self.assign(router, name, gateway)
         self.forward(router)
+        for port, (host, _) in ports.items():
+            with router.entered():
+                link_state.wait_until_running(port)
+            self._wait_until_ready(host, "eth0")
+        self._wait_until_ready(router, name)
 
     def assign(self, host: Namespace, interface: str, addresses: Addresses) -> None:
         """Bring an interface up and add addresses: single ones on lo, otherwise with their subnet."""
@@ -97,6 +105,12 @@ class Network:
     def forward(self, host: Namespace) -> None:
         for family in self.families:
             links.write_sysctl(host, f"net/{FORWARDING_SYSCTLS[family]}", 1)
+
+    def _wait_until_ready(self, host: Namespace, interface: str) -> None:
+        with host.entered():
+            link_state.wait_until_running(interface)
+            if 6 in self.families:
+                link_state.wait_for_ipv6(interface, link_local=True)
 
 
 def _delete_if_present(name: str) -> None:

@@ -7,8 +7,6 @@ connections unless a rule redirects them.
 from __future__ import annotations
 
 import socket
-import time
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshnet.kernel import links
@@ -65,8 +63,6 @@ class Pod:
         """Connect the client (or ``peer``) to the pod with a veth pair named ``link`` on both ends."""
         peer = peer or self.client
         self._scratch.connect(link, (peer, peer_addresses), (self.pod, pod_addresses))
-        for namespace in (peer, self.pod):
-            _wait_for_link_local(namespace, link)
 
     def add_second_network(self) -> None:
         """Connect the pod to a second network, on eth1."""
@@ -80,15 +76,3 @@ class Pod:
         self._scratch.route(guest, via=GUEST_POD)
         self._scratch.route(self.client, {4: "10.79.0.0/24", 6: "fd79::/64"}, via=POD)
         return guest
-
-
-def _wait_for_link_local(namespace: Namespace, link: str) -> None:
-    """Wait for the link-local address. If it appeared later, it would look like something the test left behind."""
-    deadline = time.monotonic() + 10
-    with namespace.entered():
-        while not any(
-            line.startswith("fe80") and line.split()[-1] == link
-            for line in Path("/proc/thread-self/net/if_inet6").read_text().splitlines()
-        ):
-            assert time.monotonic() < deadline, f"{link} has no link-local address"
-            time.sleep(0.002)

@@ -7,6 +7,7 @@ import os
 import struct
 from socket import if_nametoindex
 
+from meshnet.kernel.netlink import link_state
 from meshnet.kernel.netlink.client import NESTED, PROTOCOL_FAMILY, ROUTE, Netlink, attribute, text_attribute
 from meshnet.kernel.netlink.routes import (
     CREATE,
@@ -59,7 +60,16 @@ def create_interface_to_proxy(proxy: Namespace) -> tuple[Family, ...]:
     _create_veth_pair(peer=peer_name + peer_namespace)
     with proxy.entered():
         _configure(PROXY_ADDRESSES, gateways={})
-    return _configure(SANDBOX_ADDRESSES, gateways=PROXY_ADDRESSES)
+    families = _configure(SANDBOX_ADDRESSES, gateways=PROXY_ADDRESSES)
+    _wait_until_ready()
+    with proxy.entered():
+        _wait_until_ready()
+    return families
+
+
+def _wait_until_ready() -> None:
+    link_state.wait_until_running(INTERFACE_NAME)
+    link_state.wait_for_ipv6(INTERFACE_NAME, link_local=False)
 
 
 def _create_veth_pair(peer: bytes) -> None:
