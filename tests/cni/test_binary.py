@@ -167,6 +167,7 @@ def test_every_verb_on_a_node_with_nftables_only(bare_node: Path, config: Config
     assert snapshot(pod) == before
 
 
+@pytest.mark.slow
 def test_api_access_with_a_yaml_kubeconfig(bare_node: Path, config: ConfigFactory, pod: Namespace) -> None:
     api = FakeApi()
     try:
@@ -216,6 +217,7 @@ def test_pod_with_a_user_namespace(bare_node: Path, config: ConfigFactory) -> No
             assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_meshnet_init_is_included(bare_node: Path, pod: Namespace) -> None:
     program = "/opt/cni/meshnet-cni/meshnet-init"
     args = ("--network-namespace", pod.ref.text, "-p", "15001", "-z", "15006", "-m", "REDIRECT", "-b", "*")
@@ -236,6 +238,7 @@ def test_errors_are_cni_error_objects(bare_node: Path) -> None:
     assert (reply["code"], "line 1" in reply["msg"]) == (6, True), reply
 
 
+@pytest.mark.slow
 def test_build_path_is_not_embedded(packed: Path) -> None:
     for path in packed.rglob("*.pyc"):
         assert str(ROOT).encode() not in path.read_bytes(), path

@@ -49,6 +49,7 @@ def test_check_lists_each_difference(config: ConfigFactory, pod: Namespace) -> N
     call("CHECK", "meshnet-cni", config(), "one", netns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
 def test_check_detects_a_rule_inserted_first(config: ConfigFactory, pod: Namespace, profile: str) -> None:
     """Includes the istio profile, which appends its rules when it is used outside the plugin."""

@@ -92,6 +92,7 @@ def test_tcpdump_reads_pcap_files(report: Path) -> None:
     assert "10.244.9.20" in shown and "Flags [S.]" in shown
 
 
+@pytest.mark.slow
 def test_loop_is_bounded_and_flagged_in_diagram(report: Path) -> None:
     scenarios = json.loads(report.joinpath("report.json").read_text())["scenarios"]
     (runs,) = (item["runs"] for item in scenarios if item["name"] == "istio-profile")
@@ -106,6 +107,7 @@ def test_loop_is_bounded_and_flagged_in_diagram(report: Path) -> None:
     assert all(any("UNREPLIED" in line for line in record["conntrack"]) for record in resets)
 
 
+@pytest.mark.slow
 def test_report_includes_text_and_json(report: Path) -> None:
     text = report.joinpath("report.txt").read_text()
     assert "the sidecar connects to itself" in text and "matched rules:" in text

@@ -90,6 +90,7 @@ def load(world: FuzzNetwork, rules: RuleSet) -> None:
     world.setup(SETTINGS, empty_tables + format_rule_set(rules))
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 @pytest.mark.parametrize("name", sample(GOLDEN_FILES, every=2))
 def test_unreachable_rules_never_match_in_kernel(world: FuzzNetwork, name: str) -> None:

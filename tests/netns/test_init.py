@@ -448,6 +448,7 @@ UNUSUAL_SETTINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("name", UNUSUAL_SETTINGS)
 def test_unusual_settings_are_idempotent(namespace: Namespace, variant: str, name: str, profile: str) -> None:

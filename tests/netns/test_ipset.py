@@ -172,6 +172,7 @@ def test_changed_list_replaces_its_set(namespace: Namespace, backend: str) -> No
     assert set_names(namespace) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 def test_failure_at_any_step_is_rolled_back(namespace: Namespace, backend: str, after: bool) -> None:
     apply(namespace, long_spec(count=110), backend)

@@ -60,6 +60,7 @@ def list_foreign_rules(namespace: Namespace, backend: str) -> list[str]:
     return [line for text in texts.values() for line in foreign_lines(text) if "dport 1" in line and "15" not in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transition", TRANSITIONS)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 def test_failed_switch_restores_every_position(namespace: Namespace, backend: str, transition: str) -> None:

@@ -287,6 +287,7 @@ def add_istio_nft_leftovers(namespace: Namespace) -> None:
     run(namespace, "ip", "route", "add", "local", "default", "dev", "lo", "table", "133")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--native-nftables",), ("--force-iptables-binary", "legacy")], ids=str)
 def test_istio_nftables_tables_are_removed(namespace: Namespace, flags: tuple[str, ...]) -> None:
     """If they stayed active, Istio's redirects would continue after the clean-up."""

@@ -254,6 +254,7 @@ def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> 
         assert session.changes(pod_spec("tproxy")).empty
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_draining_where_two_backends_hold_rules(pod: Pod, backend: str, other: str) -> None:
     """A killed backend switch leaves rules in both. Both are drained, even if the requested backend has no rules."""

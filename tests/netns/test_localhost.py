@@ -107,6 +107,7 @@ def received(pod: Pod, source: str, destination: str) -> bool:
             return False
 
 
+@pytest.mark.slow
 def test_rules_block_external_loopback_packets(pod: Pod, backend: str) -> None:
     """With route_localnet alone, the kernel accepts packets on eth0 with a loopback source or destination."""
     links.write_sysctl(pod.pod, "net.ipv4.conf.eth0.rp_filter", 0)

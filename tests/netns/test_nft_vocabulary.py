@@ -117,6 +117,7 @@ def test_zone_has_no_effect_at_mangle_priority(pod: Pod, listeners: Listeners) -
     assert "zone" not in run(pod.pod, "conntrack", "-L")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "is_rerouted"), [("filter", False), ("route", True)])
 def test_mark_reroutes_only_in_a_route_chain(pod: Pod, listeners: Listeners, kind: str, is_rerouted: bool) -> None:
     """If rerouted, the marked connection goes to lo, where the application listens on the same port."""

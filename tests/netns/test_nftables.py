@@ -359,6 +359,7 @@ def test_managed_table_is_deleted_without_nft(namespace: Namespace, command: str
     assert ("MESHNET_OUT" in run(namespace, f"{iptables_backend}-save")) is (command == "apply")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
 def test_dry_run_of_a_backend_switch_names_each_tool(namespace: Namespace, iptables_backend: str) -> None:
     apply(namespace, TPROXY, iptables_backend)

@@ -74,6 +74,7 @@ def assert_intercepted(pod: Pod, when: str) -> None:
         assert outcomes == ("inbound-proxy", "inbound-proxy", "outbound-proxy"), f"IPv{family}, {when}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_killed_between_two_steps(pod: Pod, listeners: Listeners, backend: str, change: str) -> None:
     """After a kill before any step, traffic is still intercepted, and the next apply finishes the change."""
