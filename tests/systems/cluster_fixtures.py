@@ -36,7 +36,8 @@ class Plugin:
             wait_until(lambda: not self.agents(), "an agent is still there")
 
     def agents(self):
-        return self.cluster.api("GET", AGENTS)["items"]
+        """Return the agents that have a node. A new pod appears before the scheduler has given it one."""
+        return [agent for agent in self.cluster.api("GET", AGENTS)["items"] if "nodeName" in agent["spec"]]
 
     def leftovers(self, directories=(CONF_DIR, BIN_DIR)):
         """Return the plugin's files on the nodes, and any configurations that refer to it."""
