@@ -48,3 +48,11 @@ def _remove_leftovers():
     yield
     if may_delete:
         sweep()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _own_xtables_lock(tmp_path_factory):
+    """iptables-legacy has one lock for all namespaces, and without -w it fails while another worker holds it."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XTABLES_LOCKFILE", str(tmp_path_factory.mktemp("xtables") / "lock"))
+        yield
