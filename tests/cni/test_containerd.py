@@ -44,9 +44,14 @@ def test_container_traffic_is_intercepted(tmp_path: Path, state_settings: dict[s
         ctr = ("ctr", "-a", f"{directory}/socket")
         machine.run("timeout", "30", "sh", "-c", f"until {' '.join(ctr)} version >/dev/null 2>&1; do sleep 0.1; done")
         server_script = "((echo captured; sleep 2) | nc -l -p 15001 > /tmp/received) & sleep 1"
-        client_script = f"echo from-inside | nc -w 3 {EXTERNAL_ADDRESS} 80; wait; cat /tmp/received"
+        client_script = (
+            f"echo from-inside > /tmp/request; nc -w 3 {EXTERNAL_ADDRESS} 80 < /tmp/request > /tmp/reply; wait"
+        )
         options = ("--rm", "--cni", "--runc-binary", "runc", "--env", "PATH=/bin", "--rootfs", f"{directory}/root")
         command = ("/bin/sh", "-c", f"{server_script}; {client_script}")
-        assert machine.run(*ctr, "run", *options, container, *command) == "captured\nfrom-inside\n"
+        machine.run(*ctr, "run", *options, container, *command)
+    # Files, because output that a container prints just before it exits may not reach ctr's stdout.
+    assert (directory / "root/tmp/reply").read_text() == "captured\n"
+    assert (directory / "root/tmp/received").read_text() == "from-inside\n"
     assert f"ADD mesh: default-{container}: intercepted" in (tmp_path / "log").read_text()
     assert not list((tmp_path / "state" / "mesh").iterdir())
