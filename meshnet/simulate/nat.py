@@ -6,6 +6,7 @@ the connection is then rewritten to match it.
 
 from __future__ import annotations
 
+from meshnet.model.value import replace
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.packet import NEW, RELATED, Connection, FiveTuple, Packet
 from meshnet.simulate.conntrack import Connections
@@ -92,6 +93,8 @@ def translate(packet: Packet, target: Translate, routing: Routing, connections: 
     connection = packet.connection
     if connection is None:
         return ""
+    if not packet.has_ports:  # an ICMP packet's port field is its type, which NAT leaves alone
+        target = replace(target, ports=None)
     if target.changes_source:
         return _set_up_snat(packet, connection, target, routing, connections)
     address = target.addresses[0] if target.addresses else None
@@ -113,7 +116,7 @@ def _has_multiple_values(value_range: tuple[int, int] | None) -> bool:
 
 
 def _uses_random_port(target: Translate) -> bool:
-    return _has_multiple_values(target.ports) and any(flag.startswith("--random") for flag in target.flags)
+    return _has_multiple_values(target.ports) and target.is_random and target.base_port is None
 
 
 def _redirect_address(packet: Packet, routing: Routing) -> int | None:
@@ -160,7 +163,7 @@ def _set_up_dnat(
 def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translate, connections: Connections) -> int:
     """Choose a destination port from the target's range (nf_nat_l4proto_unique_tuple).
 
-    Keep the current port if it is in range and free. Otherwise take the first free port.
+    Unless the range is shifted, keep the current port if it is in range and free. Otherwise take the first free port.
     """
     assert target.ports is not None
     protocol, source, source_port, destination, current_port = five_tuple
@@ -173,16 +176,17 @@ def _choose_port(connection: Connection, five_tuple: FiveTuple, target: Translat
             invert_tuple((protocol, source, source_port, destination, port)), connection
         )
 
-    if first <= current_port <= last and is_free(current_port):
+    if target.base_port is None and first <= current_port <= last and is_free(current_port):
         return current_port
     size = last - first + 1
     # A shifted range maps ports one to one: with 5000-5010/80, port 80 becomes 5000 and port 81 becomes 5001.
-    offset = (current_port - target.base_port) % size if target.base_port is not None else 0
+    # The kernel's offset has 16 bits, so it wraps for a port below the base.
+    offset = 0 if target.base_port is None else current_port - target.base_port
     for step in range(size):
-        port = first + (offset + step) % size
+        port = first + ((offset + step) & 0xFFFF) % size
         if is_free(port):
             return port
-    return first + offset  # every port is in use
+    return first  # every port is in use
 
 
 def _set_up_snat(

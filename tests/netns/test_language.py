@@ -92,6 +92,10 @@ CASES = {
             'dnat IP to iifname map { "eth1" : POD } persistent',
         ]
     },
+    "nat without ports": {
+        NAT: ["meta l4proto { udp, icmp, icmpv6 } redirect to :15001"],
+        "filter hook input priority 0": ["icmp type echo-request counter", "icmpv6 type echo-request counter"],
+    },
     "ties and ingress": {
         'filter hook ingress device "eth1" priority 500': ["udp dport 53-8080 drop", "meta mark set 4"],
         MANGLE: ["tcp dport 53-443 meta mark set mark | 1"],
@@ -192,5 +196,17 @@ def test_iptables_extensions(family):
         text = "*nat\nCOMMIT\n*raw\n" + "".join(f"-A PREROUTING -m {match}\n" for match in matches) + "COMMIT\n"
         network.setup(SETTINGS, text)
         check(network, [text], 40)
+    finally:
+        network.close()
+
+
+@pytest.mark.parametrize("ports", ["1000-2000/1000", "50-9000/40", "8000-8100/443 --random"])
+def test_shifted_port_ranges(ports):
+    network = FuzzNetwork(4, "legacy")
+    try:
+        rules = (f"-A OUTPUT -p {name} -j DNAT --to-destination {CLIENT[4][0]}:{ports}\n" for name in ("tcp", "udp"))
+        text = f"*nat\n{''.join(rules)}COMMIT\n"
+        network.setup(SETTINGS, text)
+        check(network, [text], 20)
     finally:
         network.close()

@@ -16,8 +16,6 @@ from meshnet.rules.parsing import (
     check_options,
     parse_ip,
     parse_number,
-    parse_port_range,
-    parse_range,
     parses_iptables_target,
     parses_nft_statement,
 )
@@ -52,6 +50,10 @@ class Translate(Target):
     @property
     def changes_source(self) -> bool:
         return self.kind in ("SNAT", "MASQUERADE")
+
+    @property
+    def is_random(self) -> bool:
+        return "--random" in self.flags or "--random-fully" in self.flags
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Yield the addresses and ports that NAT may write, so that the simulator tries packets with these values.
@@ -108,13 +110,24 @@ def redirect_to(ports: PortRange) -> Translate:
 
 
 def _parse_ports(text: str) -> tuple[int, int]:
-    """Parse ``port``, ``first-last`` or ``first:last`` into ``(first, last)``."""
-    return parse_range(text.replace(":", "-"), "-", maximum=65535)
+    """Parse ``port``, ``first-last`` or a service name into ``(first, last)``."""
+    if text in SERVICES:
+        return SERVICES[text], SERVICES[text]
+    return _ordered([parse_number(bound, maximum=65535) for bound in text.split("-")])
+
+
+def _ordered(bounds: list[int]) -> tuple[int, int]:
+    """Return one or two numbers as a range. Raises UnknownSyntax for more, or if the first is the larger."""
+    if len(bounds) > 2 or bounds[0] > bounds[-1]:
+        raise UnknownSyntax
+    return bounds[0], bounds[-1]
 
 
 def _expand_abbreviation(options: dict[str, str], full_name: str) -> dict[str, str]:
     """iptables accepts any prefix of an option, and ``--to`` is common in scripts."""
     expanded = {full_name if full_name.startswith(name) else name: text for name, text in options.items()}
+    if len(expanded) < len(options) or any(expanded.get(flag) for flag in FLAGS):
+        raise UnknownSyntax
     return check_options(expanded, full_name, *FLAGS)
 
 
@@ -157,22 +170,29 @@ def _parse_translation(text: str, kind: Kind, family: Family, flags: tuple[str, 
 
     IPv6 addresses are in square brackets if a port follows.
     """
+    addresses, port_text = _split_endpoint(text, family)
+    address_range = _ordered([parse_ip(bound, family) for bound in addresses.split("-")]) if addresses else None
+    if port_text is None:
+        return Translate(kind, address_range, flags=flags)
+    ports, is_shifted, base_port = port_text.partition("/")
+    if is_shifted and kind != "DNAT":
+        raise UnknownSyntax
+    return Translate(
+        kind, address_range, _parse_ports(ports), parse_number(base_port, maximum=65535) if is_shifted else None, flags
+    )
+
+
+def _split_endpoint(text: str, family: Family) -> tuple[str, str | None]:
+    """Return the addresses without brackets, and the text after the colon or None if there is none."""
     if family == 6 and text.startswith("["):
-        addresses, _, rest = text[1:].partition("]")
-        port_text = rest.removeprefix(":")
-    elif family == 6 and text.count(":") != 1:  # a single colon precedes ports, as in :1-65535
-        addresses, port_text = text, ""
-    else:
-        addresses, _, port_text = text.partition(":")
-    first, dash, last = addresses.partition("-")
-    address_range = None
-    if first:
-        low = parse_ip(first.strip("[]"), family)
-        high = parse_ip(last.strip("[]"), family) if dash else low
-        address_range = (low, high)
-    port_range_text, slash, base_port_text = port_text.partition("/")
-    base_port = parse_number(base_port_text, maximum=65535) if slash else None
-    return Translate(kind, address_range, _parse_ports(port_range_text) if port_range_text else None, base_port, flags)
+        addresses, bracket, rest = text[1:].partition("]")
+        if not bracket or rest[:1] not in ("", ":"):
+            raise UnknownSyntax
+        return addresses, rest[1:] if rest else None
+    if family == 6 and text.count(":") != 1:  # a single colon precedes ports, as in :1-65535
+        return text, None
+    addresses, colon, ports = text.partition(":")
+    return addresses, ports if colon else None
 
 
 def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] | None]:
@@ -188,22 +208,12 @@ def parse_nft_endpoint(tokens: NftTokens) -> tuple[int | None, tuple[int, int] |
     if text == ":":
         text += tokens.next()
     if text.startswith(":") or tokens.keywords == ("redirect",):
-        return None, _parse_nft_ports(text.removeprefix(":"))
-    is_ipv6 = text.startswith("[") or text.count(":") > 1
-    if text.startswith("["):
-        host, _, port = text[1:].partition("]")
-        port = port.removeprefix(":")
-    elif is_ipv6:
-        host, port = text, ""
-    else:
-        host, _, port = text.partition(":")
-    address = parse_ip(host, 6 if is_ipv6 else 4)  # address ranges are not supported
-    tokens.restrict_family(6 if is_ipv6 else 4)
-    return address, _parse_nft_ports(port) if port else None
-
-
-def _parse_nft_ports(text: str) -> tuple[int, int]:
-    return parse_port_range(text if text in SERVICES else text.replace("-", ":"))
+        return None, _parse_ports(text.removeprefix(":"))
+    family = 6 if text.startswith("[") or text.count(":") > 1 else 4
+    host, ports = _split_endpoint(text, family)
+    address = parse_ip(host, family)  # address ranges are not supported
+    tokens.restrict_family(family)
+    return address, None if ports is None else _parse_ports(ports)
 
 
 @parses_nft_statement("redirect", "masquerade", "dnat", "snat")

@@ -94,3 +94,34 @@ def test_redirect_keeps_the_source_address():
     assert LOOPBACK_LINK.name == "lo"
     assert walk_dnat(outbound_flow(), "REDIRECT --to-ports 15001").source == number(POD)
     assert walk_dnat(inbound_flow(), "REDIRECT --to-ports 15006").source == number(CLIENT)
+
+
+@pytest.mark.parametrize(
+    ("ports", "port", "expected"),
+    [
+        ("1000-2000/1000", 80, 1552),
+        ("1000-2000/1000", 2001, 1000),
+        ("1000-2000/900", 1000, 1100),
+        ("1000-2000/80 --random", 81, 1001),
+    ],
+)
+def test_shifted_port_range(ports, port, expected):
+    trace = walk_dnat(inbound_flow(port=port), f"DNAT --to-destination {POD}:{ports}")
+    assert (trace.end, trace.port) == ("delivered", expected)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "REDIRECT --to-ports 80-",
+        "REDIRECT --to-ports 90-80",
+        "REDIRECT --to-ports 80:90",
+        "REDIRECT --to 80 --to-ports 90",
+        "REDIRECT --to-ports 80 --random 7",
+        f"DNAT --to-destination {POD}:",
+        f"DNAT --to-destination [{POD}]:80",
+        f"SNAT --to-source {POD}:80-90/70",
+    ],
+)
+def test_malformed_nat_options_are_undecided(rule):
+    assert walk_dnat(inbound_flow(), rule).end == "undecided"
