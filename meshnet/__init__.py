@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.compat import MovedModules
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 sys.meta_path.append(MovedModules())
 

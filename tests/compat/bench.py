@@ -49,9 +49,9 @@ class Bench:
         return result.stdout
 
     @contextlib.contextmanager
-    def background(self, line, inside=None):
+    def background(self, line, inside=None, **environment):
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with subprocess.Popen(**self._arguments(line, inside, {}), **pipes) as process:
+        with subprocess.Popen(**self._arguments(line, inside, environment), **pipes) as process:
             try:
                 yield process
             finally:

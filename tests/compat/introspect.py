@@ -13,7 +13,7 @@ DOCUMENTED = {"meshnet.spec.dialects.istio_annotations": ("spec_of_pod", "spec_f
 PROTOCOLS = ("__iter__", "__len__", "__bool__", "__enter__")
 
 
-def flags():
+def flags(module="meshnet.__main__"):
     import click
 
     def walk(command, path):
@@ -31,7 +31,7 @@ def flags():
     groups = []
     click.Group.main = lambda group, *_, **__: groups.append(group)
     with contextlib.suppress(SystemExit):
-        importlib.import_module("meshnet.__main__").run()
+        importlib.import_module(module).run()
     return walk(groups[0], "meshnet")
 
 

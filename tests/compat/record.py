@@ -1,6 +1,7 @@
 """Record a release by running it. As root: python -m tests.compat.record NAME CHECKOUT [PART...]
 
-CHECKOUT is the released commit with its own .venv. A PART is an observer's name, or "stored". Never edit a recording.
+CHECKOUT is the released commit with its own .venv. A PART is an observer's name, "stored", or a key of
+printed.RECORDERS. The chart needs helm. Never edit a recording.
 """
 
 import contextlib
@@ -13,6 +14,7 @@ import uuid
 from pathlib import Path
 
 from tests.compat.bench import HERE, Bench
+from tests.compat.printed import RECORDERS
 from tests.compat.stored import BACKENDS, SPECS, dump
 from tests.compat.surface import OBSERVERS, ROOT_OBSERVERS
 
@@ -72,11 +74,14 @@ def main(name, checkout, *parts):
     file = target / "surface.json"
     surface = json.loads(file.read_text()) if parts and file.exists() else {}
     observers = OBSERVERS | ROOT_OBSERVERS
-    for part in parts or (*observers, "stored"):
+    for part in parts or (*observers, "stored", *RECORDERS):
         print(part, flush=True)
         with open_bench(checkout) as bench:
             if part == "stored":
                 record_stored(bench, checkout, target)
+                continue
+            if part in RECORDERS:
+                (target / f"{part}.json").write_text(json.dumps(RECORDERS[part](bench), indent=1) + "\n")
                 continue
             facts = {}
             for subject, fact in observers[part](bench):

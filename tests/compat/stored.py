@@ -3,7 +3,7 @@
 import re
 
 BACKENDS = ("iptables-nft", "iptables-legacy", "libiptc", "nftables")
-SPECS = ("spec", "redirect")
+SPECS = ("spec", "redirect", "gateway", "front-proxy", "udp")
 
 
 def dump(bench, netns, backend):

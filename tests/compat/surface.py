@@ -109,6 +109,14 @@ def generators(bench):
     yield from commands(bench, ["lab list"])
 
 
+def kubectl_plugin(bench):
+    for line in ("doctor -A", "doctor --dry-run", "explain svc/web", "explain svc/cart --from 203.0.113.7"):
+        facts = outcome(line, bench.run(f"python -P {HERE}/kubectl_plugin.py {line} -o json"))
+        # Kubernetes defines the inner keys of a Job.
+        yield from ((subject, fact) for subject, fact in facts if ".items[]." not in subject)
+    yield from introspect(bench, "flags", "meshnet.cli.kubectl")
+
+
 def init_flags(bench):
     flags = re.findall(r"(?m)^ {1,6}(?:(-\w), )?(--[\w-]+)", bench.output("meshnet-init --help"))
     yield from (("flags", flag) for pair in flags for flag in pair if flag)
@@ -237,7 +245,7 @@ def node(bench):
 OBSERVERS = {
     **{name: lambda bench, name=name: commands(bench, OFFLINE[name]) for name in OFFLINE},
     **{name: lambda bench, name=name: introspect(bench, name) for name in ("flags", "names", "results")},
-    **{observer.__name__: observer for observer in (spec_fields, generators, init_flags)},
+    **{observer.__name__: observer for observer in (spec_fields, generators, init_flags, kubectl_plugin)},
 }
 ROOT_OBSERVERS = {
     **{name: lambda bench, name=name: commands(bench, IN_POD[name], f"--netns {bench.pod}") for name in IN_POD},

@@ -11,10 +11,19 @@ import meshnet
 from tests.compat.bench import RELEASES
 from tests.compat.stored import BACKENDS, SPECS, dump, restore
 
+STORED = {release.name: json.loads((release / "stored.json").read_text()) for release in RELEASES}
+RULES = [
+    pytest.param(release, backend, spec, marks=[pytest.mark.long] * (spec != SPECS[0]))
+    for release in STORED
+    for backend in BACKENDS
+    for spec in SPECS
+    if f"{backend} {spec}" in STORED[release]["rules"]
+]
 
-@pytest.fixture(params=RELEASES, ids=lambda release: release.name)
+
+@pytest.fixture(params=STORED)
 def stored(request):
-    return json.loads((request.param / "stored.json").read_text())
+    return STORED[request.param]
 
 
 def write_files(folder, files):
@@ -22,12 +31,11 @@ def write_files(folder, files):
         (folder / name).write_text(text)
 
 
-@pytest.mark.parametrize("spec", [SPECS[0], pytest.param(SPECS[1], marks=pytest.mark.long)])
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_rules(root_bench, stored, backend, spec):
+@pytest.mark.parametrize(("release", "backend", "spec"), RULES)
+def test_rules(root_bench, release, backend, spec):
     upgraded, removed, fresh = (root_bench.new_namespace() for _ in range(3))
     for netns in (upgraded, removed):
-        restore(root_bench, netns, stored["rules"][f"{backend} {spec}"])
+        restore(root_bench, netns, STORED[release]["rules"][f"{backend} {spec}"])
     assert meshnet.explain(packet=meshnet.Packet(dst="127.0.0.1"), netns=upgraded).hops
 
     loaded = meshnet.load(root_bench.folder / f"{spec}.yaml")
@@ -85,7 +93,7 @@ def test_specs(tmp_path, stored):
     write_files(tmp_path, stored["specs"])
     for name in stored["specs"]:
         spec = meshnet.load(tmp_path / name)
-        assert spec.inbound.active or spec.outbound.active
+        assert spec.inbound.active or spec.outbound.active or spec.routing.return_path or spec.routing.reply_via
 
 
 def test_measured_cases(bench, stored):

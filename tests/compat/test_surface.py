@@ -27,7 +27,9 @@ def lost_facts(part, facts):
     ]
 
 
-@pytest.mark.parametrize("part", OBSERVERS)
+@pytest.mark.parametrize(
+    "part", [pytest.param(part, marks=[pytest.mark.slow] * (part == "kubectl_plugin")) for part in OBSERVERS]
+)
 def test_nothing_is_lost(bench, part):
     lost = lost_facts(part, OBSERVERS[part](bench))
     assert not lost, "\n".join(lost)
