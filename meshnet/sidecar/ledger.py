@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Literal
 
 from meshnet.sidecar.origin import Endpoint
+from meshnet.sidecar.peers import are_peers
 
 Direction = Literal["inbound", "outbound"]
 Flow = tuple[Endpoint, Endpoint]
@@ -17,6 +19,7 @@ class Ledger:
     def __init__(self) -> None:
         self._accepted_flows: dict[Flow, int] = {}  # number of open connections per flow
         self._upstream_flows: dict[Flow, Direction] = {}
+        self._upstream_sockets: dict[Flow, socket.socket] = {}  # only for TCP
         self.accepted: dict[Direction, int] = {"inbound": 0, "outbound": 0}
         # Each counter is a number of connections.
         self.loops_refused = 0
@@ -30,14 +33,25 @@ class Ledger:
         self.broken = 0  # failed while relaying data
         self.last_failure = ""
 
-    def is_loop(self, direction: Direction, flow: Flow) -> bool:
+    def is_loop(self, direction: Direction, flow: Flow, accepted: socket.socket | None = None) -> bool:
         """Return whether an accepted connection is the sidecar's own upstream connection, redirected back to it.
 
         There is one exception. When the application connects to its own pod, the sidecar handles the connection twice:
         first as outbound, then as inbound. That is not a loop.
+
+        A client may also pick a port that the proxy already uses in its name. Pass the ``accepted`` TCP socket to tell
+        such a port clash from a loop.
         """
         upstream_direction = self._upstream_flows.get(flow)
-        return upstream_direction == "inbound" or (upstream_direction == "outbound" and direction == "outbound")
+        if upstream_direction is None or (upstream_direction, direction) == ("outbound", "inbound"):
+            return False
+        upstream = self._upstream_sockets.get(flow)
+        if accepted is None or upstream is None:
+            return True
+        try:
+            return are_peers(accepted, upstream)
+        except PermissionError:  # without CAP_NET_ADMIN the proxy uses only its own addresses, which can't clash
+            return True
 
     def in_use(self, flow: Flow) -> bool:
         """Return whether an open connection already has this source and destination."""
@@ -48,9 +62,11 @@ class Ledger:
         # Keep a count, because a new connection can reuse the flow of one that is still closing.
         self._accepted_flows[flow] = self._accepted_flows.get(flow, 0) + 1
 
-    def add_upstream(self, direction: Direction, flow: Flow) -> None:
+    def add_upstream(self, direction: Direction, flow: Flow, sock: socket.socket | None = None) -> None:
         """Register an upstream connection that the proxy opened."""
         self._upstream_flows[flow] = direction
+        if sock is not None:
+            self._upstream_sockets[flow] = sock
 
     def remove(self, flow: Flow, upstream_flow: Flow | None) -> None:
         """Unregister a closed connection and its upstream connection, if it had one."""
@@ -62,6 +78,7 @@ class Ledger:
     def remove_upstream(self, upstream_flow: Flow | None) -> None:
         if upstream_flow is not None:
             self._upstream_flows.pop(upstream_flow, None)
+            self._upstream_sockets.pop(upstream_flow, None)
 
     def record_failure(self, reason: str) -> None:
         """Count a failed upstream connection and keep its reason for the statistics."""

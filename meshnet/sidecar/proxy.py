@@ -180,10 +180,11 @@ class Proxy:
         """
         local = endpoint_from_sockaddr(client_socket.getsockname())
         inbound = listener.direction == "inbound"
-        if not inbound and self.settings.outbound_mode == "tproxy":
-            # ``local`` is the server's address, and a server may use the same port numbers as the proxy.
-            destination = None if local.is_loopback and local.port in self._listener_ports else local
-        else:
+        # A gateway's ``local`` is the server's address, and a server may use the same port numbers as the proxy.
+        is_server = not inbound and self.settings.outbound_mode == "tproxy" and not local.is_loopback
+        destination: Endpoint | None = local
+        # Only REDIRECT changes the port. After TPROXY, conntrack might answer for another connection.
+        if (local.port in self._listener_ports and not is_server) or not listener.is_transparent:
             destination = choose_destination(
                 original_destination(client_socket), local, listener.port, self._listener_ports, inbound=inbound
             )
@@ -192,7 +193,7 @@ class Proxy:
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
             self.ledger.direct_refused += 1
             connection.refusal_reason = "direct connection to the proxy" if destination is None else "loopback address"
-        elif self.ledger.is_loop(listener.direction, connection.flow):
+        elif self.ledger.is_loop(listener.direction, connection.flow, client_socket):
             self.ledger.loops_refused += 1
             connection.refusal_reason = "redirect loop"
         elif not self._pools[listener.direction].add(connection):

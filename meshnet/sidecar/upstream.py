@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import socket
 import sys
-from dataclasses import dataclass, replace
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from meshnet.sidecar import tcp
 from meshnet.sidecar.config import Settings
@@ -16,13 +19,18 @@ from meshnet.sidecar.listener import set_transparent
 from meshnet.sidecar.local_addresses import is_local
 from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
 
-IP_BIND_ADDRESS_NO_PORT = 24
-"""From linux/in.h, valid for IPv6 too. Defers choosing a port until connect, when only the 4-tuple must be unique."""
-
 SOURCE_PORTS = range(1024, 32768)
 """Below the ephemeral ports, which start at 32768 on Linux (ip_local_port_range) and 49152 elsewhere (RFC 6335)."""
 
+PREFERRED_PORT_COUNT = 2768
+"""30000 to 32767. Kubernetes reserves them for node ports, so applications rarely listen there."""
+
 MAX_BIND_ATTEMPTS = 100
+ATTEMPTS_PER_RANGE = 3
+TIME_WAIT_SECONDS = 60
+
+PORT_ERRNOS = (errno.EADDRINUSE, errno.EACCES)
+"""bind(2) errors that another port avoids. EACCES means that the port is below 1024."""
 
 INBOUND_BUFFER_BYTES = 256 * 1024
 """Receive buffer for connections to the application. If a client stops reading, the default buffer grows to the
@@ -76,6 +84,7 @@ class DirectConnector:
     def __init__(self, settings: Settings, ledger: Ledger) -> None:
         self._settings = settings
         self._ledger = ledger
+        self._ephemeral_ports_free_at = 0.0
 
     async def connect(self, connection: Connection) -> socket.socket:
         """Return the upstream socket once it is connected. Raises OSError on failure."""
@@ -93,67 +102,85 @@ class DirectConnector:
         Returns True if the socket is already connected, which is usual for a server on this host.
         """
         params = upstream_params(self._settings, connection.direction, connection.real_client, connection.destination)
-        connection.upstream = upstream = _create_socket(params, self._ledger)
-        address = params.destination.sockaddr
-        code = upstream.connect_ex(address)
-        if code == errno.EADDRNOTAVAIL and params.source is not None and params.source.port:
-            # The 4-tuple is in use or in TIME-WAIT. Retry with another source port.
-            upstream.close()
-            params = replace(params, source=params.source._replace(port=0))
-            connection.upstream = upstream = _create_socket(params, self._ledger)
-            code = upstream.connect_ex(address)
-        if code in (0, errno.EINPROGRESS):
+        for source in self._sources(params):
+            upstream = _try_connect(params, source)
+            if upstream is None:
+                continue
+            connection.upstream = upstream
+            if source is None or params.source is None:
+                source = endpoint_from_sockaddr(upstream.getsockname())
             # Register the connection right away, so that the proxy recognises it if the rules redirect it back.
-            connection.upstream_flow = (endpoint_from_sockaddr(upstream.getsockname()), params.destination)
-            # With the client's own port it can't come back, but the client's next connection would look like it.
-            if connection.upstream_flow != connection.flow or connection.direction == "inbound":
-                self._ledger.add_upstream(params.direction, connection.upstream_flow)
+            connection.upstream_flow = (source, params.destination)
+            self._ledger.add_upstream(params.direction, connection.upstream_flow, upstream)
             return tcp.is_connected(upstream)
-        raise OSError(code, os.strerror(code))
+        raise OSError(errno.EADDRNOTAVAIL, f"no free source port for a connection to {params.destination}")
+
+    def _sources(self, params: UpstreamParams) -> Iterator[Endpoint | None]:
+        """Yield the source endpoints to try, best first. None lets the kernel choose.
+
+        The kernel skips a port in TIME-WAIT when it chooses, but reuses it for a socket that is bound to that port.
+        """
+        source, destination = params.source, params.destination
+        if source is None:
+            if time.monotonic() >= self._ephemeral_ports_free_at:
+                yield None
+                # Each failed search reads the whole ephemeral range, so don't repeat it for every connection.
+                self._ephemeral_ports_free_at = time.monotonic() + TIME_WAIT_SECONDS
+            source = Endpoint("0.0.0.0" if destination.family == 4 else "::", 0)  # noqa: S104
+        elif source.port:
+            has_own_zone = params.direction == "outbound"  # outbound.originalPort
+            if has_own_zone or not self._ledger.in_use((source, destination)):
+                yield source
+        for attempt in range(MAX_BIND_ATTEMPTS):
+            candidate = Endpoint(source.host, _random_port(params.direction, attempt), source.scope)
+            # From the destination's own port, a socket can connect to itself.
+            if candidate.port != destination.port and not self._ledger.in_use((candidate, destination)):
+                yield candidate
 
 
-def _create_socket(params: UpstreamParams, ledger: Ledger) -> socket.socket:
-    """Return an unconnected, non-blocking socket with the mark and source address from ``params``."""
-    family = socket.AF_INET if params.destination.family == 4 else socket.AF_INET6
-    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+def _random_port(direction: Direction, attempt: int) -> int:
+    """Return one of ``SOURCE_PORTS``.
+
+    A port in use is closed to applications that bind without SO_REUSEADDR. So connections inside the pod keep to the
+    top of the range, and spread only when that is crowded. Those that cross a network are as hard to guess as possible.
+    """
+    count = len(SOURCE_PORTS)
+    if direction == "inbound":
+        count = min(count, PREFERRED_PORT_COUNT << attempt // ATTEMPTS_PER_RANGE)
+        return SOURCE_PORTS[-1 - int(random.random() * count)]  # noqa: S311
+    return SOURCE_PORTS[int.from_bytes(os.urandom(4)) % count]
+
+
+def _try_connect(params: UpstreamParams, source: Endpoint | None) -> socket.socket | None:
+    """Return a non-blocking socket that has started to connect, or None if the source port is taken."""
+    sock = socket.socket(params.destination.address_family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
+        # Lets an application listen on this port, and the proxy use it again, even during TIME-WAIT.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if params.direction == "inbound":
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, INBOUND_BUFFER_BYTES)
         if params.mark is not None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, params.mark.to_bytes(4, sys.byteorder))
-        if params.source is not None and params.transparent:
+        if params.transparent:
             set_transparent(sock)
-            _bind_client_address(sock, params.source, params.destination, ledger, params.direction)
-        elif params.source is not None:
-            sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-            sock.bind(params.source.sockaddr)
+        if source is None or _try_bind(sock, source):
+            code = sock.connect_ex(params.destination.sockaddr)
+            if code in (0, errno.EINPROGRESS):
+                return sock
+            if code != errno.EADDRNOTAVAIL:
+                raise OSError(code, os.strerror(code))
     except OSError:
         sock.close()
         raise
-    return sock
+    sock.close()
+    return None
 
 
-def _bind_client_address(
-    sock: socket.socket, source: Endpoint, destination: Endpoint, ledger: Ledger, direction: Direction = "inbound"
-) -> None:
-    """Bind to the client's address, on ``source.port`` if it is set and free, otherwise on a random port.
-
-    Random ports come from below the ephemeral range, so that they do not collide with the client's own connections in
-    conntrack. ``ledger`` lists the sidecar's open connections. Raises OSError if no free port is found.
-    """
-    if source.port:
-        # A client can use one source port for several destinations, so the proxy may have to bind it more than once.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    for attempt in range(MAX_BIND_ATTEMPTS):
-        random_port = SOURCE_PORTS[int.from_bytes(os.urandom(2), "big") % len(SOURCE_PORTS)]
-        candidate = source if source.port and attempt == 0 else Endpoint(source.host, random_port, source.scope)
-        has_own_zone = direction == "outbound" and candidate is source  # outbound.originalPort
-        if not has_own_zone and ledger.in_use((candidate, destination)):
-            continue
-        try:
-            sock.bind(candidate.sockaddr)
-            return
-        except OSError as error:
-            if error.errno not in (errno.EADDRINUSE, errno.EACCES):  # EACCES: the port is below 1024
-                raise
-    raise OSError(errno.EADDRNOTAVAIL, f"no free source port for client address {source.host}")
+def _try_bind(sock: socket.socket, source: Endpoint) -> bool:
+    try:
+        sock.bind(source.sockaddr)
+    except OSError as error:
+        if error.errno not in PORT_ERRNOS:
+            raise
+        return False
+    return True
