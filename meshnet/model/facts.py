@@ -25,6 +25,7 @@ class Facts:
     ``uids``, ``cgroup_ids``: (name, number) for the users and cgroups that the spec names.
     ``localnet_interfaces``: the interfaces on which route_localnet is enabled.
     ``reply_devices``: (address, interface) for each entry of ``routing.replyVia``.
+    ``has_clash_modules``: whether the kernel can load the rules against the port clash. Assumed until loading fails.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -38,6 +39,7 @@ class Facts:
     cgroup_ids: tuple[tuple[str, int], ...] = ()
     localnet_interfaces: tuple[str, ...] = ()
     reply_devices: tuple[tuple[Cidr, str], ...] = ()
+    has_clash_modules: bool = True
 
     @property
     def node_addresses_notice(self) -> str:

@@ -90,7 +90,14 @@ ZONE_INBOUND_UDP = 4
 datagrams for replies, which are never intercepted."""
 
 ZONE_UPSTREAM = 5
-"""Conntrack zone for a gateway's connections that reuse both the address and the port of their client."""
+"""Conntrack zone for the connections that a proxy makes from its client's address."""
+
+UPSTREAM_PORTS = (1024, 32767)
+"""The first and last source port that an application sees in TPROXY mode. Clients without NAT use higher ones: 32768
+and up on Linux (ip_local_port_range), and 49152 and up elsewhere (RFC 6335)."""
+
+CLASH_RULE = ".clash."
+"""Part of the id of every rule against the port clash."""
 
 ISTIO_ZONE_SIDECAR = 1
 """Conntrack zone for the sidecar's DNS queries and their replies. Only the istio profile uses it."""

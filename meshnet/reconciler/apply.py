@@ -32,13 +32,33 @@ def apply(kernel: KernelAccess, plan: Plan, *, rewrite: bool = False) -> ChangeS
             from meshnet.kernel.netfilter import nft
 
             run_task(nft.begin_version_check)  # raises a clear error if nft is too old
-        kernel.run_steps(changes.steps)
+        if changes.steps and _changes_zones(before.managed, plan):
+            _apply_and_move_connections(kernel, plan, before)
+        else:
+            kernel.run_steps(changes.steps)
         if changes.steps:
             _delete_stale_udp_entries(kernel, before.managed, plan)
     except BaseException as error:
         _roll_back(kernel, before, error)
         raise
     return changes
+
+
+def _changes_zones(old: Plan, new: Plan) -> bool:
+    if not (old.backends and new.backends):
+        return False
+    from meshnet.reconciler.zones import changes_zones
+
+    return changes_zones(old, new)
+
+
+def _apply_and_move_connections(kernel: KernelAccess, plan: Plan, observed: Observed) -> None:
+    from meshnet.reconciler.zones import holding_plan, move_connections
+
+    kernel.run_steps(reconcile(holding_plan(plan), observed).steps)
+    if lost := move_connections(plan):
+        kernel.notices.append(f"conntrack could not keep {lost} of the proxy's open connections, which will break")
+    kernel.run_steps(reconcile(plan, kernel.observe(plan)).steps)
 
 
 def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
@@ -75,18 +95,28 @@ def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -
         kernel.delete_connections(entry for entry in entries if is_stale_udp_entry(entry, old_ports, new_ports))
 
 
+def restore(kernel: KernelAccess, previous_state: Observed) -> list[str]:
+    """Bring back an earlier state of the namespace, and return descriptions of the foreign rules that were lost."""
+    from meshnet.reconciler.restorable import rollback_plan
+
+    current = kernel.observe()
+    plan, losses = rollback_plan(previous_state.managed, current.managed)
+    kernel.run_steps(reconcile(plan, current).steps)
+    if _changes_zones(current.managed, plan):
+        from meshnet.reconciler.zones import move_connections
+
+        move_connections(plan)
+    return losses
+
+
 def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseException) -> None:
     """Restore the namespace to ``previous_state``.
 
     ``cause`` is the exception that interrupted the change. Its message gets a suffix such as "all changes were rolled
     back". Raises ToolError if the rollback itself fails.
     """
-    from meshnet.reconciler.restorable import rollback_plan
-
     try:
-        current = kernel.observe()
-        plan, losses = rollback_plan(previous_state.managed, current.managed)
-        kernel.run_steps(reconcile(plan, current).steps)
+        losses = restore(kernel, previous_state)
     except MeshnetError as rollback_error:
         cause_lines = cause.lines() if isinstance(cause, MeshnetError) else [str(cause) or type(cause).__name__]
         error = ToolError(

@@ -62,7 +62,7 @@ class ConnectionMatcher:
 
 def connection_matcher(plan: Plan) -> ConnectionMatcher:
     """Return the ports and marks that identify connections intercepted by a plan's rules."""
-    own_rules = (rule for rule in _rules(plan, "nat") if rule.comment.startswith(COMMENT_PREFIX))
+    own_rules = (rule for rule in parsed_rules(plan, "nat") if rule.comment.startswith(COMMENT_PREFIX))
     ports = frozenset(port for rule in own_rules for port in _redirect_ports(rule))
     return ConnectionMatcher(ports, _restored_marks(plan))
 
@@ -81,7 +81,7 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
 
 def udp_redirect_ports(plan: Plan) -> frozenset[int]:
     """Return the ports that a plan's rules redirect UDP to."""
-    udp_rules = (rule for rule in _rules(plan, "nat") if Protocol((IPPROTO_UDP,)) in rule.matches)
+    udp_rules = (rule for rule in parsed_rules(plan, "nat") if Protocol((IPPROTO_UDP,)) in rule.matches)
     return frozenset(port for rule in udp_rules for port in _redirect_ports(rule))
 
 
@@ -159,7 +159,7 @@ def _drained_comment(rule: Rule) -> str:
     return ""
 
 
-def _rules(plan: Plan, iptables_table: TableName) -> Iterator[Rule]:
+def parsed_rules(plan: Plan, iptables_table: TableName) -> Iterator[Rule]:
     """Yield the rules of one iptables table, and all nftables rules."""
     for table in plan.tables:
         if table.table != iptables_table:
@@ -190,7 +190,7 @@ def _restored_marks(plan: Plan) -> frozenset[tuple[int, int]]:
     """Return each (connection mark, mask) that meshnet's rules copy to packets."""
     return frozenset(
         (number, match.mask)
-        for rule in _rules(plan, "mangle")
+        for rule in parsed_rules(plan, "mangle")
         if rule.comment.startswith(COMMENT_PREFIX) and restores_mark(rule)
         for match in rule.matches
         if isinstance(match, HasConnectionMark) and not match.negated

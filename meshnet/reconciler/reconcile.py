@@ -46,7 +46,8 @@ TPROXY_CHAINS = ("MESHNET_CAPTURE", "MESHNET_GUEST")
 """In the mangle table, these chains select outbound traffic."""
 
 TPROXY_FIRST: tuple[TableName, ...] = ("mangle", "raw", "nat")
-REDIRECT_FIRST = TPROXY_FIRST[::-1]
+REDIRECT_FIRST: tuple[TableName, ...] = ("nat", "mangle", "raw")
+"""In both orders, mangle comes before raw, because its rules protect open connections while their zones change."""
 
 TablesByKey = dict[tuple[Family, TableName], TableText]
 

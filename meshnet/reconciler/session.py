@@ -18,7 +18,7 @@ from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.kernel.process.run import install_hint
 from meshnet.model import names
 from meshnet.model.cidr import Family
-from meshnet.model.errors import BusyError, InvalidValue, MeshnetError, UnsupportedError
+from meshnet.model.errors import BusyError, InvalidValue, MeshnetError, MissingToolError, ToolError, UnsupportedError
 from meshnet.model.facts import Facts
 from meshnet.model.plan import ChangeSet, Plan, Receipt
 from meshnet.model.routing import protect_from_networkd
@@ -38,6 +38,12 @@ BACKEND_OPTIONS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftabl
 
 LOCK_TIMEOUT_SECONDS = 10.0
 """How long to wait for another meshnet process to finish in the same namespace."""
+
+CLASH_WARNING = (
+    "skipped the rules against the port clash, so some connections from clients behind a NAT will hang. "
+    "They need conntrack zones, the raw table, and the CT, addrtype and NAT modules (nftables: nft_fib_inet), "
+    "and failed to load"
+)
 
 
 class Session:
@@ -134,17 +140,34 @@ class Session:
         facts = self._facts_for(spec)
         plan = self._build_plan(spec, facts)
         try:
-            changes = apply(self.kernel, plan, rewrite=rewrite)
+            changes = self._apply_what_loads(spec, facts, plan, rewrite=rewrite)
         except MeshnetError as error:
             ipv6_optional = spec.families == "auto" and 6 in facts.families and not facts.global_ipv6
             if not ipv6_optional or isinstance(error, BusyError):
                 raise
-            changes = apply(self.kernel, self._build_plan(spec, replace(facts, families=(4,))), rewrite=rewrite)
+            facts = replace(facts, families=(4,))
+            changes = self._apply_what_loads(spec, facts, self._build_plan(spec, facts), rewrite=rewrite)
             reason = " ".join(error.lines())
             self.notices.append(
                 f"skipped IPv6: no interface has a global IPv6 address, and the rules failed to load: {reason}"
             )
         return self._receipt(changes)
+
+    def _apply_what_loads(self, spec: Spec, facts: Facts, plan: Plan, *, rewrite: bool) -> ChangeSet:
+        """Apply the plan, or the spec without the rules against the port clash if the kernel can't load those."""
+        try:
+            return apply(self.kernel, plan, rewrite=rewrite)
+        except (BusyError, MissingToolError):
+            raise
+        except ToolError as error:
+            from meshnet.reconciler.modules import refuses_clash_rules
+
+            if not refuses_clash_rules(self.kernel, compile_spec(spec, facts), self.backend):
+                raise
+            reason = " ".join(error.lines())
+        changes = apply(self.kernel, self._build_plan(spec, replace(facts, has_clash_modules=False)), rewrite=rewrite)
+        self._add_notices(f"{CLASH_WARNING}: {reason}")
+        return changes
 
     def removal_changes(self) -> ChangeSet:
         """Return the changes that ``remove`` would make, without making them."""

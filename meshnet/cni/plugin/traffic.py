@@ -15,7 +15,7 @@ from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL
+from meshnet.model.names import CLASH_RULE, COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL
 from meshnet.model.routing import PolicyRule
 from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
@@ -83,14 +83,22 @@ def _was_set_up_for_ipv6(rules: dict[Family, RuleSet], routing: dict[Family, Rou
 
 def _references(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
     """Yield the spec's rules, and then those of the other profile if it supports the same settings."""
-    yield rules_from_spec(spec, facts=facts)
+    yield from _versions(spec, facts)
     if spec.profile == "istio":
         other = with_meshnet_profile(replace(spec, marks=replace(spec.marks, mask=MARK_MASK)))
     else:
         other = replace(spec, profile="istio", marks=replace(spec.marks, mask=FULL_MASK))
     lacks_resolvers = spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
     if not lacks_resolvers and not any(find_conflicts(other)):
-        yield rules_from_spec(other, facts=facts)
+        yield from _versions(other, facts)
+
+
+def _versions(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
+    """Yield a spec's rules with and without those against the port clash, which 0.2.0 and some kernels lack."""
+    rules = rules_from_spec(spec, facts=facts)
+    yield rules
+    if rules.program is not None and any(CLASH_RULE in rule.id for rule in rules.program.rules()):
+        yield rules_from_spec(spec, facts=replace(facts, has_clash_modules=False))
 
 
 def _compare_family(reference: LoadedRules, rules: RuleSet, routing: RoutingState, is_starting: bool) -> Verdict:

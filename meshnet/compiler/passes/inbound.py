@@ -16,6 +16,7 @@ from meshnet.compiler.draft import (
     PREROUTING_CHAIN,
     Draft,
 )
+from meshnet.compiler.passes import port_clash
 from meshnet.model.hooks import TableName
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import source
@@ -77,6 +78,7 @@ def intercept_with_tproxy(draft: Draft) -> None:
     if spec.enrol == "new-connections":
         mid_stream: list[Match] = [TCP, NOT_INITIAL_SYN, HasSocket()]
         draft.add(chain, "in.tproxy.mid-stream", mid_stream, Return(), "enrol")
+    port_clash.skip_tproxy(draft, _port_matches(draft))
     target = tproxy_to(spec.inbound.port.first, mark)
     draft.add(chain, "in.tproxy.capture", [TCP, *_port_matches(draft)], target, "inbound.ports")
     draft.add(("mangle", DIVERT_CHAIN), "in.tproxy.mark", MATCH_ALL, set_mark(mark), "marks.inbound")
@@ -93,6 +95,8 @@ def _add_tproxy_exemptions(draft: Draft) -> None:
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
     # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode.
     translated: list[Match] = [TCP, in_state("DNAT")]
+    if port_clash.has_socket_clash(draft):  # after a clash, only TPROXY can find the listener for a repeated SYN
+        translated.append(in_state("NEW", negated=True))
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
 
 

@@ -21,12 +21,15 @@ from meshnet.compiler.passes import (
     outbound,
     outbound_tproxy,
     passthrough,
+    port_clash,
     return_path,
     routes,
 )
 
 PASSES: tuple[Callable[[Draft], None], ...] = (
     guard.protect_localhost,
+    port_clash.assign_zones,
+    port_clash.limit_source_ports,
     return_path.mark_replies,
     backend.route_replies,
     guard.exclude_interfaces,
@@ -50,6 +53,7 @@ PASSES: tuple[Callable[[Draft], None], ...] = (
     exclude.add_guest_exclusions,
     inbound_udp.intercept,
     inbound.intercept_with_tproxy,
+    port_clash.change_destination,
     inbound.intercept_with_redirect,
     inbound.redirect_own_pod,
     inbound.mark_own_pod,

@@ -53,7 +53,7 @@ def deliver(draft: Draft) -> None:
             target = tproxy_to(port, spec.marks.inbound_mark, LOCALHOST[family].network)
             matches = [TRANSPORTS[transport], *_selected(draft)]
             draft.add(("mangle", PREROUTING_CHAIN), f"in.gateway.deliver-{transport}", matches, target, FIELD, family)
-            if transport == "udp" and spec.outbound.original_source:
+            if transport == "udp" and spec.outbound.original_source and not draft.facts.has_clash_modules:
                 # A guest may pick the port that the proxy uses in its name. Conntrack sees no new flow in that.
                 guests = Interface("in", spec.interfaces.all_guests)
                 taken = [guests, UDP, has_connection_mark(spec.marks.inbound_mark), in_direction("ORIGINAL")]

@@ -66,9 +66,12 @@ def _proxy_matches(spec: Spec) -> Iterator[tuple[str, tuple[Match, ...]]]:
 
 
 def assign_upstream_zone(draft: Draft) -> None:
-    """With ``originalPort``, both of the proxy's connections have the same addresses and ports. Keep them apart."""
+    """With ``originalPort``, both of the proxy's connections have the same addresses and ports. Keep them apart.
+
+    ``port_clash`` does that better, if the kernel can load its rules.
+    """
     spec = draft.spec
-    if not spec.outbound.original_port:
+    if not spec.outbound.original_port or draft.facts.has_clash_modules:
         return
     field = "outbound.originalPort"
     chain: tuple[TableName, str] = ("raw", UPSTREAM_CHAIN)

@@ -91,18 +91,18 @@ class Translate(Target):
         return f"{addresses}:{format_number_range(*self.ports)}{base_port_suffix}"
 
     def to_nft(self, context: NftContext) -> str:
-        """Raises UnsupportedError for anything but KEEP_SOURCE and REDIRECT with ports."""
-        if self == KEEP_SOURCE:
-            return "snat to :1-65535"
-        if self.kind != "REDIRECT" or self.ports is None:
+        """Raises UnsupportedError for anything but REDIRECT, SNAT or DNAT to ports alone."""
+        is_plain = self.kind == "REDIRECT" or self == Translate(self.kind, ports=self.ports)
+        if self.ports is None or self.kind == "MASQUERADE" or not is_plain:
             return Target.to_nft(self, context)  # raises UnsupportedError
-        return f"redirect to :{format_number_range(*self.ports)}"
+        return f"{self.kind.lower()} to :{format_number_range(*self.ports)}"
 
     def build_action(self, simulator: Simulator) -> Action:
         return lambda packet: simulator.translate(packet, self)
 
 
 KEEP_SOURCE = Translate("SNAT", ports=(1, 65535))
+KEEP_DESTINATION = Translate("DNAT", ports=(1, 65535))
 
 
 def redirect_to(ports: PortRange) -> Translate:

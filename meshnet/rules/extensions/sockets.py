@@ -23,11 +23,13 @@ class HasSocket(Match):
     ``transparent``: require a socket with IP_TRANSPARENT.
     ``wildcard``: also accept listeners bound to all addresses. Confusingly, iptables calls this ``--nowildcard``.
     ``restore_mark``: copy the socket's mark to the packet.
+    ``is_full``: in nftables, really skip listeners on all addresses. That also skips TIME-WAIT and half-open sockets.
     """
 
     transparent: bool = False
     wildcard: bool = False
     restore_mark: bool = False
+    is_full: bool = False
 
     def to_iptables(self, context: IptablesContext) -> list[str]:
         del context
@@ -39,6 +41,8 @@ class HasSocket(Match):
         if self.restore_mark:
             raise UnsupportedError(["the nftables backend does not support --restore-skmark in a socket match"])
         del context
+        if self.is_full:
+            return "socket wildcard 0"
         return "socket transparent 1" if self.transparent else "socket transparent <= 1"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
@@ -81,3 +85,10 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
         tokens.consume("==")
     tokens.expect("1")
     return [HasSocket(transparent=not any_socket, wildcard=True)]
+
+
+@parses_nft_match("socket wildcard")
+def wildcard_from_nft(tokens: NftTokens) -> Iterable[Match]:
+    tokens.consume("==")
+    tokens.expect("0")
+    return [HasSocket(is_full=True)]

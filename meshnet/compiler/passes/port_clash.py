@@ -1,0 +1,146 @@
+"""Keep a client's connections apart from those that the proxy makes in its name.
+
+Both have the same addresses and destination port, so only the source port tells them apart, and the client and the
+proxy choose theirs independently. docs/background/port-clash.md explains each step.
+"""
+
+from meshnet.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, not_to_loopback, preserves_source
+from meshnet.compiler.draft import (
+    CLASH_CHAIN,
+    INBOUND_CHAIN,
+    MATCH_ALL,
+    OUTPUT_CHAIN,
+    POSTROUTING_CHAIN,
+    PREROUTING_CHAIN,
+    REPLY_CHAIN,
+    UPSTREAM_CHAIN,
+    Draft,
+)
+from meshnet.compiler.passes.inbound_udp import server_ports
+from meshnet.model.hooks import TableName
+from meshnet.model.names import UPSTREAM_PORTS, ZONE_UPSTREAM
+from meshnet.model.ports import PortRange, Transport
+from meshnet.model.spec import Spec
+from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
+from meshnet.rules.extensions.mark import has_mark, set_mark
+from meshnet.rules.extensions.nat import KEEP_DESTINATION, Translate, redirect_to
+from meshnet.rules.extensions.ports import source_ports
+from meshnet.rules.extensions.protocol import TCP, TRANSPORTS, UDP
+from meshnet.rules.extensions.sockets import HasSocket
+from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
+from meshnet.rules.extensions.track import Track, zone
+from meshnet.rules.extensions.verdicts import Accept, Jump, Return
+from meshnet.rules.match import Match
+
+INBOUND_FIELD, GATEWAY_FIELD = "inbound.originalSource", "outbound.originalSource"
+NOT_FROM_LOOPBACK_INTERFACE = Interface("in", ("lo",), negated=True)
+
+
+def assign_zones(draft: Draft) -> None:
+    """Track the proxy's connections in a zone of their own. A server may be behind any interface, so this comes first.
+
+    The zone applies to one direction, because the application's replies look exactly like the proxy's. NAT then changes
+    a source port wherever two connections would have the same replies.
+    """
+    spec = draft.spec
+    transports = _borrowing_transports(spec)
+    if not transports or not draft.facts.has_clash_modules:
+        return
+    field = INBOUND_FIELD
+    if spec.has_return_path:
+        field = "routing.returnPath" if spec.routing.return_path else GATEWAY_FIELD
+    # A sidecar reaches only its own pod. Testing the interface first saves other packets a route lookup.
+    borrowed: list[Match] = [FROM_ELSEWHERE] if spec.has_return_path else [TO_LOOPBACK_INTERFACE, FROM_ELSEWHERE]
+    draft.add(("raw", OUTPUT_CHAIN), "out.clash.enter", borrowed, Jump(UPSTREAM_CHAIN), field)
+    if spec.outbound.active and spec.outbound.original_source and spec.outbound.mode == "tproxy":
+        _assign_reply_zone(draft)
+    own_zone = Track(original_zone=ZONE_UPSTREAM)
+    for name in transports:
+        draft.add(("raw", UPSTREAM_CHAIN), f"out.clash.zone-{name}", [TRANSPORTS[name]], own_zone, field)
+
+
+def _borrowing_transports(spec: Spec) -> tuple[Transport, ...]:
+    """Return the protocols in which a proxy uses its client's address, unless the clients already have a zone."""
+    inbound = spec.inbound
+    if spec.routing.return_path:
+        return ("tcp", "udp")
+    outbound = dict(spec.outbound.listeners) if spec.outbound.original_source else {}
+    has_inbound_udp = inbound.udp_active and inbound.original_source and not server_ports(inbound)
+    borrows: dict[Transport, bool] = {
+        "tcp": preserves_source(spec) or "tcp" in outbound,
+        "udp": has_inbound_udp or "udp" in outbound,
+    }
+    return tuple(name for name in borrows if borrows[name])
+
+
+def _assign_reply_zone(draft: Draft) -> None:
+    """On a TPROXY gateway, give the server's replies the zone too. They arrive from outside, so no port has to change.
+
+    A connection's first packet sets both zones. A later packet that names only one finds its connection in either
+    direction, whether that is the client's or the proxy's.
+    """
+    guests = draft.spec.interfaces.all_guests
+    upstream: tuple[TableName, str] = ("raw", UPSTREAM_CHAIN)
+    first_segment = [Interface("out", ("lo",), negated=True), TCP, INITIAL_SYN]
+    draft.add(upstream, "out.clash.gateway-tcp", first_segment, zone(ZONE_UPSTREAM), GATEWAY_FIELD)
+    if "udp" in _borrowing_transports(draft.spec):
+        # A datagram doesn't show whether it is the first. One towards the clients may be an answer.
+        to_clients = [Interface("out", ("lo", *guests)), UDP]
+        draft.add(upstream, "out.clash.to-clients", to_clients, Track(original_zone=ZONE_UPSTREAM), GATEWAY_FIELD)
+        draft.add(upstream, "out.clash.gateway-udp", [UDP], zone(ZONE_UPSTREAM), GATEWAY_FIELD)
+    replies: tuple[TableName, str] = ("raw", REPLY_CHAIN)
+    to_proxy = [NOT_FROM_LOOPBACK_INTERFACE, TO_ELSEWHERE, HasSocket(transparent=True)]  # includes ICMP errors
+    draft.add(("raw", PREROUTING_CHAIN), "in.clash.enter", to_proxy, Jump(REPLY_CHAIN), GATEWAY_FIELD)
+    draft.add(replies, "in.clash.new-client", [TCP, INITIAL_SYN], Return(), GATEWAY_FIELD)
+    if "udp" not in _borrowing_transports(draft.spec):
+        draft.add(replies, "in.clash.other-udp", [UDP], Return(), GATEWAY_FIELD)
+    elif guests:
+        draft.add(replies, "in.clash.from-clients", [Interface("in", guests), UDP], Return(), GATEWAY_FIELD)
+    draft.add(replies, "in.clash.zone", MATCH_ALL, Track(reply_zone=ZONE_UPSTREAM), GATEWAY_FIELD)
+
+
+def has_socket_clash(draft: Draft) -> bool:
+    """Return whether the proxy's accepted socket and the application's can have the same addresses and ports."""
+    return draft.facts.has_clash_modules and preserves_source(draft.spec) and draft.spec.inbound.mode == "tproxy"
+
+
+def skip_tproxy(draft: Draft, port_matches: tuple[Match, ...]) -> None:
+    """Mark a SYN that matches one of the application's sockets for REDIRECT, because TPROXY would drop it."""
+    if not has_socket_clash(draft):
+        return
+    # The socket match also finds a listener on one address. The port range leaves most of its clients with TPROXY.
+    may_clash = source_ports((PortRange(*UPSTREAM_PORTS),))
+    taken = [NOT_FROM_LOOPBACK_INTERFACE, TCP, may_clash, *port_matches, INITIAL_SYN, HasSocket(is_full=True)]
+    draft.add(("mangle", INBOUND_CHAIN), "in.clash.enter", taken, Jump(CLASH_CHAIN), INBOUND_FIELD)
+    chain: tuple[TableName, str] = ("mangle", CLASH_CHAIN)
+    draft.add(chain, "in.clash.proxy", [HasSocket(transparent=True)], Return(), INBOUND_FIELD)
+    draft.add(chain, "in.clash.mark", MATCH_ALL, set_mark(draft.spec.marks.outbound_mark), INBOUND_FIELD)
+    draft.add(chain, "in.clash.accept", MATCH_ALL, Accept(), INBOUND_FIELD)
+
+
+def change_destination(draft: Draft) -> None:
+    """In TPROXY mode, resolve a clash by changing the client's destination port, which SO_ORIGINAL_DST reveals.
+
+    NAT would otherwise change its source port. That happens after the socket lookup, which would find the wrong socket.
+    """
+    if not has_socket_clash(draft):
+        return
+    spec = draft.spec
+    chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
+    # The kernel keeps the port unless another connection has the same replies, as a closed one does for two minutes.
+    selected: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
+    draft.add(chain, "in.clash.closed", selected, KEEP_DESTINATION, INBOUND_FIELD)
+    skipped: list[Match] = [TCP, has_mark(spec.marks.outbound_mark)]
+    listener = PortRange(spec.inbound.port.first, spec.inbound.port.first)
+    draft.add(chain, "in.clash.open", skipped, redirect_to(listener), INBOUND_FIELD)
+
+
+def limit_source_ports(draft: Draft) -> None:
+    """Move the proxy's source ports out of the range that clients use. Any later NAT rule would keep them."""
+    if not has_socket_clash(draft):
+        return
+    from_proxy = [TO_LOOPBACK_INTERFACE, TCP, INITIAL_SYN, has_mark(draft.spec.marks.inbound_mark), FROM_ELSEWHERE]
+    into_range = Translate("SNAT", ports=UPSTREAM_PORTS)
+    for family in draft.families:
+        upstream = [not_to_loopback(family), *from_proxy]
+        draft.add(("nat", POSTROUTING_CHAIN), "post.clash.ports", upstream, into_range, INBOUND_FIELD, family)

@@ -1,0 +1,127 @@
+"""Keep the proxy's open connections when new rules put them in another conntrack zone, as an upgrade from 0.2.0 does.
+
+Conntrack would take the next segment for a new connection, and NAT would give it another source port. So the entries
+are moved. Until then, temporary rules drop the segments that have no entry, and TCP sends them again.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+
+from meshnet.compiler.common import TO_ELSEWHERE
+from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
+from meshnet.kernel.netlink.conntrack_zones import Flow, Zones, move_entries
+from meshnet.kernel.netlink.rtnetlink import route_to
+from meshnet.model.cidr import Family
+from meshnet.model.marks import Mark
+from meshnet.model.names import COMMENT_PREFIX, ZONE_UPSTREAM, parse_rule_id
+from meshnet.model.plan import Plan
+from meshnet.model.value import replace
+from meshnet.reconciler.connections import parsed_rules
+from meshnet.render.plan import render
+from meshnet.rules.extensions.connmark import HasConnectionMark
+from meshnet.rules.extensions.conntrack import in_state
+from meshnet.rules.extensions.interfaces import Interface
+from meshnet.rules.extensions.protocol import TCP, UDP, Protocol
+from meshnet.rules.extensions.sockets import HasSocket
+from meshnet.rules.extensions.tcp_flags import NOT_INITIAL_SYN
+from meshnet.rules.extensions.track import Track
+from meshnet.rules.extensions.verdicts import Drop, Jump, Return
+from meshnet.rules.fields import InterfaceNames
+from meshnet.rules.match import Match
+from meshnet.rules.program import Program, SpecChain, SpecRule
+from meshnet.rules.ruleset import Rule
+
+ZONE_RULES = ("raw.out.clash.", "raw.out.upstream.", "raw.upstream.to-clients", "raw.upstream.zone")
+"""The ids of the rules that choose a zone for the proxy's connections start with one of these."""
+
+REPLY_RULES = ("mangle.out.original-source.restore", "mangle.out.return-path.reply", "mangle.out.udp.reply")
+"""These rules test the connection mark of the proxy's connections."""
+
+HOLD_RULE = "mangle.moving"
+FAMILIES: tuple[Family, ...] = (4, 6)
+NO_ZONES: Zones = (0, 0)
+
+
+def changes_zones(old: Plan, new: Plan) -> bool:
+    """Return whether connections that both plans serve may be in the wrong zone for the new one."""
+    if not _upstream_marks(old) & _upstream_marks(new):
+        return False
+    was_interrupted = any(COMMENT_PREFIX + HOLD_RULE in rule for rule in old.rules())
+    old_rules, new_rules = ({(frozenset(rule.matches), rule.target) for rule in _zone_rules(one)} for one in (old, new))
+    return was_interrupted or old_rules != new_rules
+
+
+def holding_plan(plan: Plan) -> Plan:
+    """Return the plan with the temporary rules at the top of its mangle chains."""
+    rules = [SpecRule(f"{HOLD_RULE}.tcp", (TCP, NOT_INITIAL_SYN, in_state("INVALID", "NEW")), Drop(), origin="")]
+    chains = [SpecChain("mangle", OUTPUT_CHAIN, tuple(rules))]
+    if any(isinstance(rule.target, Track) and rule.target.reply_zone for rule in _zone_rules(plan)):
+        # A server's datagram would start a flow of its own, and be forwarded to the client from then on.
+        reply = (UDP, in_state("NEW"), TO_ELSEWHERE, HasSocket(transparent=True))
+        rules.append(SpecRule(f"{HOLD_RULE}.udp", reply, Drop(), origin=""))
+    chains.append(SpecChain("mangle", PREROUTING_CHAIN, tuple(rules)))
+    rendered = render(Program("", (4,), tuple(chains)), "nftables" if plan.nft else "")
+    first = {chain.name: chain.rules for table in rendered.tables for chain in table.chains}
+    first |= {chain.name: chain.rules for table in rendered.nft for chain in table.chains}
+    tables = (
+        replace(table, chains=tuple(replace(one, rules=first.get(one.name, ()) + one.rules) for one in table.chains))
+        if table in plan.nft or table.table == "mangle"
+        else table
+        for table in (*plan.tables, *plan.nft)
+    )
+    return replace(plan, **{"nft" if plan.nft else "tables": tuple(tables)})
+
+
+def move_connections(plan: Plan) -> int:
+    """Move the proxy's open connections to the zones that the plan gives them. Return how many were lost."""
+    rules = _zone_rules(plan)
+
+    @cache
+    def interface_to(family: Family, address: int) -> str:
+        route = route_to(family, address)
+        if route is None:
+            return ""
+        return "lo" if route.kind == "local" else route.device
+
+    def zones_for(flow: Flow) -> Zones:
+        if interface_to(flow.family, flow.source) == "lo":
+            return flow.zones  # the address is not a borrowed one
+        zones = _first_zones(rules, flow.protocol, interface_to(flow.family, flow.destination))
+        is_in_other_zone = zones == NO_ZONES and flow.zones[0] != ZONE_UPSTREAM
+        return flow.zones if is_in_other_zone else zones
+
+    return sum(move_entries(family, mark, zones_for) for mark in _upstream_marks(plan) for family in FAMILIES)
+
+
+def _first_zones(rules: list[Rule], protocol: int, interface: str) -> Zones:
+    """Return the zones that the rules give the first packet of a connection from a borrowed address."""
+    targets = [rule.target for rule in rules if all(_matches(match, protocol, interface) for match in rule.matches)]
+    if not any(isinstance(target, Jump) for target in targets):
+        return NO_ZONES
+    decision = next((target for target in targets if isinstance(target, Track | Return)), None)
+    return (decision.original_zone or 0, decision.reply_zone or 0) if isinstance(decision, Track) else NO_ZONES
+
+
+def _matches(match: Match, protocol: int, interface: str) -> bool:
+    match match:
+        case Protocol(numbers):
+            return protocol in numbers
+        case Interface(_, names, negated):
+            return InterfaceNames(names).build_test()(interface) != negated
+    return True  # the source is borrowed, and the packet is the first
+
+
+def _zone_rules(plan: Plan) -> list[Rule]:
+    return [rule for rule in parsed_rules(plan, "raw") if parse_rule_id(rule.comment).startswith(ZONE_RULES)]
+
+
+def _upstream_marks(plan: Plan) -> set[Mark]:
+    return {
+        Mark(number & match.mask, match.mask)
+        for rule in parsed_rules(plan, "mangle")
+        if parse_rule_id(rule.comment) in REPLY_RULES
+        for match in rule.matches
+        if isinstance(match, HasConnectionMark)
+        for number in match.numbers
+    }
