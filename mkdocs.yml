@@ -41,6 +41,7 @@ nav:
       - Replace istio-iptables: guides/meshnet-init.md
       - Install the CNI plugin: guides/cni.md
       - Run the embedded proxy: guides/sidecar.md
+      - Run Envoy: guides/envoy.md
       - Keep client addresses behind a load balancer: guides/load-balancer.md
       - Reproduce bugs in the lab: guides/lab.md
       - Write tests with pytest: guides/testing.md

@@ -82,7 +82,14 @@ def _print_binary(context: click.Context, _option: click.Parameter, is_requested
     "--connections",
     "max_connections",
     type=click.IntRange(1, 1_000_000),
-    help="Maximum number of open connections. Unlimited by default.",
+    help="Maximum number of open connections, and of UDP flows per port. Unlimited by default.",
+)
+@click.option(
+    "--bind-to-lo/--no-bind-to-lo",
+    default=True,
+    show_default=True,
+    help="Bind connections to the application to lo, so that ports in TIME_WAIT are reused. Before Linux 5.7, this "
+    "needs CAP_NET_RAW.",
 )
 @click.option(
     "-o",

@@ -10,29 +10,43 @@ cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from meshnet.model.cidr import Cidr, Family, parse_address
+from meshnet.model.cidr import Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import parse_port
 from meshnet.model.spec import Spec
 from meshnet.sidecar.config import Settings, settings_from_spec
-from meshnet.sidecar.envoy_log import access_logger
+from meshnet.sidecar.envoy_clusters import (
+    bind_to_lo,
+    build_cluster,
+    sidecar_mark,
+    socket_address,
+    socket_option,
+    tcp_binding,
+)
+from meshnet.sidecar.envoy_filters import TYPE_URL_PREFIX as TYPE_URL_PREFIX
+from meshnet.sidecar.envoy_filters import (
+    cidr_ranges,
+    http_filter,
+    original_dst_filter,
+    original_src_filter,
+    tcp_proxy_filter,
+)
 from meshnet.sidecar.envoy_udp import check_udp_addresses, udp_listener, udp_routes
+from meshnet.sidecar.origin import Endpoint
 
 Config = dict[str, Any]
 
 Protocol = Literal["http", "tcp"]
 ClientHeader = Literal["nothing", "proxy-protocol", "x-forwarded-for"]
 
-TYPE_URL_PREFIX = "type.googleapis.com/envoy."
 WILDCARD_ADDRESS: dict[Family, str] = {4: "0.0.0.0", 6: "::"}  # noqa: S104  intercepted traffic can have any destination
 LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
-SOL_SOCKET, SO_MARK = 1, 36
 IPPROTO_TCP, TCP_MAXSEG = 6, 2
-"""From asm-generic/socket.h and linux/tcp.h. Envoy takes socket options by number."""
+"""From linux/tcp.h. Envoy takes socket options by number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +68,9 @@ class EnvoyOptions:
     Attributes:
         address_header: The header that passes the client's address to the application, on declared ports only.
         admin: The admin interface's ``address:port``, or the absolute path of a unix socket.
-        max_connections: Limit on open connections. None keeps Envoy's default.
+        max_connections: Limit on open connections, and on the UDP flows of each port. None sets no limit.
         udp_addresses: The pod's address in each family, to which Envoy sends inbound UDP.
+        bind_to_lo: Bind TCP connections to the application to lo, so that they can reuse ports in TIME_WAIT.
     """
 
     settings: Settings
@@ -65,6 +80,7 @@ class EnvoyOptions:
     access_log: str = "/dev/stdout"
     max_connections: int | None = None
     udp_addresses: tuple[str, ...] = ()
+    bind_to_lo: bool = True
 
     def __post_init__(self) -> None:
         check_udp_addresses(self.udp_addresses)
@@ -100,6 +116,34 @@ class EnvoyOptions:
                 )
 
 
+@dataclass(frozen=True, slots=True)
+class _Route:
+    """An inbound filter chain and its cluster. Without a declared port, it is the passthrough chain."""
+
+    declared: DeclaredPort | None
+    family: Family
+    is_bound_to_lo: bool = False
+    is_from_pod: bool = False
+
+    @property
+    def chain_name(self) -> str:
+        name = f"inbound-{self.declared.port}" if self.declared else "passthrough"
+        return f"{name}-ipv{self.family}" + "-from-pod" * self.is_from_pod
+
+    @property
+    def cluster_name(self) -> str:
+        if self.declared:
+            return self.chain_name
+        return f"InboundPassthroughClusterIpv{self.family}" + "FromPod" * self.is_from_pod
+
+    @property
+    def is_http(self) -> bool:
+        return self.declared is not None and self.declared.protocol == "http"
+
+    def is_to_loopback(self, settings: Settings) -> bool:
+        return self.declared is not None and settings.connects_to_loopback(self.declared.port)
+
+
 def options_from_spec(
     spec: Spec, http: Iterable[int] = (), tcp: Iterable[int] = (), **other_options: Any
 ) -> EnvoyOptions:
@@ -125,15 +169,14 @@ def build_bootstrap(options: EnvoyOptions) -> Config:
                 "remove --address-header; the load balancer's X-Forwarded-For header already reaches the application",
             )
     settings = options.settings
+    clusters = [_inbound_cluster(options, route) for route in _inbound_routes(options) if settings.listens_inbound]
     listeners = [_inbound_listener(options)] if settings.listens_inbound else []
     if settings.listens_outbound:
         listeners.append(_outbound_listener(options))
-    clusters = _clusters(options)
+        clusters.append(build_cluster("PassthroughCluster", settings) | tcp_binding(sidecar_mark(settings)))
     for route in udp_routes(settings, options.udp_addresses):
         listeners.append(udp_listener(route, settings))
-        flow_limit = {"thresholds": [{"max_connections": options.max_connections or settings.max_flows}]}
-        cluster = _static_cluster(options, route.name, route.target.host, route.target.port)
-        clusters.append({**cluster, "circuit_breakers": flow_limit})
+        clusters.append(build_cluster(route.name, settings, route.target, options.max_connections))
     bootstrap: Config = {
         "node": {"id": "meshnet", "cluster": "meshnet"},
         "admin": {"address": _admin_address(options.admin)},
@@ -155,23 +198,23 @@ def _admin_address(text: str) -> Config:
     if text.startswith("/"):
         return {"pipe": {"path": text}}
     host, _, port = text.rpartition(":")
-    return _socket_address(host.strip("[]"), int(port))
+    return socket_address(host.strip("[]"), int(port))
 
 
 def _inbound_listener(options: EnvoyOptions) -> Config:
     settings = options.settings
-    filters = [_original_dst_filter()]
+    filters = [original_dst_filter()]
     if settings.client_address == "proxy-protocol":
         # proxy_protocol overwrites the destination with the one in the header. Run it first, so that original_dst
         # then restores the real destination.
         config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.proxy_protocol.v3.ProxyProtocol"}
         filters.insert(0, {"name": "envoy.filters.listener.proxy_protocol", "typed_config": config})
     if settings.original_source:
-        filters.append(_original_src_filter(settings.inbound_mark))
+        filters.append(original_src_filter(settings.inbound_mark))
     ports = range(settings.inbound_ports.first, settings.inbound_ports.last + 1)
     families = [family for family in settings.families if _accepts_family(settings, family)]
-    chains = [_filter_chain_for_port(options, declared, family) for declared in options.declared for family in families]
-    chains += [_passthrough_chain(settings, family) for family in families]
+    chains = [_inbound_chain(options, route) for route in _inbound_routes(options) if route.family in families]
+    chains += [_closing_chain(f"direct-{port}", destination_port=port) for port in sorted(settings.listener_ports)]
     listener = _base_listener(options, "virtualInbound", "inbound", list(ports))
     return {**listener, "listener_filters": filters, "filter_chains": chains}
 
@@ -181,29 +224,37 @@ def _outbound_listener(options: EnvoyOptions) -> Config:
     listener = _base_listener(options, "virtualOutbound", "outbound", [settings.outbound_port])
     chain: Config = {
         "name": "outbound",
-        "filters": [_tcp_proxy_filter(stat_prefix="outbound", cluster="PassthroughCluster")],
+        "filters": [tcp_proxy_filter(stat_prefix="outbound", cluster="PassthroughCluster")],
     }
-    filters, chains = [_original_dst_filter()], [chain]
+    filters, chains = [original_dst_filter()], [chain]
     if settings.outbound_original_source:
-        filters.append(_original_src_filter(settings.outbound_mark or 0))
+        filters.append(original_src_filter(settings.outbound_mark or 0))
+    port = {"destination_port": settings.outbound_port}
     if settings.outbound_mode == "tproxy":
-        # A chain without filters closes a direct connection, which Envoy would forward to itself without end.
-        # Matching doesn't backtrack, so servers on the same port number need their own chain.
-        port = {"destination_port": settings.outbound_port}
         loopback = [
             {"address_prefix": LOOPBACK[4], "prefix_len": 32},
             {"address_prefix": LOOPBACK[6], "prefix_len": 128},
         ]
-        chains.append({"name": "direct", "filter_chain_match": {**port, "prefix_ranges": loopback}, "filters": []})
-        chains.append({**chain, "name": "outbound-same-port", "filter_chain_match": port})
+        chains.append(_closing_chain("direct", **port, prefix_ranges=loopback))
+    elif settings.outbound_original_source:  # Envoy's connection to itself would look like a guest's to a server
+        return {**listener, "listener_filters": filters, "filter_chains": [chain, _closing_chain("direct", **port)]}
+    else:
+        chains.append(_closing_chain("direct", **port, source_type="SAME_IP_OR_LOOPBACK"))
+    # Matching doesn't backtrack, so servers on the same port number need their own chain.
+    chains.append({**chain, "name": "outbound-same-port", "filter_chain_match": port})
     return {**listener, "listener_filters": filters, "filter_chains": chains}
+
+
+def _closing_chain(name: str, **match: object) -> Config:
+    """Return a chain that closes connections to Envoy's own ports, which it would forward to itself without end."""
+    return {"name": name, "filter_chain_match": match, "filters": []}
 
 
 def _base_listener(options: EnvoyOptions, name: str, direction: str, ports: list[int]) -> Config:
     """Return a listener without filters, bound to ``ports`` in every address family."""
     settings = options.settings
     hosts = LOOPBACK if direction == "outbound" and settings.outbound_mode == "tproxy" else WILDCARD_ADDRESS
-    first, *additional = [_socket_address(hosts[family], port) for port in ports for family in settings.families]
+    first, *additional = [socket_address(hosts[family], port) for port in ports for family in settings.families]
     listener: Config = {"name": name, "stat_prefix": direction, "address": first}
     if additional:
         listener["additional_addresses"] = [{"address": address} for address in additional]
@@ -211,42 +262,46 @@ def _base_listener(options: EnvoyOptions, name: str, direction: str, ports: list
     if settings.segment_sizes:  # give each listener a different MSS, to tell them apart in a packet capture
         inbound_mss, outbound_mss = settings.segment_sizes
         mss = inbound_mss if direction == "inbound" else outbound_mss
-        option = {"level": IPPROTO_TCP, "name": TCP_MAXSEG, "int_value": mss}
-        listener["socket_options"] = [
-            {"description": "MSS that identifies this listener", "state": "STATE_PREBIND", **option}
-        ]
+        listener["socket_options"] = [socket_option("MSS that identifies this listener", IPPROTO_TCP, TCP_MAXSEG, mss)]
     return listener
 
 
-def _original_dst_filter() -> Config:
-    config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_dst.v3.OriginalDst"}
-    return {"name": "envoy.filters.listener.original_dst", "typed_config": config}
+def _inbound_routes(options: EnvoyOptions) -> Iterator[_Route]:
+    for declared in (*options.declared, None):
+        for family in options.settings.families:
+            route = _Route(declared, family)
+            if not _needs_lo(options, route):
+                yield route
+                continue
+            yield replace(route, is_bound_to_lo=True)
+            # A reply to the pod's own address counts as arriving on that address's interface, not on lo.
+            if options.settings.original_source:
+                yield replace(route, is_from_pod=True)
 
 
-def _original_src_filter(mark: int) -> Config:
-    config = {"@type": TYPE_URL_PREFIX + "extensions.filters.listener.original_src.v3.OriginalSrc"}
-    return {"name": "envoy.filters.listener.original_src", "typed_config": {**config, "bind_port": False, "mark": mark}}
+def _needs_lo(options: EnvoyOptions, route: _Route) -> bool:
+    """Return whether a route's source ports would run out in TIME_WAIT, and binding to lo can prevent it."""
+    settings = options.settings
+    if not options.bind_to_lo or route.is_http or route.is_to_loopback(settings):  # HTTP connections are pooled
+        return False
+    if settings.original_source:
+        return True
+    # Without the inbound mark, IPv6 finds no route to the pod's address by way of lo.
+    return route.family == 4 and not Endpoint(settings.passthrough4, 0).is_loopback
 
 
-def _filter_chain_for_port(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
-    match = {"destination_port": declared.port, **_chain_match(options.settings, family)}
-    name = _cluster_name(declared, family)
-    if declared.protocol == "tcp":
-        return {
-            "name": name,
-            "filter_chain_match": match,
-            "filters": [_tcp_proxy_filter(stat_prefix=name, cluster=name)],
-        }
-    return {"name": name, "filter_chain_match": match, "filters": [_http_filter(options, name)]}
-
-
-def _passthrough_chain(settings: Settings, family: Family) -> Config:
-    cluster = f"InboundPassthroughClusterIpv{family}"
-    return {
-        "name": f"passthrough-ipv{family}",
-        "filter_chain_match": _chain_match(settings, family),
-        "filters": [_tcp_proxy_filter(stat_prefix=cluster, cluster=cluster)],
-    }
+def _inbound_chain(options: EnvoyOptions, route: _Route) -> Config:
+    match, cluster = _chain_match(options.settings, route.family), route.cluster_name
+    if route.declared:
+        match["destination_port"] = route.declared.port
+    if route.is_from_pod:
+        match["source_type"] = "SAME_IP_OR_LOOPBACK"
+    if route.is_http:
+        append_xff = options.address_header == "x-forwarded-for"
+        proxy = http_filter(options.settings, cluster, options.access_log, append_xff=append_xff)
+    else:
+        proxy = tcp_proxy_filter(stat_prefix=cluster, cluster=cluster)
+    return {"name": route.chain_name, "filter_chain_match": match, "filters": [proxy]}
 
 
 def _accepts_family(settings: Settings, family: Family) -> bool:
@@ -264,98 +319,28 @@ def _chain_match(settings: Settings, family: Family) -> Config:
     With the PROXY protocol, only trusted load balancers match. Envoy's PROXY filter accepts a header from anyone, so
     this match is what keeps untrusted hosts out.
     """
-    match = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
+    match: Config = {"prefix_ranges": [{"address_prefix": WILDCARD_ADDRESS[family], "prefix_len": 0}]}
     if settings.client_address == "proxy-protocol":
         # The load balancer and the client that it reports must use the same family. If an IPv4 load balancer reported
         # an IPv6 client, Envoy would wrongly forward the connection to the load balancer's address.
-        match["direct_source_prefix_ranges"] = _cidr_ranges(
+        match["direct_source_prefix_ranges"] = cidr_ranges(
             cidr for cidr in settings.trusted_peers if cidr.family == family
         )
     return match
 
 
-def _cidr_ranges(cidrs: Iterable[Cidr]) -> list[Config]:
-    return [{"address_prefix": cidr.address, "prefix_len": cidr.prefix} for cidr in cidrs]
-
-
-def _tcp_proxy_filter(stat_prefix: str, cluster: str) -> Config:
-    config = {"@type": TYPE_URL_PREFIX + "extensions.filters.network.tcp_proxy.v3.TcpProxy"}
-    return {
-        "name": "envoy.filters.network.tcp_proxy",
-        "typed_config": {**config, "stat_prefix": stat_prefix, "cluster": cluster},
-    }
-
-
-def _http_filter(options: EnvoyOptions, cluster: str) -> Config:
-    """Return an HTTP connection manager filter that routes every request to ``cluster``."""
-    route = {"match": {"prefix": "/"}, "route": {"cluster": cluster, "timeout": "0s"}}
-    router = {"@type": TYPE_URL_PREFIX + "extensions.filters.http.router.v3.Router"}
-    append_xff = options.address_header == "x-forwarded-for"  # send the header to the application
-    config = {
-        "@type": TYPE_URL_PREFIX + "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
-        "stat_prefix": cluster,
-        # use_remote_address makes Envoy trust the peer's address rather than a header that the client could forge.
-        "use_remote_address": append_xff,
-        "skip_xff_append": not append_xff,
-        "access_log": [access_logger(options.access_log)],
-        "route_config": {
-            "name": cluster,
-            "virtual_hosts": [{"name": "inbound", "domains": ["*"], "routes": [route]}],
-        },
-        "http_filters": [{"name": "envoy.filters.http.router", "typed_config": router}],
-    }
-    if options.settings.client_address == "x-forwarded-for":  # read the header that a load balancer sent
-        _use_forwarded_for(config, options.settings)
-    return {"name": "envoy.filters.network.http_connection_manager", "typed_config": config}
-
-
-def _use_forwarded_for(config: Config, settings: Settings) -> None:
-    """Configure an HTTP connection manager to take each request's client address from X-Forwarded-For.
-
-    The client is the last address in the header that is not a trusted load balancer.
-    """
-    trusted = {"xff_trusted_cidrs": {"cidrs": _cidr_ranges(settings.trusted_peers)}, "skip_xff_append": True}
-    detection = {"@type": TYPE_URL_PREFIX + "extensions.http.original_ip_detection.xff.v3.XffConfig", **trusted}
-    config["original_ip_detection_extensions"] = [
-        {"name": "envoy.http.original_ip_detection.xff", "typed_config": detection}
-    ]
-    if settings.original_source:
-        # The original_src listener filter cannot see headers, so add the original_src HTTP filter as well.
-        original_src = {
-            "@type": TYPE_URL_PREFIX + "extensions.filters.http.original_src.v3.OriginalSrc",
-            "mark": settings.inbound_mark,
-        }
-        config["http_filters"].insert(0, {"name": "envoy.filters.http.original_src", "typed_config": original_src})
-
-
-def _clusters(options: EnvoyOptions) -> list[Config]:
+def _inbound_cluster(options: EnvoyOptions, route: _Route) -> Config:
+    """Return the cluster that connects to the application."""
     settings = options.settings
-    clusters: list[Config] = []
-    if settings.listens_inbound:
-        clusters += [
-            _declared_cluster(options, declared, family)
-            for declared in options.declared
-            for family in settings.families
-        ]
-        for family in settings.families:
-            cluster = _original_dst_cluster(options, f"InboundPassthroughClusterIpv{family}")
-            clusters.append(_with_source_address(cluster, options, family))
-    if settings.listens_outbound:
-        clusters.append(_with_sidecar_mark(_original_dst_cluster(options, "PassthroughCluster"), options))
-    return clusters
-
-
-def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Family) -> Config:
-    """Return the cluster that connects to the application on a declared port."""
-    name = _cluster_name(declared, family)
-    if options.settings.connects_to_loopback(declared.port):
-        cluster = _static_cluster(options, name, LOOPBACK[family], declared.port)
-        if not options.settings.original_source:
-            # Mark the connection as the sidecar's own, so that the rules don't intercept it.
-            cluster = _with_sidecar_mark(cluster, options)
+    if route.declared and route.is_to_loopback(settings):
+        cluster = build_cluster(route.cluster_name, settings, Endpoint(LOOPBACK[route.family], route.declared.port))
+        # Mark the connection as the sidecar's own, so that the rules don't intercept it.
+        cluster |= tcp_binding([] if settings.original_source else sidecar_mark(settings))
     else:
-        cluster = _with_source_address(_original_dst_cluster(options, name), options, family)
-    if options.address_header == "proxy-protocol":
+        source = None if settings.original_source else settings.passthrough_address(route.family)
+        cluster = build_cluster(route.cluster_name, settings)
+        cluster |= tcp_binding([bind_to_lo()] if route.is_bound_to_lo else [], source)
+    if route.declared and options.address_header == "proxy-protocol":
         raw = {"@type": TYPE_URL_PREFIX + "extensions.transport_sockets.raw_buffer.v3.RawBuffer"}
         config = {
             "@type": TYPE_URL_PREFIX + "extensions.transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
@@ -367,47 +352,3 @@ def _declared_cluster(options: EnvoyOptions, declared: DeclaredPort, family: Fam
             "typed_config": config,
         }
     return cluster
-
-
-def _original_dst_cluster(options: EnvoyOptions, name: str) -> Config:
-    """Return a cluster that forwards each connection to its original destination."""
-    cluster: Config = {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"}
-    return {**cluster, **_cluster_timeouts(options)}
-
-
-def _static_cluster(options: EnvoyOptions, name: str, host: str, port: int) -> Config:
-    endpoint = {"endpoint": {"address": _socket_address(host, port)}}
-    load_assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]}
-    return {"name": name, "type": "STATIC", **_cluster_timeouts(options), "load_assignment": load_assignment}
-
-
-def _cluster_timeouts(options: EnvoyOptions) -> Config:
-    return {"connect_timeout": f"{options.settings.connect_seconds:g}s"}
-
-
-def _with_source_address(cluster: Config, options: EnvoyOptions, family: Family) -> Config:
-    """Give the cluster a fixed source address, unless the sidecar preserves the client's address.
-
-    The fixed address is 127.0.0.6 or ::6 by default. The rules don't intercept connections from it.
-    """
-    if not options.settings.original_source:
-        host = options.settings.passthrough_address(family)
-        cluster["upstream_bind_config"] = {"source_address": {"address": host, "port_value": 0}}
-    return cluster
-
-
-def _with_sidecar_mark(cluster: Config, options: EnvoyOptions) -> Config:
-    """Make the cluster set the sidecar's packet mark on its sockets, if the rules identify the sidecar by a mark."""
-    if options.settings.outbound_mark is not None:
-        option = {"level": SOL_SOCKET, "name": SO_MARK, "int_value": options.settings.outbound_mark}
-        socket_options = [{"description": "the sidecar's mark", "state": "STATE_PREBIND", **option}]
-        cluster["upstream_bind_config"] = {"socket_options": socket_options}
-    return cluster
-
-
-def _cluster_name(declared: DeclaredPort, family: Family) -> str:
-    return f"inbound-{declared.port}-ipv{family}"
-
-
-def _socket_address(host: str, port: int) -> Config:
-    return {"socket_address": {"address": host, "port_value": port}}

@@ -10,8 +10,10 @@ from meshnet.model.cidr import LOOPBACK as LOOPBACK_CIDRS
 from meshnet.model.cidr import MULTICAST, format_address, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.sidecar.config import Settings
+from meshnet.sidecar.envoy_clusters import SO_RCVBUF, SOL_SOCKET, socket_option
 from meshnet.sidecar.listener import LOOPBACK
 from meshnet.sidecar.origin import Endpoint
+from meshnet.sidecar.udp.sockets import SHARED_BUFFER_BYTES
 
 UDP_PROXY = "type.googleapis.com/envoy.extensions.filters.udp.udp_proxy.v3"
 IDLE_TIMEOUT = "29s"
@@ -82,7 +84,10 @@ def udp_listener(route: UdpRoute, settings: Settings) -> dict[str, Any]:
     return {
         "name": route.name,
         "address": {"socket_address": address},
-        "socket_options": [may_fragment | (IP_MTU_DISCOVER if is_ipv4 else IPV6_MTU_DISCOVER)],
+        "socket_options": [
+            may_fragment | (IP_MTU_DISCOVER if is_ipv4 else IPV6_MTU_DISCOVER),
+            socket_option("hold a burst of datagrams", SOL_SOCKET, SO_RCVBUF, SHARED_BUFFER_BYTES),
+        ],
         "udp_listener_config": {"downstream_socket_config": dict(socket_config)},
         "listener_filters": [{"name": "envoy.filters.udp_listener.udp_proxy", "typed_config": proxy}],
     }

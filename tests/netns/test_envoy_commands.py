@@ -1,4 +1,4 @@
-"""Start Envoy with the commands from the lab guide and from --help."""
+"""Start Envoy with the commands from its guide and from --help."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ from meshnet.testbed.servers import is_listening
 from meshnet.testing import Pod, from_pod
 from tests.scratch import require
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/lab.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/envoy.md"
 SPEC = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 

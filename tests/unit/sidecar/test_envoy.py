@@ -48,7 +48,7 @@ def test_original_source_adds_the_original_src_filter() -> None:
     inbound = listeners(config)["virtualInbound"]
     assert inbound["transparent"] is True
     assert filters(inbound)["original_src"]["mark"] == 0x539
-    assert "upstream_bind_config" not in clusters(config)["InboundPassthroughClusterIpv4"]
+    assert "source_address" not in clusters(config)["InboundPassthroughClusterIpv4"]["upstream_bind_config"]
     assert "original_src" not in filters(listeners(config)["virtualOutbound"])
 
 
@@ -78,8 +78,9 @@ def test_sidecar_mark_is_set_on_outbound_sockets() -> None:
 def test_proxy_protocol_chains_match_only_trusted_peers() -> None:
     inbound = listeners(build_bootstrap(EnvoyOptions(PROXY_PROTOCOL, (DeclaredPort(80),))))["virtualInbound"]
     assert list(filters(inbound)) == ["proxy_protocol", "original_dst", "original_src"]
-    sources = [chain["filter_chain_match"]["direct_source_prefix_ranges"] for chain in inbound["filter_chains"]]
-    assert sources == [[{"address_prefix": "10.0.0.0", "prefix_len": 24}]] * 2, "there must be no IPv6 chain"
+    forwarding = [chain for chain in inbound["filter_chains"] if chain["filters"]]
+    sources = [chain["filter_chain_match"]["direct_source_prefix_ranges"] for chain in forwarding]
+    assert sources == [[{"address_prefix": "10.0.0.0", "prefix_len": 24}]] * 3, "there must be no IPv6 chain"
 
 
 def test_x_forwarded_for_is_read_from_trusted_peers() -> None:

@@ -1,0 +1,67 @@
+"""Envoy's clusters: where they connect to, from which address, and with which socket options."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from typing import Any
+
+from meshnet.sidecar.config import Settings
+from meshnet.sidecar.origin import Endpoint
+
+Config = dict[str, Any]
+
+SOL_SOCKET, SO_REUSEADDR, SO_RCVBUF, SO_BINDTODEVICE, SO_MARK = 1, 2, 8, 25, 36
+IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT = 0, 24
+"""From asm-generic/socket.h and linux/in.h. Envoy takes socket options by number."""
+
+UNLIMITED = 2**32 - 1
+"""A circuit breaker can't be turned off, and each defaults to 1,024."""
+
+
+def socket_option(description: str, level: int, name: int, value: int | bytes) -> Config:
+    typed_value = {"int_value": value} if isinstance(value, int) else {"buf_value": base64.b64encode(value).decode()}
+    return {"description": description, "state": "STATE_PREBIND", "level": level, "name": name, **typed_value}
+
+
+def socket_address(host: str, port: int) -> Config:
+    return {"socket_address": {"address": host, "port_value": port}}
+
+
+def build_cluster(name: str, settings: Settings, target: Endpoint | None = None, limit: int | None = None) -> Config:
+    """Return a cluster that connects to ``target``, or to each connection's original destination.
+
+    ``limit`` is the most connections or UDP sessions that it may have.
+    """
+    thresholds = {"max_connections": limit or UNLIMITED, "max_pending_requests": UNLIMITED, "max_requests": UNLIMITED}
+    common = {"connect_timeout": f"{settings.connect_seconds:g}s", "circuit_breakers": {"thresholds": [thresholds]}}
+    if target is None:
+        return {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", **common}
+    endpoint = {"endpoint": {"address": socket_address(target.host, target.port)}}
+    load_assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]}
+    return {"name": name, "type": "STATIC", **common, "load_assignment": load_assignment}
+
+
+def tcp_binding(options: Sequence[Config] = (), source: str | None = None) -> Config:
+    """Return the fields of a TCP cluster whose sockets have these options and this source address."""
+    shared_ports = [
+        socket_option("choose the port in connect(), by destination", IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1),
+        socket_option("let an application listen on this port", SOL_SOCKET, SO_REUSEADDR, 1),
+    ]
+    source_address = {"source_address": {"address": source, "port_value": 0}} if source else {}
+    return {"upstream_bind_config": {**source_address, "socket_options": [*options, *shared_ports]}}
+
+
+def sidecar_mark(settings: Settings) -> list[Config]:
+    """Return the option that sets the sidecar's packet mark, if the rules identify the sidecar by one."""
+    mark = settings.outbound_mark
+    return [] if mark is None else [socket_option("the sidecar's mark", SOL_SOCKET, SO_MARK, mark)]
+
+
+def bind_to_lo() -> Config:
+    """Return the option that lets connect() take over a port in TIME_WAIT.
+
+    With the default tcp_tw_reuse, the kernel allows that only for a loopback address or a socket bound to lo. Otherwise
+    one source address runs out of ports after 28,232 connections in a minute.
+    """
+    return socket_option("reuse ports in TIME_WAIT", SOL_SOCKET, SO_BINDTODEVICE, b"lo")
