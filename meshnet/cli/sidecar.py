@@ -12,6 +12,7 @@ from meshnet.cli import output
 from meshnet.cli.options import PORT, Seconds, netns_options
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.spec import Spec
+from meshnet.sidecar.config import DEFAULT_FLOWS, MAX_CONNECTIONS
 from meshnet.sidecar.process import exec_sidecar
 from meshnet.sidecar.spec_warnings import sidecar_warnings
 from meshnet.spec.load import load_text
@@ -25,27 +26,26 @@ SPEC_VARIABLE = "MESHNET_SPEC"
 @click.option(
     "--max-connections",
     type=click.IntRange(1, 100_000),
-    default=4096,
-    show_default=True,
+    default=MAX_CONNECTIONS,
     metavar="N",
     help="Maximum open connections per direction. At the limit, the proxy closes the longest-idle connection of "
-    "the client with the most connections.",
+    "the client with the most connections. By default, as many as the memory and open file limits allow.",
 )
 @click.option(
     "--max-per-client",
     type=click.IntRange(1, 100_000),
-    default=2048,
-    show_default=True,
+    default=MAX_CONNECTIONS,
     metavar="N",
-    help="Maximum open inbound connections per client (an IPv4 address or an IPv6 /64 network).",
+    help="Maximum open inbound connections per client (an IPv4 address or an IPv6 /64 network). "
+    "By default, 99% of --max-connections.",
 )
 @click.option(
     "--max-flows",
     type=click.IntRange(1, 100_000),
-    default=4096,
-    show_default=True,
+    default=DEFAULT_FLOWS,
     metavar="N",
-    help="Maximum UDP flows per direction. At the limit, a new flow replaces one of the client with the most.",
+    help="Maximum UDP flows per direction. At the limit, a new flow replaces one of the client with the most. "
+    f"By default {DEFAULT_FLOWS}, if the memory and open file limits allow.",
 )
 @click.option(
     "--idle-timeout",
@@ -54,7 +54,7 @@ SPEC_VARIABLE = "MESHNET_SPEC"
     default=86400,
     show_default=True,
     metavar="SECONDS",
-    help="Close connections that are idle for this long. TCP keep-alive detects dead clients after 90 seconds.",
+    help="Close connections that are idle for this long. A peer that vanishes is dropped within 90 seconds.",
 )
 @click.option(
     "--half-closed-timeout",

@@ -1,7 +1,7 @@
 """Run the embedded sidecar in the current namespace: ``python -m meshnet.sidecar '<settings as JSON>'``.
 
-The process prints ``ready`` to stdout once it is listening. It prints its counters to stderr, as one line of JSON, on
-SIGUSR1 and on exit. It drains on SIGTERM, and exits at once on SIGINT or when its parent process exits.
+The process prints ``ready`` to stdout once it is listening, and its limits to stderr. It prints its counters to stderr,
+as one line of JSON, on SIGUSR1 and on exit. It drains on SIGTERM, and exits at once on SIGINT or when its parent exits.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ import asyncio
 import contextlib
 import json
 import os
-import resource
 import signal
 import sys
-from dataclasses import replace
+import traceback
+from typing import Any
 
 from meshnet.compat import with_old_keys
 from meshnet.model.errors import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, InvalidValue, PermissionMissing
 from meshnet.sidecar.capabilities import become_sidecar, check_capabilities, drop_setup_capabilities
 from meshnet.sidecar.config import Settings
+from meshnet.sidecar.limited_log import STDOUT_FD, LimitedLog, print_line, protect_output
+from meshnet.sidecar.limits import claim_resources, describe_limits, fit_limits
 from meshnet.sidecar.listener import Listener, close_all, open_listeners
 from meshnet.sidecar.privilege import die_with_parent
 from meshnet.sidecar.proxy import Proxy
@@ -26,21 +28,18 @@ from meshnet.sidecar.readiness import Readiness
 from meshnet.sidecar.record import RecordWriter
 from meshnet.sidecar.udp.proxy import UdpProxy
 
-FILES_PER_CONNECTION = 2
-SPARE_FILES = 256
-
 
 def main(arguments: list[str]) -> int:
     """Run the sidecar until it is stopped, and return an exit code from ``model.errors``."""
     try:
         settings = Settings.from_json(arguments[0] if len(arguments) == 1 else "")
     except InvalidValue as error:
-        print(f"sidecar: {error}", file=sys.stderr)
+        print_line(f"sidecar: {error}")
         return EXIT_USAGE
     try:
         writer = None if settings.log is None else RecordWriter(settings.log)
     except OSError as error:
-        print(f"sidecar: cannot open log file {settings.log}: {error.strerror}", file=sys.stderr)
+        print_line(f"sidecar: cannot open log file {settings.log}: {error.strerror}")
         return EXIT_FAILED
     with contextlib.ExitStack() as stack:
         return _start(settings, writer, stack)
@@ -49,9 +48,10 @@ def main(arguments: list[str]) -> int:
 def _start(settings: Settings, writer: RecordWriter | None, stack: contextlib.ExitStack) -> int:
     try:
         check_capabilities(settings)
-        settings = _fit_open_file_limit(settings)
+        resources = claim_resources()
+        settings = fit_limits(settings, resources)
         # This may import modules, which the sidecar's user may be unable to read.
-        proxy = Proxy(settings, report=writer.write if writer else None)
+        proxy = Proxy(settings, report=writer.write if writer else None, log=LimitedLog())
         become_sidecar(settings)
         if os.getppid():  # in a container, the parent is a thread of the runtime, which may end at any time
             die_with_parent()
@@ -61,52 +61,30 @@ def _start(settings: Settings, writer: RecordWriter | None, stack: contextlib.Ex
         readiness = Readiness(settings)
         drop_setup_capabilities(settings)
     except PermissionMissing as error:
-        print(f"sidecar: {error.message}; {error.hint}", file=sys.stderr)
+        print_line(f"sidecar: {error.message}; {error.hint}")
         return EXIT_UNAVAILABLE
     except PermissionError as error:
         hint = "check whether a user namespace, seccomp, AppArmor or SELinux confines it"
-        print(f"sidecar: {error.strerror or error}; {hint}", file=sys.stderr)
+        print_line(f"sidecar: {error.strerror or error}; {hint}")
         return EXIT_UNAVAILABLE
     except OSError as error:
-        print(f"sidecar: {error.strerror or error}", file=sys.stderr)
+        print_line(f"sidecar: {error.strerror or error}")
         return EXIT_FAILED
-    asyncio.run(_run(proxy, udp, listeners, readiness, writer))
+    asyncio.run(_run(proxy, udp, listeners, readiness, writer, describe_limits(settings, resources)))
     return 0
 
 
-def _fit_open_file_limit(settings: Settings) -> Settings:
-    """Raise the open file limit to fit the connection limits, and return the settings to use.
-
-    If the hard limit is too low, print a warning and return settings with lower connection limits.
-    """
-    direction_count = settings.listens_inbound + settings.listens_outbound
-    connection_files = direction_count * settings.max_connections * FILES_PER_CONNECTION
-    flow_files = len(settings.udp_modes) * settings.max_flows
-    spare_files = SPARE_FILES + len(settings.udp_listeners) * len(settings.families)
-    files_needed = connection_files + flow_files + spare_files
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= files_needed:
-        return settings
-    new_limit = files_needed if hard == resource.RLIM_INFINITY else min(files_needed, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
-    if new_limit == files_needed:
-        return settings
-    max_connections, max_flows = (
-        max(1, limit * (new_limit - spare_files) // max(1, connection_files + flow_files))
-        for limit in (settings.max_connections, settings.max_flows)
-    )
-    limits = f"{max_connections} connections" + (f" and {max_flows} UDP flows" if flow_files else "")
-    print(f"sidecar: allowing only {limits} because the open file limit (ulimit -n) is {hard}", file=sys.stderr)
-    max_per_client = min(settings.max_per_client, max_connections)
-    max_flows = max_flows if flow_files else settings.max_flows
-    return replace(settings, max_connections=max_connections, max_per_client=max_per_client, max_flows=max_flows)
-
-
 async def _run(
-    proxy: Proxy, udp: UdpProxy, listeners: list[Listener], readiness: Readiness, writer: RecordWriter | None
+    proxy: Proxy,
+    udp: UdpProxy,
+    listeners: list[Listener],
+    readiness: Readiness,
+    writer: RecordWriter | None,
+    limits: str,
 ) -> None:
     """Serve connections until SIGTERM or SIGINT arrives, then print the counters."""
     loop = asyncio.get_running_loop()
+    loop.set_exception_handler(lambda _, context: _log_exception(proxy.log, context))
     terminated = asyncio.Event()
 
     async def serve() -> None:
@@ -132,16 +110,23 @@ async def _run(
     loop.add_signal_handler(signal.SIGTERM, terminated.set)
     loop.add_signal_handler(signal.SIGINT, serve_task.cancel)
     loop.add_signal_handler(signal.SIGUSR1, _print_stats, proxy, udp, writer)
-    print("ready", flush=True)
+    print_line("ready", STDOUT_FD)
+    print_line(f"sidecar: {limits}")
     with contextlib.suppress(asyncio.CancelledError):
         await serve_task
     _print_stats(proxy, udp, writer)
 
 
+def _log_exception(log: LimitedLog, context: dict[str, Any]) -> None:
+    lines = traceback.format_exception(context["exception"]) if "exception" in context else []
+    log.warn("exception", "\n".join([f"internal error: {context['message']}", "".join(lines).rstrip()]))
+
+
 def _print_stats(proxy: Proxy, udp: UdpProxy, writer: RecordWriter | None) -> None:
     stats = proxy.ledger.stats() | udp.stats() | ({} if writer is None else {"records_lost": writer.lost})
-    print(json.dumps(with_old_keys("sidecar", {"stats": stats})), file=sys.stderr, flush=True)
+    print_line(json.dumps(with_old_keys("sidecar", {"stats": stats})))
 
 
 if __name__ == "__main__":
+    protect_output()
     sys.exit(main(sys.argv[1:]))

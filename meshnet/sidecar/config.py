@@ -13,6 +13,7 @@ from meshnet.model.ports import MAX_PORT, PortRange, parse_port_range
 from meshnet.model.spec import ALL, ClientAddress, ConnectTo, Inbound, InboundMode, OutboundMode, Ports, Spec, port
 
 MAX_CONNECTIONS = 100_000
+DEFAULT_FLOWS = 16384
 MAX_TIMEOUT_SECONDS = 366 * 86400
 TCP_MIN_MSS = 88
 
@@ -45,6 +46,8 @@ class Settings:
         udp_listeners: Each inbound UDP port of the proxy, with the application's port, or 0 if it serves several.
         udp_ports: The application's intercepted UDP ports, if the spec lists them.
         max_flows: Limit on UDP flows per direction.
+        max_total: Limit on open connections in both directions together. ``fit_limits`` sets it and lowers the others.
+        silence_seconds: Drop a connection if a peer leaves data or window probes unanswered for this long.
     """
 
     inbound_mode: InboundMode = "tproxy"
@@ -64,8 +67,8 @@ class Settings:
     guests: bool = False
     client_address: ClientAddress = "connection"
     trusted_peers: tuple[Cidr, ...] = ()
-    max_connections: int = 4096
-    max_per_client: int = 2048
+    max_connections: int = MAX_CONNECTIONS
+    max_per_client: int = MAX_CONNECTIONS
     connect_seconds: float = 5.0
     idle_seconds: float = 86400.0
     half_closed_seconds: float = 600.0
@@ -79,7 +82,9 @@ class Settings:
     udp_mode: InboundMode = "none"
     udp_listeners: tuple[tuple[int, int], ...] = ()
     udp_ports: tuple[PortRange, ...] = ()
-    max_flows: int = 4096
+    max_flows: int = DEFAULT_FLOWS
+    max_total: int = 2 * MAX_CONNECTIONS
+    silence_seconds: float = 80.0
 
     def __post_init__(self) -> None:
         if not self.families or any(family not in (4, 6) for family in self.families):
@@ -101,7 +106,7 @@ class Settings:
                 f"invalid connection limits ({self.max_connections} in total, {self.max_per_client} per client)",
                 f"use numbers from 1 to {MAX_CONNECTIONS}",
             )
-        for seconds in (self.connect_seconds, self.idle_seconds, self.half_closed_seconds):
+        for seconds in (self.connect_seconds, self.idle_seconds, self.half_closed_seconds, self.silence_seconds):
             if not 0 < seconds <= MAX_TIMEOUT_SECONDS:
                 raise InvalidValue(
                     f"invalid timeout {seconds}", f"use a positive number of seconds, up to {MAX_TIMEOUT_SECONDS}"

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from meshnet.model.sockets import Process
 from meshnet.sidecar.ledger import Direction, Flow, Ledger
+from meshnet.sidecar.limited_log import LimitedLog
 from meshnet.sidecar.origin import Endpoint
 from meshnet.sidecar.stream_filter import StreamFilter
 
@@ -114,7 +115,17 @@ class ConnectionPool:
     ``abort(connection, reason)`` is called to close a connection that is evicted or times out.
     """
 
-    def __init__(self, ledger: Ledger, limit: int, client_limit: int, abort: Callable[[Connection, str], None]) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        limit: int,
+        client_limit: int,
+        abort: Callable[[Connection, str], None],
+        log: LimitedLog | None = None,
+    ) -> None:
+        self._log = log or LimitedLog(lambda _: None)
+        self._opposite: ConnectionPool | None = None
+        self._shared_limit = limit
         self._ledger = ledger
         self.limit = limit
         self.client_limit = client_limit
@@ -125,6 +136,11 @@ class ConnectionPool:
     def __len__(self) -> int:
         return self._count
 
+    def share_limit(self, opposite: ConnectionPool, limit: int) -> None:
+        """Limit this pool and that of the other direction together. Each can claim half from the other."""
+        self._opposite, opposite._opposite = opposite, self
+        self._shared_limit = opposite._shared_limit = limit
+
     def add(self, connection: Connection) -> bool:
         """Add a connection, evicting another if a limit is reached. Return False if the new one must be refused.
 
@@ -133,26 +149,36 @@ class ConnectionPool:
         """
         client = client_key(connection.real_client.host, connection.direction)
         client_connections = self._by_client.get(client, NO_CONNECTIONS)
-        if len(client_connections) >= self.client_limit:
-            eviction_candidates = client_connections
-        elif self._count >= self.limit:
-            eviction_candidates = max(self._by_client.values(), key=len)
-        else:
-            eviction_candidates = NO_CONNECTIONS
-        if eviction_candidates:
-            oldest = next(iter(eviction_candidates))
-            # An idle connection can always be evicted. A busy one is evicted only for fairness: its client must have
-            # at least two more connections than the client that is connecting now.
-            has_larger_share = len(eviction_candidates) > len(client_connections) + 1
-            is_idle = time.monotonic() - oldest.last_used >= EVICTION_IDLE_SECONDS
-            if not (is_idle or has_larger_share):
-                self._ledger.limit_refused += 1
-                return False
-            self._ledger.evicted += 1
-            self.remove(oldest)
-            self._abort(oldest, "closed to make room for a new connection")
+        is_full = self._count >= self.limit or self._count + len(self._opposite or ()) >= self._shared_limit
+        if (is_full or len(client_connections) >= self.client_limit) and not self._make_room(client_connections):
+            self._ledger.limit_refused += 1
+            return False
         connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
         self._count += 1
+        return True
+
+    def _make_room(self, client_connections: OrderedDict[Connection, None]) -> bool:
+        """Evict a connection in favour of the client that has ``client_connections``, if that is fair."""
+        pool = self
+        if len(client_connections) >= self.client_limit:
+            candidates = client_connections
+        else:
+            if self._opposite and self._count < min(self.limit, len(self._opposite) - 1):
+                pool = self._opposite
+            candidates = max(pool._by_client.values(), key=len, default=NO_CONNECTIONS)
+        if not candidates:
+            return False
+        oldest = next(iter(candidates))
+        # An idle connection can always be evicted. A busy one is evicted only for fairness: its direction or its client
+        # must have at least two more connections than the one that is connecting now.
+        has_larger_share = pool is not self or len(candidates) > len(client_connections) + 1
+        is_idle = time.monotonic() - oldest.last_used >= EVICTION_IDLE_SECONDS
+        if not (is_idle or has_larger_share):
+            return False
+        self._ledger.evicted += 1
+        pool.remove(oldest)
+        self._log.warn("eviction", f"evicted {oldest.real_client} -> {oldest.destination}: connection limit reached")
+        self._abort(oldest, "closed to make room for a new connection")
         return True
 
     def remove(self, connection: Connection) -> None:

@@ -5,11 +5,27 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import stat
 import time
 from collections.abc import Callable
 
-STDERR_FD = 2
+STDOUT_FD, STDERR_FD = 1, 2
 INTERVAL_SECONDS = 10.0
+
+
+def protect_output() -> None:
+    """Make sure that writing to standard output or error neither blocks nor reaches another file."""
+    # A client's socket would get the number of a closed stream, and then the proxy's messages.
+    while (fd := os.open(os.devnull, os.O_RDWR)) <= STDERR_FD:
+        pass
+    os.close(fd)
+    for fd in (STDOUT_FD, STDERR_FD):
+        # A terminal or a shared pipe can block even after poll(2). A new open file has an O_NONBLOCK of its own.
+        if os.isatty(fd) or stat.S_ISFIFO(os.fstat(fd).st_mode):
+            with contextlib.suppress(OSError):
+                reopened = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+                os.dup2(reopened, fd)
+                os.close(reopened)
 
 
 def print_line(text: str, fd: int = STDERR_FD) -> None:

@@ -10,36 +10,34 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from meshnet.sidecar import tcp
+from meshnet.sidecar.acceptor import RESOURCE_ERRNOS, Acceptor
 from meshnet.sidecar.client_address import ClientAddressReader
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.connections import Connection, ConnectionPool, reset_on_close
 from meshnet.sidecar.connector import Connector, NotAllowed
 from meshnet.sidecar.ledger import Direction, Ledger
-from meshnet.sidecar.listener import BACKLOG, Listener
+from meshnet.sidecar.limited_log import LimitedLog
+from meshnet.sidecar.listener import Listener
+from meshnet.sidecar.liveness import drop_vanished_peers
 from meshnet.sidecar.origin import Endpoint, choose_destination, endpoint_from_sockaddr, original_destination
 from meshnet.sidecar.record import ConnectionRecord, build_record, error_text
-from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
+from meshnet.sidecar.relay import Relay, close_with_reset
 from meshnet.sidecar.upstream import DirectConnector
 
-RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-"""accept(2) errors that leave the connection queued. Retrying immediately would busy-loop."""
-
-ACCEPT_RETRY_SECONDS = 0.1
-ACCEPT_BATCH_SIZE = 16
-"""Maximum number of connections to accept before yielding to the event loop."""
-
+SHORTAGE_ERRNOS = (*RESOURCE_ERRNOS, errno.EADDRNOTAVAIL)
 SHUTDOWN_TIMEOUT_SECONDS = 2.0
 MAX_IDLE_CHECK_SECONDS = 30.0
 CHECKS_PER_TIMEOUT = 4
 DRAIN_POLL_SECONDS = 0.05
 DRAIN_QUIET_SECONDS = 1.0
+LIMIT_REACHED = "connection limit reached"
 
 
 class Proxy:
     """A transparent TCP proxy. Its statistics are in ``ledger``.
 
     ``connector`` opens the upstream connections, by default directly to the original destination. ``report`` is called
-    with a log record whenever a connection closes or is refused.
+    with a log record whenever a connection closes or is refused. ``log`` gets refusals, evictions and failures.
     """
 
     def __init__(
@@ -47,7 +45,9 @@ class Proxy:
         settings: Settings,
         connector: Connector | None = None,
         report: Callable[[ConnectionRecord], None] | None = None,
+        log: LimitedLog | None = None,
     ) -> None:
+        self.log = log or LimitedLog(lambda _: None)
         self.settings = settings
         self.ledger = Ledger()
         self._connector = connector or DirectConnector(settings, self.ledger)
@@ -58,31 +58,36 @@ class Proxy:
         # per-client limit, because the application is usually its only client.
         self._pools: dict[Direction, ConnectionPool] = {
             "inbound": ConnectionPool(
-                self.ledger, settings.max_connections, client_limit=settings.max_per_client, abort=self.abort
+                self.ledger,
+                settings.max_connections,
+                client_limit=settings.max_per_client,
+                abort=self.abort,
+                log=self.log,
             ),
             "outbound": ConnectionPool(
-                self.ledger, settings.max_connections, client_limit=settings.max_connections, abort=self.abort
+                self.ledger,
+                settings.max_connections,
+                client_limit=settings.max_connections,
+                abort=self.abort,
+                log=self.log,
             ),
         }
-        self._listeners: Sequence[Listener] = ()
+        self._pools["inbound"].share_limit(self._pools["outbound"], settings.max_total)
+        self._closed_directions: set[Direction] = set()
         self._relay: Relay
-        self._accepting = False
+        self._acceptor: Acceptor
 
     async def serve(self, listeners: Sequence[Listener]) -> None:
         """Serve until cancelled, then close all connections. The listeners stay open."""
-        loop = asyncio.get_running_loop()
         self._relay = Relay(self._finish, self._resume)
-        self._listeners = listeners
-        self._accepting = True
+        self._acceptor = Acceptor(listeners, self._handle_client, self.log)
         try:
-            for listener in listeners:
-                configure_socket(listener.socket)
-                self._watch_listener(listener)
-            await self._close_idle_periodically()
+            await asyncio.gather(
+                self._close_idle_periodically(),
+                drop_vanished_peers(self.connections, self._finish, self.settings.silence_seconds),
+            )
         finally:
-            self._accepting = False
-            for listener in self._listeners:
-                loop.remove_reader(listener.socket)
+            self._acceptor.stop()
             await self._close_all()
             self._relay.close()
 
@@ -94,28 +99,23 @@ class Proxy:
 
     def stop_accepting(self) -> None:
         """Accept the connections that are already waiting, and no more."""
-        self._accepting = False
-        for listener in self._listeners:
-            self._accept(listener, BACKLOG + 1)
-            asyncio.get_running_loop().remove_reader(listener.socket)
+        self._acceptor.accept_waiting()
+        self._acceptor.stop()
 
     async def drain(self) -> None:
-        """Close the listeners, and wait for the open connections to finish.
+        """Refuse new connections, and wait for the open ones to finish.
 
-        The outbound listeners close last, because the application may need them to answer a request.
+        Outbound connections are refused last, because the application may need them to answer a request.
         """
+        modes = {"inbound": self.settings.inbound_mode, "outbound": self.settings.outbound_mode}
         for direction, pool in self._pools.items():
-            self._close_listeners(direction)
+            self._acceptor.accept_waiting(direction)
+            self._closed_directions.add(direction)
+            if modes[direction] != "tproxy":  # without a listener, TPROXY drops the SYN and the client hangs
+                for listener in self._acceptor.stop(direction):
+                    listener.socket.close()
             while any(map(_is_unfinished, pool.all())):
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
-
-    def _close_listeners(self, direction: Direction) -> None:
-        for listener in self._listeners:
-            if listener.direction == direction:
-                self._accept(listener, BACKLOG + 1)
-                asyncio.get_running_loop().remove_reader(listener.socket)
-                listener.socket.close()
-        self._listeners = [listener for listener in self._listeners if listener.direction != direction]
 
     async def _close_idle_periodically(self) -> None:
         """Close idle connections periodically, until cancelled."""
@@ -139,39 +139,23 @@ class Proxy:
         if connect_tasks:
             await asyncio.wait(connect_tasks, timeout=SHUTDOWN_TIMEOUT_SECONDS)
 
-    def _watch_listener(self, listener: Listener) -> None:
-        if self._accepting and listener in self._listeners:
-            asyncio.get_running_loop().add_reader(listener.socket, self._accept, listener)
+    def _handle_client(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> None:
+        """Start or refuse a connection that was just accepted."""
+        self.ledger.accepted[listener.direction] += 1
+        try:
+            connection = self._admit(listener, client_socket, client)
+        except OSError:  # the client has already disconnected
+            client_socket.close()
+            return
+        if connection.refusal_reason is None:
+            self._start_forwarding(connection)
+        else:
+            close_with_reset(client_socket)
+            self._log_refusal(connection, connection.refusal_reason)
+            self._report_connection(connection)
 
-    def _accept(self, listener: Listener, limit: int = ACCEPT_BATCH_SIZE) -> None:
-        """Accept a batch of pending connections, and start or refuse each one."""
-        for _ in range(limit):
-            try:
-                client_socket, client_sockaddr = listener.socket.accept()
-            except BlockingIOError:
-                return
-            except OSError as error:
-                # Pause when out of memory or file descriptors. Other errors affect only one connection (accept(2)).
-                if error.errno in RESOURCE_ERRNOS:
-                    loop = asyncio.get_running_loop()
-                    loop.remove_reader(listener.socket)
-                    loop.call_later(ACCEPT_RETRY_SECONDS, self._watch_listener, listener)
-                    return
-                continue
-            self.ledger.accepted[listener.direction] += 1
-            try:
-                client_socket.setblocking(False)
-                if not client_socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
-                    configure_socket(client_socket)  # it connected before the listener had these options
-                connection = self._admit(listener, client_socket, endpoint_from_sockaddr(client_sockaddr))
-            except OSError:  # the client has already disconnected
-                client_socket.close()
-                continue
-            if connection.refusal_reason is None:
-                self._start_forwarding(connection)
-            else:
-                close_with_reset(client_socket)
-                self._report_connection(connection)
+    def _log_refusal(self, connection: Connection, reason: str) -> None:
+        self.log.warn(reason, f"refused {connection.real_client} -> {connection.destination}: {reason}")
 
     def _admit(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> Connection:
         """Create the Connection for an accepted socket, and either add it to the pool or set its ``refusal_reason``.
@@ -193,11 +177,13 @@ class Proxy:
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):
             self.ledger.direct_refused += 1
             connection.refusal_reason = "direct connection to the proxy" if destination is None else "loopback address"
+        elif listener.direction in self._closed_directions:
+            connection.refusal_reason = "the proxy is shutting down"
         elif self.ledger.is_loop(listener.direction, connection.flow, client_socket):
             self.ledger.loops_refused += 1
             connection.refusal_reason = "redirect loop"
         elif not self._pools[listener.direction].add(connection):
-            connection.refusal_reason = "connection limit reached"
+            connection.refusal_reason = LIMIT_REACHED
         else:
             self.ledger.add(connection.flow)
         return connection
@@ -279,12 +265,15 @@ class Proxy:
         pool.remove(connection)
         connection.real_client = client
         if not pool.add(connection):
-            raise NotAllowed("connection limit reached")
+            self._log_refusal(connection, LIMIT_REACHED)
+            raise NotAllowed(LIMIT_REACHED)
 
     def _fail(self, connection: Connection, error: OSError) -> None:
         """Record that the destination is unreachable, and reset the client's connection."""
         connection.error = error_text(error)
         self.ledger.record_failure(f"{connection.client} -> {connection.destination}: {connection.error}")
+        if error.errno in SHORTAGE_ERRNOS:
+            self.log.warn("connect", f"cannot connect {self.ledger.last_failure}")
         self._reset_after_responses(connection)
 
     def _reset_after_responses(self, connection: Connection) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -98,6 +99,9 @@ def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
             assert others[0].recv(1000).endswith(OUTSIDE[4].encode())
         stats = sidecar.stats()
     assert (stats["limit_refused"], stats["evicted"]) == (3, 1)
+    assert "limits: 10 connections, 8 per client" in sidecar.stderr
+    assert sidecar.stderr.count(f"sidecar: evicted {CLIENT[4]}:") == 1
+    assert 1 <= sidecar.stderr.count(f"sidecar: refused {CLIENT[4]}:") < 3
 
 
 def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
@@ -154,3 +158,31 @@ def test_stalled_client_uses_little_memory(pod: Pod) -> None:
                         if received < 64 << 20:
                             received += len(client.recv(1 << 20))
     assert sent - received < 4 << 20
+
+
+@pytest.mark.slow
+@FAMILIES
+@pytest.mark.parametrize("reader", ["reading", "paused"])
+def test_a_client_that_vanishes_in_mid_download_is_dropped(pod: Pod, family: int, reader: str) -> None:
+    """The client's host stops answering, with data in flight or with a full window."""
+    pod.load(family, rules(family, "tproxy"))
+    with (
+        pod.pod.socket(family) as listener,
+        pod.client.socket(family) as client,
+        start_sidecar(Settings(silence_seconds=0.3), pod.pod) as sidecar,
+    ):
+        listener.bind(("", 80))
+        listener.listen()
+        client.connect((POD[family], 80))
+        with listener.accept()[0] as application:
+            if reader == "paused":
+                application.settimeout(0.2)
+                with contextlib.suppress(TimeoutError):
+                    application.sendall(bytes(64 << 20))
+                time.sleep(1)
+                assert sidecar.stats()["open"] == 1
+            pod.client.run("ip", "route", "add", "blackhole", POD[family])
+            application.settimeout(60)
+            with pytest.raises(ConnectionError):
+                application.sendall(bytes(64 << 20))
+        assert wait_for_stats(sidecar)["broken"] == 1

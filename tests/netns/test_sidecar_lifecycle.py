@@ -1,21 +1,24 @@
 """``meshnet sidecar`` as a container runs it: few capabilities, a probe, and SIGTERM."""
 
+import contextlib
 import os
 import re
 import select
 import signal
+import socket
 import subprocess
 import time
 from pathlib import Path
 
 import pytest
 
-from meshnet.sidecar.process import module_command
+from meshnet.sidecar.config import Settings
+from meshnet.sidecar.process import module_command, module_environment
 from meshnet.testbed.process import start, start_application
-from meshnet.testbed.servers import _paths_used_by, launch_server
+from meshnet.testbed.servers import _paths_used_by, is_listening, launch_server
 from tests.netns.proxied import OUTSIDE, POD, read_all, rules, wait_for_stats
 from tests.netns.proxied import pod as pod
-from tests.netns.sites import ANY, CLIENT, HOST
+from tests.netns.sites import ANY, CLIENT, HOST, SERVER
 from tests.netns.sites import site as site
 
 HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
@@ -132,3 +135,57 @@ def test_draining_ends_with_a_reset(pod, seconds, second_signal):
         os.kill(sidecar.pid, second_signal)
         with pytest.raises(ConnectionResetError):
             request.recv(1)
+
+
+@pytest.mark.parametrize("family", [4, 6])
+@pytest.mark.parametrize("mode", ["tproxy", "redirect"])
+@pytest.mark.parametrize("direction", ["inbound", "outbound"])
+def test_new_connections_fail_at_once_while_draining(site, direction, mode, family):
+    guests = "interfaces: {guest: [lan0]}\n" if direction == "outbound" else ""
+    site.apply(f"{guests}{direction}: {{mode: {mode}}}")
+    namespace, host = (site.server, SERVER[family]) if guests else (site.host, HOST[family])
+    site.socket(namespace, ANY[family], 80, socket.SOCK_STREAM).listen(1000)
+    proxy = site.start(drain_seconds=60).child
+    site.socket(site.client, CLIENT[family], 0, socket.SOCK_STREAM).connect((host, 80))
+    wait_for_stats(proxy, 1)
+    proxy.terminate()
+    with pytest.raises(ConnectionError):  # a hanging connect raises TimeoutError
+        for _ in range(100):
+            client = site.socket(site.client, CLIENT[family], 0, socket.SOCK_STREAM)
+            client.connect((host, 80))
+            if select.select([client], [], [], 0.2)[0]:
+                client.recv(1)
+    assert proxy.running
+    os.kill(proxy.pid, signal.SIGINT)
+
+
+@pytest.mark.parametrize("output", ["full pipe", "full terminal", "no reader", "closed"])
+def test_unusable_output_stops_neither_traffic_nor_the_exit(pod, output):
+    pod.load(4, rules(4, "tproxy"))
+    reader, writer = os.openpty() if output == "full terminal" else os.pipe()
+    os.set_blocking(writer, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(writer, bytes(512))
+    os.set_blocking(writer, True)
+    shell = 'exec "$@" <&- >&- 2>&-' if output == "closed" else 'exec "$@"'
+    command = ["sh", "-c", shell, "sh", *module_command("meshnet.sidecar", Settings(log="-").to_json())]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(start_application(pod.pod))
+        stack.callback(os.close, writer)
+        if output == "no reader":
+            os.close(reader)
+        else:
+            stack.callback(os.close, reader)
+        with pod.pod.entered():
+            process = subprocess.Popen(command, stdout=writer, stderr=writer, env=module_environment())
+        stack.callback(process.kill)
+        deadline = time.monotonic() + 15
+        while not is_listening(process.pid, 15006):
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        assert pod.get(4, port=15006) == "reset"
+        process.send_signal(signal.SIGUSR1)
+        assert pod.get(4) != "reset"
+        process.terminate()
+        assert process.wait(15) == 0

@@ -51,7 +51,7 @@ def test_run(run_cli, tmp_path, options, advice):
         ("dns: {capture: all}", "", "run a DNS proxy on port 15053"),
         ("inbound: {mode: none, connectTo: loopback}", "", "set inbound.mode"),
         ("inbound: {mode: none}", "--max-per-client 5", "use --max-connections"),
-        ("", "--max-per-client 5000", "raise that limit"),
+        ("", "--max-per-client 5000 --max-connections 4096", "raise that limit"),
         ("", "--max-connections 10", ""),
     ],
 )

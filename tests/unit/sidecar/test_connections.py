@@ -90,3 +90,14 @@ def test_idle_connections_expire() -> None:
 )
 def test_client_key_groups_ipv6_by_prefix(host: str, other: str, same: bool) -> None:
     assert (client_key(host) == client_key(other)) is same
+
+
+def test_a_direction_may_use_the_shared_limit_until_the_other_claims_its_half() -> None:
+    inbound, _, _ = make_pool(6, 6)
+    outbound, ledger, aborted = make_pool(6, 6)
+    inbound.share_limit(outbound, 6)
+    add(inbound, *(f"10.0.0.{number}" for number in range(6)))
+    add(outbound, *["10.0.1.1"] * 3)
+    assert not outbound.add(connection_from("10.0.1.1"))
+    assert not inbound.add(connection_from("10.0.0.9"))
+    assert (len(inbound), len(outbound), len(aborted), ledger.evicted) == (3, 3, 3, 3)

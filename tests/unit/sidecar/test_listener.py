@@ -8,6 +8,7 @@ from meshnet.model.ports import PortRange
 from meshnet.sidecar import __main__ as program
 from meshnet.sidecar import listener
 from meshnet.sidecar.config import Settings
+from meshnet.sidecar.limits import Resources
 from meshnet.sidecar.listener import close_all, create_listener, open_listeners
 
 
@@ -96,10 +97,10 @@ def test_close_all(fake_listeners):
     assert fake.closed == 3
 
 
-def test_port_in_use_is_reported_without_errno(fake_listeners, monkeypatch, capsys):
+def test_port_in_use_is_reported_without_errno(fake_listeners, monkeypatch, capfd):
     fake_listeners((4, 15007))
-    monkeypatch.setattr(program, "_fit_open_file_limit", lambda _: settings())
+    monkeypatch.setattr(program, "claim_resources", lambda: Resources(1024, 1 << 30))
     for name in ("check_capabilities", "become_sidecar", "die_with_parent"):
         monkeypatch.setattr(program, name, lambda *_: None)
     assert program.main([settings().to_json()]) == program.EXIT_FAILED
-    assert capsys.readouterr().err.startswith("sidecar: cannot listen on IPv4 port 15007")
+    assert capfd.readouterr().err.startswith("sidecar: cannot listen on IPv4 port 15007")

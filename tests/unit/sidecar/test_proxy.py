@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnet.sidecar import proxy
+from meshnet.sidecar.acceptor import ACCEPT_BATCH_SIZE
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.listener import Listener, create_listener
-from meshnet.sidecar.proxy import ACCEPT_BATCH_SIZE, Proxy
+from meshnet.sidecar.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
