@@ -24,6 +24,7 @@ ALLOWED_TABLES = {
     "CONNMARK": ("mangle", "nat", "filter", "raw", "security"),
     "TPROXY": ("mangle",),
     "REDIRECT": ("nat",),
+    "DNAT": ("nat",),
     "SNAT": ("nat",),
     "CT": ("raw",),
     "REJECT": ("filter",),
@@ -31,6 +32,7 @@ ALLOWED_TABLES = {
 ALLOWED_HOOKS = {
     "TPROXY": ("PREROUTING",),
     "REDIRECT": ("PREROUTING", "OUTPUT"),
+    "DNAT": ("PREROUTING", "OUTPUT"),
     "SNAT": ("INPUT", "POSTROUTING"),
     "owner": ("OUTPUT", "POSTROUTING"),
     "socket": ("PREROUTING", "INPUT"),

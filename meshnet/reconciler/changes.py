@@ -97,8 +97,8 @@ def describe_changes(session: Session, change_set: ChangeSet, warnings: tuple[st
         session.reason,
         tuple(Difference(missing=line.startswith("+"), entry=line[2:]) for line in change_set.differences),
         tool_inputs(session.backend, change_set.steps),
-        tuple(session.notices),
-        warnings=warnings,
+        tuple(notice for notice in session.notices if notice not in session.warnings),
+        warnings=(*session.warnings, *warnings),
     )
 
 

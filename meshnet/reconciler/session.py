@@ -82,6 +82,7 @@ class Session:
         netns.require_capabilities(capabilities, "changing the rules of a network namespace")
         self.namespace_ref = namespace_ref
         self.notices: list[str] = []
+        self.warnings: list[str] = []  # those of the notices that cost connections
         self._requested_backend: BackendOption = backend
         self._adopting = adopting
         self._insert_first = insert_first
@@ -166,7 +167,8 @@ class Session:
                 raise
             reason = " ".join(error.lines())
         changes = apply(self.kernel, self._build_plan(spec, replace(facts, has_clash_modules=False)), rewrite=rewrite)
-        self._add_notices(f"{CLASH_WARNING}: {reason}")
+        self.warnings.append(f"{CLASH_WARNING}: {reason}")
+        self._add_notices(*self.warnings)
         return changes
 
     def removal_changes(self) -> ChangeSet:

@@ -33,7 +33,7 @@ def tables_in(steps):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "order"), [(TPROXY, REDIRECT, "nat raw mangle"), (REDIRECT, TPROXY, "mangle raw nat")]
+    ("old", "new", "order"), [(TPROXY, REDIRECT, "nat mangle raw"), (REDIRECT, TPROXY, "mangle raw nat")]
 )
 def test_intercepting_table_is_written_first(old, new, order):
     assert tables_in(reconcile(new, Observed(old)).steps) == order.split()

@@ -1,0 +1,169 @@
+"""A client and the proxy that borrows its address pick the same source port, and both connections work."""
+
+import select
+import threading
+import time
+
+import pytest
+
+from meshnet.model.errors import ToolError
+from meshnet.reconciler import zones
+from meshnet.reconciler.changes import describe_changes
+from meshnet.reconciler.reconcile import reconcile
+from tests.netns.clash import FRONT_PROXIES, PORT, SETUPS, Link, Proxy, apply_earlier_rules, session
+from tests.netns.sites import BACKENDS, HOST
+from tests.netns.sites import site as site
+from tests.netns.snapshot import snapshot
+from tests.netns.specs import spec
+
+EVERY_SETUP = SETUPS | FRONT_PROXIES
+every_backend = pytest.mark.parametrize("site", [*BACKENDS, "libiptc"], indirect=True)
+both_families = pytest.mark.parametrize("family", [4, 6])
+
+
+def start(site, name, family, **options):
+    site.apply(EVERY_SETUP[name].fields)
+    return Proxy(site, EVERY_SETUP[name], family, **options)
+
+
+def seen_port(upstream):
+    return upstream.far.getpeername()[1]
+
+
+@every_backend
+@both_families
+@pytest.mark.parametrize("is_bound", [False, True], ids=["any address", "one address"])
+@pytest.mark.parametrize("name", EVERY_SETUP)
+def test_both_sides_pick_one_port(site, name, is_bound, family):
+    proxy = start(site, name, family, is_bound=is_bound)
+    links = []
+    for port in (2000, 40000):
+        links.append(upstream := proxy.upstream(port))
+        links += map(proxy.client, {port, seen_port(upstream)})
+        links += [proxy.client(port + 1), upstream := proxy.upstream(port + 1)]
+        if seen_port(upstream) not in (port, port + 1):
+            links.append(proxy.client(seen_port(upstream)))
+    assert all(link.works() and link.works(far_first=True) for link in links)
+
+
+@every_backend
+@both_families
+@pytest.mark.parametrize("name", SETUPS)
+def test_port_of_a_closed_connection(site, name, family):
+    proxy = start(site, name, family)
+    for port, how in enumerate(("proxy closes", "server closes", "reset"), start=2000):
+        proxy.upstream(port).close(how)
+        client = proxy.client(port)
+        assert client.works(), how
+        client.close(how)
+        assert proxy.upstream(port + 10).works() and proxy.client(port + 10).works()
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@both_families
+@pytest.mark.parametrize(("is_bound", "port"), [(False, 2000), (False, 40000), (True, 40000)])
+def test_tproxy_without_a_clash_needs_no_nat(site, is_bound, port, family):
+    proxy = start(site, "sidecar-tproxy", family, is_bound=is_bound)
+    upstream = proxy.upstream(port + 1)
+    assert proxy.client(port).far.getsockname()[:2] == (HOST[family], PORT)
+    assert 1024 <= seen_port(upstream) <= 32767
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+def test_repeated_syn_after_a_clash(site):
+    """A full backlog drops the first SYN, after NAT has given it a port that nothing listens on."""
+    proxy = start(site, "sidecar-tproxy", 4, backlog=0)
+    proxy.upstream(2000).close("proxy closes")
+    proxy.client_socket(3000).connect((proxy.address, PORT))
+    assert select.select([proxy.listener], [], [], 8)[0]
+    client = proxy.client_socket(2000)
+    client.setblocking(False)
+    client.connect_ex((proxy.address, PORT))
+    time.sleep(0.2)
+    proxy.listener.accept()[0].close()
+    client.settimeout(8)
+    with proxy.listener.accept()[0] as accepted:
+        assert Link(client, accepted).works()
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@both_families
+@pytest.mark.parametrize("name", EVERY_SETUP)
+def test_connections_survive_an_upgrade_and_its_rollback(site, name, family):
+    setup = EVERY_SETUP[name]
+    apply_earlier_rules(site, setup.fields)
+    proxy = Proxy(site, setup, family)
+    links = [proxy.client(40000), proxy.upstream(2000), proxy.upstream(40001)]
+    if not name.startswith("sidecar"):
+        links.append(proxy.upstream_flow(2001))
+    site.apply(setup.fields)
+    assert all(link.works(far_first=number % 2) for number, link in enumerate(links))
+    with session(site) as opened:
+        assert opened.changes(site.spec).empty
+    links.append(proxy.upstream(40002))
+    apply_earlier_rules(site, setup.fields)
+    assert all(link.works(far_first=number % 2) for number, link in enumerate(links))
+    site.apply(setup.fields)
+    links.append(proxy.client(2000))
+    assert all(link.works() for link in links)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@pytest.mark.parametrize("name", EVERY_SETUP)
+def test_busy_connections_survive_an_upgrade(site, name):
+    apply_earlier_rules(site, EVERY_SETUP[name].fields)
+    proxy = Proxy(site, EVERY_SETUP[name], 4)
+    links = [proxy.upstream(port) for port in range(2000, 2020)]
+    upgrade = threading.Thread(target=site.apply, args=(EVERY_SETUP[name].fields,))
+    upgrade.start()
+    try:
+        while upgrade.is_alive():
+            for link in links:
+                link.near.send(b"?"), link.far.send(b"!")
+            assert all((link.far.recv(1), link.near.recv(1)) == (b"?", b"!") for link in links)
+    finally:
+        upgrade.join()
+    assert all(link.works() for link in links)
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+def test_next_apply_completes_an_interrupted_upgrade(site):
+    setup = SETUPS["sidecar-tproxy"]
+    apply_earlier_rules(site, setup.fields)
+    link = Proxy(site, setup, 4).upstream(2000)
+    with session(site) as opened:
+        held = zones.holding_plan(opened.compile(spec(setup.fields)))
+        opened.kernel.run_steps(reconcile(held, opened.kernel.observe()).steps)
+    link.far.send(b"!")
+    link.near.send(b"?")
+    site.apply(setup.fields)
+    assert (link.far.recv(1), link.near.recv(1)) == (b"?", b"!")
+    assert "moving" not in str(snapshot(site.host))
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@pytest.mark.parametrize("missing", ["zone", "dnat"])
+@pytest.mark.parametrize("is_upgrade", [False, True], ids=["new", "upgrade"])
+def test_kernel_without_a_module_gets_the_earlier_rules(site, missing, is_upgrade):
+    setup = SETUPS["sidecar-tproxy"]
+    apply_earlier_rules(site, setup.fields)
+    earlier = snapshot(site.host)
+    if not is_upgrade:
+        with session(site) as opened:
+            opened.remove()
+    words = {"zone": ("--zone-orig", "zone set"), "dnat": ("-j DNAT", "dnat to")}[missing]
+    with session(site) as opened:
+        begin = opened.kernel.begin
+
+        def refuse(step):
+            if any(word in step.text for word in words):
+                raise ToolError("No such file or directory")
+            return begin(step)
+
+        opened.kernel.begin = refuse
+        changes = describe_changes(opened, opened.apply(spec(setup.fields)).changes)
+    (warning,) = changes.warnings
+    assert "port clash" in warning and "No such file" in warning
+    assert snapshot(site.host) == earlier
