@@ -20,7 +20,7 @@ from meshnet.rules.extensions.ipset import InSet
 from meshnet.rules.extensions.log import Log
 from meshnet.rules.extensions.mac import FromMac
 from meshnet.rules.extensions.mark import HasMark, SetMark
-from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.nat import KeepDestination, Translate
 from meshnet.rules.extensions.owner import Owner, SocketExists, not_owned_by, user
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, Protocol
@@ -92,6 +92,7 @@ MATCHES = [
     (HasSocket(), "-m socket", ""),
     (HasSocket(transparent=True), "-m socket --transparent", ""),
     (HasSocket(transparent=True, wildcard=True), "-m socket --transparent --nowildcard", "socket transparent 1"),
+    (HasSocket(is_full=True), "", "socket wildcard 0"),
     (HasSocket(wildcard=True), "-m socket --nowildcard", "socket transparent <= 1"),
     (
         AddressType("destination", ("LOCAL",), negated=True),
@@ -154,6 +155,7 @@ TARGETS = [
         "-j REDIRECT --to-ports 15006-15009",
         "redirect to :15006-15009",
     ),
+    (KeepDestination(), "nat", "-j DNAT --to-destination :1-65535", "dnat to :1-65535"),
     (
         Translate("DNAT", (10 << 24 | 1, 10 << 24 | 1), (80, 90)),
         "nat",
@@ -181,4 +183,4 @@ TARGETS = [
 ]
 """REDIRECT, DNAT, TPROXY and REJECT require ``-p tcp``."""
 
-NEED_TCP = (Port, TcpFlags, HasSocket, Translate, Tproxy, Reject)
+NEED_TCP = (Port, TcpFlags, HasSocket, KeepDestination, Translate, Tproxy, Reject)

@@ -16,6 +16,7 @@ from meshnet.kernel.netns import Namespace, namespace_ref, open_namespace, requi
 from meshnet.model import arguments
 from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError, UsageError
+from meshnet.model.names import CLASH_RULE
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.observe.files import File, as_spec
@@ -35,6 +36,7 @@ from meshnet.reconciler.session import BackendOption as Backend
 from meshnet.reconciler.session import Session
 from meshnet.reconciler.unreadable import UnknownStateError
 
+NO_CLASH_RULES = "the rules against the port clash are missing, so some clients behind a NAT hang; run `meshnet apply`"
 EPHEMERAL_PORTS = range(32768, 61000)  # the default ip_local_port_range
 _FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAYLOAD EXPRESSIONS in nft(8))"
 
@@ -68,9 +70,20 @@ def verify(
         except UnknownStateError as error:  # packets can still be sent
             drift, notices = (), [error.message]
         counters_before = session.counters()
+        # Rules from 0.2.0 still pass, and so does a kernel that can't load the later ones.
+        has_clash_rules = any(CLASH_RULE in rule for *_, rule in counters_before)
+        if not has_clash_rules and any(CLASH_RULE in line for line in drift):
+            notices.append(NO_CLASH_RULES)
         with _open_peer(peer) as peer_namespace:
             try:
-                result = send_probes(session.namespace, resolved_spec, families, peer=peer_namespace, progress=progress)
+                result = send_probes(
+                    session.namespace,
+                    resolved_spec,
+                    families,
+                    peer=peer_namespace,
+                    progress=progress,
+                    with_clashes=has_clash_rules,
+                )
             except BusyError:  # a running server occupies the ports that the test needs, so use tracing instead
                 result, running = _verify_by_tracing(
                     session.namespace, resolved_spec, families, peer_namespace, progress

@@ -55,6 +55,9 @@ class Probe:
     link_index: int = MAIN_LINK
     """Index of the link that the flow enters or leaves on."""
 
+    clashes: bool = False
+    """Whether the proxy has a connection from the same address and port."""
+
 
 def generate_probes(spec: Spec, layout: NetworkLayout) -> tuple[Probe, ...]:
     """Return one probe per distinct test flow.

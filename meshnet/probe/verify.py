@@ -20,6 +20,7 @@ from meshnet.model.layout import table
 from meshnet.model.ports import Transport
 from meshnet.model.spec import Spec
 from meshnet.probe import craft
+from meshnet.probe.clash import clash_ports, clash_probes, connect_as_proxy
 from meshnet.probe.client import ProbeClient
 from meshnet.probe.flows import Probe, generate_probes
 from meshnet.probe.frames import Segment, parse_frame
@@ -135,6 +136,7 @@ def verify(
     *,
     peer: Namespace | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
+    with_clashes: bool = True,
 ) -> Verification:
     """Send the probes for a spec through a pod, clean up, and return the results.
 
@@ -144,6 +146,7 @@ def verify(
     craft.require_scapy()
     with ProbeTestbed(pod, spec, families, peer) as testbed:
         probes = generate_probes(spec, testbed.layout)
+        probes += clash_probes(spec, probes) if with_clashes else ()
         app_ports = _application_ports(probes)
         with pod.entered():
             listeners = Listeners(config for family in families for config in listener_configs(spec, family, app_ports))
@@ -224,7 +227,10 @@ class ProbeRun:
 
     def _send_inbound(self, index: int, probe: Probe, raw_socket: socket.socket) -> None:
         veth = self._veth_by_socket[raw_socket]
-        port = self._testbed.prepare(probe, self._ports)
+        port = self._testbed.prepare(probe, clash_ports() if probe.clashes else self._ports)
+        if probe.clashes:
+            with self._testbed.pod.entered():
+                self._clients[index] = connect_as_proxy(self._spec, probe, port)
         self._index_by_port[probe.flow.transport, probe.flow.family, port] = index
         frame = craft.first_packet(probe.flow, port, (veth.peer_mac, veth.pod_mac))
         self._frames[index] = (raw_socket, frame)

@@ -148,13 +148,13 @@ class Conversation:
     def _original_destination(self, result: PacketResult, accepted_sock: Sock) -> tuple[int, int]:
         """Return the original destination (address, port) as the accepting process would determine it.
 
-        SO_ORIGINAL_DST only finds connections in the default conntrack zone (getorigdst in nf_conntrack_proto.c). In
-        other zones, and with TPROXY, the socket's local address is used.
+        SO_ORIGINAL_DST only finds connections whose replies are in the default conntrack zone (getorigdst in
+        nf_conntrack_proto.c). In other zones, the socket's local address is used.
         """
         connection = result.packet.connection
-        if connection is not None and result.packet.tproxy_socket is None:
-            original_zone, _ = connection.zones
-            if original_zone == 0:
+        if connection is not None:
+            _, reply_zone = connection.zones
+            if reply_zone == 0:
                 *_, address, port = connection.original
                 return address, port
         assert accepted_sock.address is not None

@@ -84,8 +84,7 @@ def test_server_on_another_guest_interface(degree, backend):
         network.connect("lan1", (network.pod, ADDRESSES["pod-second"]), (server, ADDRESSES["client-second"]))
         network.route(server, GUEST_CIDR, via=ADDRESSES["pod-second"])
         with start_application(server):
-            # Conntrack can tell two connections with the same addresses and ports apart only by their interfaces.
-            expect = {"proxy": "pod-second", "address": "guest", "port": "reset"}[degree]
+            expect = "pod-second" if degree == "proxy" else "guest"
             check_step(testbed, replace(FORWARDED, target="client-second", expect=expect))
 
 

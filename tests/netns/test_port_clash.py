@@ -6,14 +6,15 @@ import time
 
 import pytest
 
+import meshnet
 from meshnet.model.errors import ToolError
 from meshnet.reconciler import zones
 from meshnet.reconciler.changes import describe_changes
 from meshnet.reconciler.reconcile import reconcile
 from tests.netns.clash import FRONT_PROXIES, PORT, SETUPS, Link, Proxy, apply_earlier_rules, session
-from tests.netns.sites import BACKENDS, HOST
+from tests.netns.sites import BACKENDS, CLIENT, HOST
 from tests.netns.sites import site as site
-from tests.netns.snapshot import snapshot
+from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import spec
 
 EVERY_SETUP = SETUPS | FRONT_PROXIES
@@ -167,3 +168,36 @@ def test_kernel_without_a_module_gets_the_earlier_rules(site, missing, is_upgrad
     (warning,) = changes.warnings
     assert "port clash" in warning and "No such file" in warning
     assert snapshot(site.host) == earlier
+
+
+def verify(site, fields):
+    return meshnet.verify(spec(fields), netns=f"/proc/self/fd/{site.host.fd}", backend=site.backend)
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@pytest.mark.parametrize("name", ["sidecar-tproxy", "sidecar-redirect"])
+def test_verify_notices_a_defeated_zone(site, name):
+    fields = SETUPS[name].fields
+    site.apply(fields)
+    assert verify(site, fields).ok
+    chain = "chain first { type filter hook output priority -400; oifname lo ct original zone set 0; }"
+    run(site.host, "nft", f"table inet other {{ {chain}; }}")
+    failed = [(probe.name, probe.family) for probe in verify(site, fields).probes if not probe.ok]
+    assert failed == [("inbound: from a port that the proxy uses for this client", family) for family in (4, 6)]
+
+
+def test_verify_passes_the_earlier_rules_with_a_notice(site):
+    fields = SETUPS["sidecar-tproxy"].fields
+    apply_earlier_rules(site, fields)
+    result = verify(site, fields)
+    assert result.ok and any("port clash" in notice for notice in result.notices)
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@pytest.mark.parametrize("is_bound", [False, True], ids=["any address", "one address"])
+def test_simulator_follows_the_kernel_from_a_low_port(site, is_bound):
+    start(site, "sidecar-tproxy", 4, is_bound=is_bound)
+    packet = meshnet.Packet(direction="in", src=CLIENT[4], dst=HOST[4], sport=2000, dport=PORT, interface="lan0")
+    paths = [f"/proc/self/fd/{namespace.fd}" for namespace in (site.host, site.client)]
+    traced = meshnet.trace(packet, netns=paths[0], peer=paths[1])
+    assert traced.agree and "redirected to port 15006" in str(traced), traced

@@ -23,7 +23,7 @@ from meshnet.model.ports import PortRange, Transport
 from meshnet.model.spec import Spec
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.rules.extensions.mark import has_mark, set_mark
-from meshnet.rules.extensions.nat import KEEP_DESTINATION, Translate, redirect_to
+from meshnet.rules.extensions.nat import KeepDestination, Translate, redirect_to
 from meshnet.rules.extensions.ports import source_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.rules.extensions.sockets import HasSocket
@@ -129,7 +129,7 @@ def change_destination(draft: Draft) -> None:
     chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
     # The kernel keeps the port unless another connection has the same replies, as a closed one does for two minutes.
     selected: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
-    draft.add(chain, "in.clash.closed", selected, KEEP_DESTINATION, INBOUND_FIELD)
+    draft.add(chain, "in.clash.closed", selected, KeepDestination(), INBOUND_FIELD)
     skipped: list[Match] = [TCP, has_mark(spec.marks.outbound_mark)]
     listener = PortRange(spec.inbound.port.first, spec.inbound.port.first)
     draft.add(chain, "in.clash.open", skipped, redirect_to(listener), INBOUND_FIELD)

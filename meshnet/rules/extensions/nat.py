@@ -22,6 +22,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.packet import Packet
 
 Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
 
@@ -102,7 +103,35 @@ class Translate(Target):
 
 
 KEEP_SOURCE = Translate("SNAT", ports=(1, 65535))
-KEEP_DESTINATION = Translate("DNAT", ports=(1, 65535))
+_TO_ANY_PORT = Translate("DNAT", ports=(1, 65535))
+
+
+@value
+class KeepDestination(Target):
+    """A DNAT to any port. It changes the port only to resolve a clash in conntrack, so it forwards nothing anywhere."""
+
+    ends_chain = True
+
+    def to_iptables(self, family: Family) -> str:
+        return _TO_ANY_PORT.to_iptables(family)
+
+    def to_nft(self, context: NftContext) -> str:
+        return _TO_ANY_PORT.to_nft(context)
+
+    def build_action(self, simulator: Simulator) -> Action:
+        def act(packet: Packet) -> tuple[str, str]:
+            was_redirected = packet.redirected
+            verdict, _ = simulator.translate(packet, _TO_ANY_PORT)
+            if packet.connection is not None and packet.connection.destination_translated:
+                return verdict, "DNAT to a free port, because another connection has the same replies"
+            packet.redirected = was_redirected
+            return verdict, "keep the destination"
+
+        return act
+
+
+def _classify(target: Translate) -> Target:
+    return KeepDestination() if target == _TO_ANY_PORT else target
 
 
 def redirect_to(ports: PortRange) -> Translate:
@@ -154,7 +183,7 @@ def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
     options = _expand_abbreviation(options, "--to-destination")
     if "--to-destination" not in options:
         raise UnknownSyntax
-    return _parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options))
+    return _classify(_parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options)))
 
 
 @parses_iptables_target("SNAT")
@@ -230,4 +259,5 @@ def from_nft(tokens: NftTokens) -> Target:
     while tokens.peek() in (*NFT_FLAGS, ","):
         flags.append(tokens.next())
     address_range = None if address is None else (address, address)
-    return Translate(kind, address_range, ports, None, tuple(NFT_FLAGS[flag] for flag in flags if flag != ","))
+    nat_flags = tuple(NFT_FLAGS[flag] for flag in flags if flag != ",")
+    return _classify(Translate(kind, address_range, ports, None, nat_flags))

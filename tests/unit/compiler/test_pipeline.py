@@ -129,6 +129,7 @@ def test_rule_order_in_mangle_with_tproxy():
 def test_rule_order_in_raw():
     compiled = program(FULL_SPEC.replace("MODE", "redirect"))
     assert ids(compiled, "raw", "MESHNET_OUT") == [
+        "out.clash.enter",
         "out.guard.eth9",
         # the proxy's replies must get their zone before the sidecar's RETURN rules
         "out.dns.answer-udp",

@@ -16,7 +16,7 @@ CAPTURE_LISTED = "dns: {capture: resolvers, resolvers: [10.96.0.10, 127.0.0.53]}
 def test_without_capture_there_is_no_zone():
     compiled = program("")
     assert not ids_containing(compiled, "dns")
-    assert "raw" not in {chain.table for chain in compiled.chains}
+    assert ids_containing(compiled, "raw.") == ids_containing(compiled, "raw.out.clash")
 
 
 def test_an_excluded_port_53_wins():

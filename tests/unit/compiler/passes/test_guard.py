@@ -11,7 +11,7 @@ EXCLUDED = DNS + "interfaces: {exclude: [eth9, tun+]}\n"
 
 
 def test_excluded_interfaces_come_first_in_every_chain():
-    compiled = program(EXCLUDED)
+    compiled = program(EXCLUDED + "inbound: {originalSource: false}\n")  # the proxy's own zone comes before them
     for entry in compiled.entries:
         direction = "in" if entry.hook == "PREROUTING" else "out"
         assert ids(compiled, entry.table, entry.rule.target.chain)[0] == f"{direction}.guard.interfaces"

@@ -13,7 +13,6 @@ GUEST = "interfaces: {guest: [tap0]}\n"
 def test_guest_traffic_is_treated_as_outbound():
     assert set(added_rule_ids("", GUEST)) == {
         "mangle.in.guest.tap0-done",
-        "nat.in.guard.mid-stream",
         "nat.guest.capture.all",
         "nat.in.guest.tap0",
         "nat.in.guest.tap0-done",
@@ -36,7 +35,7 @@ def test_several_guests_are_one_match():
 
 
 def test_raw_table_is_used_only_for_dns_capture():
-    assert not ids_containing(program(GUEST), "raw.")
+    assert not ids_containing(program(GUEST), "raw.in.")
     assert "raw.in.guest.tap0" in ids_containing(program(GUEST + "dns: {capture: all}\n"), "raw.")
 
 
@@ -46,7 +45,6 @@ NETWORK = "interfaces: {networks: [{interface: br0, cidrs: [172.17.0.0/16]}]}\n"
 def test_traffic_leaving_a_network_is_treated_as_outbound():
     assert set(added_rule_ids("", NETWORK)) == {
         "mangle.in.network.br0-done",
-        "nat.in.guard.mid-stream",
         "nat.guest.capture.all",
         "nat.in.network.br0",
         "nat.in.network.br0-done",

@@ -30,12 +30,13 @@ def test_tproxy_uses_the_mangle_table():
         "in.exclude.ports",
         "in.tproxy.established",
         "in.tproxy.mid-stream",
+        "in.clash.enter",
         "in.tproxy.capture",
     ]
     assert rules(compiled, "mangle", "MESHNET_INBOUND")[-1].target == tproxy_to(15006, Mark(0x539, 0xFFF))
     assert ids(compiled, "mangle", "MESHNET_DIVERT") == ["in.tproxy.mark", "in.tproxy.accept"]
     assert not rules(compiled, "nat", "MESHNET_INBOUND")
-    assert not rules(compiled, "nat", "MESHNET_PRE")
+    assert ids(compiled, "nat", "MESHNET_PRE") == ["in.guard.mid-stream", "in.clash.closed", "in.clash.open"]
 
 
 def test_only_listed_ports_are_intercepted():

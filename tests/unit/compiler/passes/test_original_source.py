@@ -14,7 +14,9 @@ from tests.unit.compiler.passes.compare import added_rule_ids, find_rule
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_rules_in_both_modes(mode):
     inbound = f"inbound: {{mode: {mode}, originalSource: %s}}\n"
-    assert added_rule_ids(inbound % "false", inbound % "true") == [
+    added = added_rule_ids(inbound % "false", inbound % "true")
+    assert "raw.out.clash.zone-tcp" in added
+    assert [name for name in added if ".out." in name and "clash" not in name] == [
         "mangle.out.original-source.save",
         "mangle.out.original-source.done",
         "mangle.out.original-source.restore",

@@ -55,7 +55,8 @@ def test_udp_port_adds_udp_rules():
 def test_sidecar_udp_gets_a_zone_except_for_replies():
     spec = "sidecar: {gids: []}\noutbound: {udpPort: 4000}\ndns: {capture: all}\n"
     names = ids(program(spec), "raw", "MESHNET_OUT")
-    assert names[:5] == [
+    assert names[:6] == [
+        "out.clash.enter",
         "out.dns.answer-udp",
         "out.dns.answer-tcp",
         "out.udp.answer",
