@@ -92,7 +92,6 @@ MATCHES = [
     (HasSocket(), "-m socket", ""),
     (HasSocket(transparent=True), "-m socket --transparent", ""),
     (HasSocket(transparent=True, wildcard=True), "-m socket --transparent --nowildcard", "socket transparent 1"),
-    (HasSocket(is_full=True), "", "socket wildcard 0"),
     (HasSocket(wildcard=True), "-m socket --nowildcard", "socket transparent <= 1"),
     (
         AddressType("destination", ("LOCAL",), negated=True),

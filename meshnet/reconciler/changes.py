@@ -8,7 +8,7 @@ from typing import Literal
 from meshnet.model.cidr import Family
 from meshnet.model.plan import ChangeSet, Step
 from meshnet.model.value import value
-from meshnet.reconciler.session import Session
+from meshnet.reconciler.session import Session, WarningNotice
 
 
 @value
@@ -97,8 +97,8 @@ def describe_changes(session: Session, change_set: ChangeSet, warnings: tuple[st
         session.reason,
         tuple(Difference(missing=line.startswith("+"), entry=line[2:]) for line in change_set.differences),
         tool_inputs(session.backend, change_set.steps),
-        tuple(notice for notice in session.notices if notice not in session.warnings),
-        warnings=(*session.warnings, *warnings),
+        tuple(notice for notice in session.notices if not isinstance(notice, WarningNotice)),
+        warnings=(*(str(notice) for notice in session.notices if isinstance(notice, WarningNotice)), *warnings),
     )
 
 

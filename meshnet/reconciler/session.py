@@ -46,6 +46,10 @@ CLASH_WARNING = (
 )
 
 
+class WarningNotice(str):
+    """A notice about something that costs connections."""
+
+
 class Session:
     """A context manager that locks a network namespace and moves the calling thread into it.
 
@@ -82,7 +86,6 @@ class Session:
         netns.require_capabilities(capabilities, "changing the rules of a network namespace")
         self.namespace_ref = namespace_ref
         self.notices: list[str] = []
-        self.warnings: list[str] = []  # those of the notices that cost connections
         self._requested_backend: BackendOption = backend
         self._adopting = adopting
         self._insert_first = insert_first
@@ -167,8 +170,7 @@ class Session:
                 raise
             reason = " ".join(error.lines())
         changes = apply(self.kernel, self._build_plan(spec, replace(facts, has_clash_modules=False)), rewrite=rewrite)
-        self.warnings.append(f"{CLASH_WARNING}: {reason}")
-        self._add_notices(*self.warnings)
+        self._add_notices(WarningNotice(f"{CLASH_WARNING}: {reason}"))
         return changes
 
     def removal_changes(self) -> ChangeSet:

@@ -14,7 +14,7 @@ from meshnet.kernel.netlink.conntrack_zones import Flow, Zones, move_entries
 from meshnet.kernel.netlink.rtnetlink import route_to
 from meshnet.model.cidr import Family
 from meshnet.model.marks import Mark
-from meshnet.model.names import COMMENT_PREFIX, ZONE_UPSTREAM, parse_rule_id
+from meshnet.model.names import COMMENT_PREFIX, ZONE_SIDECAR, ZONE_UPSTREAM, parse_rule_id
 from meshnet.model.plan import Plan
 from meshnet.model.value import replace
 from meshnet.reconciler.connections import parsed_rules
@@ -76,6 +76,8 @@ def holding_plan(plan: Plan) -> Plan:
 def move_connections(plan: Plan) -> int:
     """Move the proxy's open connections to the zones that the plan gives them. Return how many were lost."""
     rules = _zone_rules(plan)
+    targets = (rule.target for rule in parsed_rules(plan, "raw"))
+    has_udp_zone = any(isinstance(target, Track) and target.original_zone == ZONE_SIDECAR for target in targets)
 
     @cache
     def interface_to(family: Family, address: int) -> str:
@@ -85,11 +87,12 @@ def move_connections(plan: Plan) -> int:
         return "lo" if route.kind == "local" else route.device
 
     def zones_for(flow: Flow) -> Zones:
-        if interface_to(flow.family, flow.source) == "lo":
-            return flow.zones  # the address is not a borrowed one
+        is_borrowed = interface_to(flow.family, flow.source) != "lo"
+        if not is_borrowed or flow.zones[0] not in (0, ZONE_SIDECAR, ZONE_UPSTREAM):
+            return flow.zones
         zones = _first_zones(rules, flow.protocol, interface_to(flow.family, flow.destination))
-        is_in_other_zone = zones == NO_ZONES and flow.zones[0] != ZONE_UPSTREAM
-        return flow.zones if is_in_other_zone else zones
+        gets_udp_zone = zones == NO_ZONES and has_udp_zone and flow.protocol in UDP.numbers
+        return (ZONE_SIDECAR, 0) if gets_udp_zone else zones
 
     return sum(move_entries(family, mark, zones_for) for mark in _upstream_marks(plan) for family in FAMILIES)
 

@@ -53,8 +53,8 @@ def listener(namespace: Namespace, family: int, host: str, port: int, *, transpa
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("connect_to", ["original", "loopback"])
-def test_client_port_can_be_kept_only_for_loopback(pod: Pod, mode: str, connect_to: str, family: int) -> None:
-    """With the original destination, the kernel confuses the proxy's connection with the client's."""
+def test_proxy_may_use_the_client_port(pod: Pod, mode: str, connect_to: str, family: int) -> None:
+    """Under TPROXY, the proxy's socket already has the original destination and that port, so NAT picks another."""
     apply(pod, make_spec(mode, connect_to))
     host = (POD if connect_to == "original" else LOOPBACK)[family]
     with contextlib.ExitStack() as stack:
@@ -72,20 +72,19 @@ def test_client_port_can_be_kept_only_for_loopback(pod: Pod, mode: str, connect_
         make_transparent(upstream, family)  # type: ignore[arg-type]
         upstream.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, MARK)
         upstream.bind((CLIENT[family], PORT))
-        works = connect_to == "loopback"
-        with contextlib.nullcontext() if works else pytest.raises(OSError):
-            upstream.connect((host, 80))
-            accepted = stack.enter_context(application.accept()[0])
-            for sender, receiver in (
-                (upstream, accepted),
-                (accepted, upstream),
-                (client, intercepted),
-                (intercepted, client),
-            ):
-                sender.sendall(b"hello")
-                receiver.settimeout(1)
-                assert receiver.recv(5) == b"hello"
-            assert accepted.getpeername()[:2] == (CLIENT[family], PORT)
+        upstream.connect((host, 80))
+        accepted = stack.enter_context(application.accept()[0])
+        for sender, receiver in (
+            (upstream, accepted),
+            (accepted, upstream),
+            (client, intercepted),
+            (intercepted, client),
+        ):
+            sender.sendall(b"hello")
+            receiver.settimeout(1)
+            assert receiver.recv(5) == b"hello"
+        address, port = accepted.getpeername()[:2]
+        assert (address, port == PORT) == (CLIENT[family], connect_to == "loopback" or mode == "redirect")
 
 
 def observed_port(

@@ -197,7 +197,7 @@ def test_verify_passes_the_earlier_rules_with_a_notice(site):
 @pytest.mark.parametrize("is_bound", [False, True], ids=["any address", "one address"])
 def test_simulator_follows_the_kernel_from_a_low_port(site, is_bound):
     start(site, "sidecar-tproxy", 4, is_bound=is_bound)
-    packet = meshnet.Packet(direction="in", src=CLIENT[4], dst=HOST[4], sport=2000, dport=PORT, interface="lan0")
+    packet = meshnet.Packet(direction="in", src=CLIENT[4], dst=HOST[4], sport=2000, dport=PORT, iface="lan0")
     paths = [f"/proc/self/fd/{namespace.fd}" for namespace in (site.host, site.client)]
     traced = meshnet.trace(packet, netns=paths[0], peer=paths[1])
-    assert traced.agree and "redirected to port 15006" in str(traced), traced
+    assert traced.agree and "the packet reaches port 15006" in str(traced), traced
