@@ -204,7 +204,7 @@ pod_options = with_options(
         "--sidecar",
         type=click.Choice(["original-source", "passthrough", "loopback"]),
         help="How the sidecar connects to the application: from the client's address (original-source), "
-        "from 127.0.0.6 (passthrough), or to 127.0.0.1 (loopback).",
+        "from the passthrough address (passthrough), or to 127.0.0.1 (loopback).",
     ),
     click.option("--sidecar-uid", type=ID, help="User ID of the sidecar. Same as --uid for inbound packets."),
     click.option("--sidecar-gid", type=ID, help="Group ID of the sidecar. Same as --gid for inbound packets."),

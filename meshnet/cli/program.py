@@ -17,6 +17,7 @@ from meshnet.spec.dialects.istio_annotations import NotIntercepted
 from meshnet.spec.dialects.load import load_kuma, load_pod
 from meshnet.spec.dump import to_document, to_yaml
 from meshnet.spec.schema import schema as spec_schema
+from meshnet.spec.warnings import local_client_warnings
 
 
 @click.command(name="compile")
@@ -78,6 +79,9 @@ def compile_command(
     families = {"4": (4,), "6": (6,)}.get(family, (4, 6))
     compiled = meshnet.compile(spec, families=families, **target_options)  # type: ignore[arg-type]
     output.print_notes(compiled.notices)
+    if not (dialect or pod):  # another mesh's proxy chooses its own source address
+        for warning in local_client_warnings(spec):
+            output.print_log(f"warning: {warning}")
     output.print_result(compiled, output_format, **extra_json_fields)
     return EXIT_OK
 

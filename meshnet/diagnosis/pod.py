@@ -5,29 +5,34 @@ A live namespace supplies its real network configuration. For a spec or saved ru
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Literal
 
 from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_address_field
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import arguments, names
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, Cidr, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, parse_decimal
 from meshnet.model.routing import (
+    LocalAddress,
     PolicyRule,
     Route,
     unicast_route,
 )
 from meshnet.model.sockets import ListeningSocket
+from meshnet.model.spec import Passthrough
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.rules.conversation import SidecarBehaviour
+from meshnet.rules.extensions.addresses import Address as AddressMatch
 from meshnet.rules.extensions.connmark import HasConnectionMark, restores_mark, saves_mark
+from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE
 from meshnet.rules.extensions.owner import Owner
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.extensions.verdicts import Return
 from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import ProxyPorts
 
@@ -48,7 +53,7 @@ class PodSettings:
     delivers marked packets locally.
 
     ``sidecar`` selects how the sidecar connects to the application: from the client's address ("original-source"), from
-    127.0.0.6 or ::6 ("passthrough"), or to localhost ("loopback").
+    the passthrough address ("passthrough"), or to localhost ("loopback").
 
     ``upstream`` is the ``ADDRESS:PORT`` that a front proxy connects to from its client's address.
     """
@@ -205,16 +210,15 @@ def sidecar_behaviour(
             default_mark=spec.sidecar.mark or 0,
         )
         if spec.inbound.connect_to == "loopback":
-            sidecar = replace(sidecar, connect_to=loopback_endpoint)
+            sidecar = replace(sidecar, connect_to=loopback_endpoint, bind=None)
     else:
-        sidecar = _infer_sidecar(loaded_rules.ruleset(family), family)
+        sidecar = _infer_sidecar(loaded_rules.ruleset(family))
     match settings.sidecar:
         case "original-source":
             sidecar = replace(sidecar, uses_client_address=True, bind=None, connect_to=None)
         case "passthrough":
-            sidecar = replace(
-                sidecar, uses_client_address=False, bind=_passthrough_address(family), connect_to=None, mark=0
-            )
+            bind = passthrough_address(loaded_rules.ruleset(family))
+            sidecar = replace(sidecar, uses_client_address=False, bind=bind, connect_to=None, mark=0)
         case "loopback":
             sidecar = replace(sidecar, connect_to=loopback_endpoint)
     # An inbound packet has no socket owner, so a uid or gid given for the packet is used for the sidecar instead.
@@ -278,10 +282,14 @@ def _policy_routing(loaded_rules: LoadedRules) -> tuple[tuple[PolicyRule, ...], 
         return program.policy_rules, tuple(routes), tuple(entry.address for entry in program.loopback_addresses)
     marks = [(ruleset.family, mark) for ruleset in loaded_rules.rules for mark in tproxy_marks(ruleset)]
     families = sorted({family for family, _ in marks})
+    passthrough_cidrs = (
+        Cidr(ruleset.family, passthrough_address(ruleset), ADDRESS_BITS[ruleset.family])
+        for ruleset in loaded_rules.rules
+    )
     return (
         tuple(PolicyRule(family, mark, ROUTING_TABLE) for family, mark in marks),
         tuple(Route(Cidr(family, network=0, prefix=0), ROUTING_TABLE) for family in families),
-        (),
+        tuple(cidr for cidr in passthrough_cidrs if LocalAddress(cidr).is_routable),
     )
 
 
@@ -292,7 +300,7 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
     return list(dict.fromkeys(Mark(target.mark & target.mask, target.mask) for target in targets))
 
 
-def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
+def _infer_sidecar(ruleset: RuleSet) -> SidecarBehaviour:
     """Infer the sidecar's behaviour from the rules alone, when no spec is available.
 
     The first --uid-owner and --gid-owner values are taken as the sidecar's uid and gid. If any rule saves or restores a
@@ -305,13 +313,25 @@ def _infer_sidecar(ruleset: RuleSet, family: Family) -> SidecarBehaviour:
     )
     gid = next((lowest_id for match in owners if match.field == "gid" for lowest_id, _ in match.ranges), uid)
     if not any(saves_mark(rule) or restores_mark(rule) for rule in ruleset.rules()):
-        return SidecarBehaviour(uid, gid, bind=_passthrough_address(family))
+        return SidecarBehaviour(uid, gid, bind=passthrough_address(ruleset))
     marks = [mark.number for mark in tproxy_marks(ruleset)]
     restore_matches = [match for rule in ruleset.rules() if restores_mark(rule) for match in rule.matches]
     marks += [match.numbers[0] for match in restore_matches if isinstance(match, HasConnectionMark)]
     return SidecarBehaviour(uid, gid, uses_client_address=True, mark=next(iter(marks), 0))
 
 
-def _passthrough_address(family: Family) -> int:
-    """Return 127.0.0.6 or ::6, the source address of the sidecar's connections to the application."""
-    return address_to_int(names.PASSTHROUGH4 if family == 4 else names.PASSTHROUGH6)
+def passthrough_address(ruleset: RuleSet) -> int:
+    """Return the sidecar's source address towards the application: the one that the rules exempt, or the default."""
+    default = Passthrough().for_family(ruleset.family).network
+    exempted = [address for address in _sources_exempted_on_lo(ruleset) if address != LOCALHOST[ruleset.family].network]
+    return exempted[0] if exempted and default not in exempted else default
+
+
+def _sources_exempted_on_lo(ruleset: RuleSet) -> Iterator[int]:
+    """Yield the address of each rule like ``-s ADDRESS -o lo -j RETURN``. Some listings hide the comments."""
+    for rule in ruleset.rules():
+        if not isinstance(rule.target, Return) or TO_LOOPBACK_INTERFACE not in rule.matches:
+            continue
+        for match in rule.matches:
+            if isinstance(match, AddressMatch) and (match.side, match.negated) == ("source", False):
+                yield from (first for first, last in match.ranges if first == last)

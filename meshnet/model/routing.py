@@ -10,6 +10,7 @@ from meshnet.model.marks import Mark
 from meshnet.model.names import (
     KERNEL_PROTOCOL,
     NEXT_HOP_BASE,
+    PASSTHROUGH6,
     REPLY_TABLE,
     ROUTE_PROTOCOL,
     ROUTE_TABLE,
@@ -196,6 +197,18 @@ class LocalAddress:
     def family(self) -> Family:
         return self.address.family
 
+    @property
+    def is_routable(self) -> bool:
+        """Whether the address could belong to another host, unlike ::6 and those in 127.0.0.0/8."""
+        return not LOOPBACK[self.family].covers(self.address) and self.address.address != PASSTHROUGH6
+
+    @property
+    def options(self) -> str:
+        """The options of ``ip addr add``. They keep the kernel from choosing the address as a source by itself."""
+        if self.family == 4:
+            return "scope host"
+        return "nodad preferred_lft 0" if self.is_routable else "nodad"  # nodad skips duplicate address detection
+
     def __str__(self) -> str:
         return f"{self.address.address}/{ADDRESS_BITS[self.family]} dev lo"
 
@@ -217,8 +230,7 @@ class RoutingChange:
                 return f"{route}\nnexthop del id {entry.next_hop}"
             target = f"via {entry.gateway} dev {printable(entry.device)} proto {entry.protocol}"
             return f"nexthop replace id {entry.next_hop} {target}\n{route}"
-        adds_ipv6_address = self.verb == "add" and isinstance(entry, LocalAddress) and entry.family == 6
-        suffix = " nodad" if adds_ipv6_address else ""  # skip duplicate address detection
+        suffix = f" {entry.options}" if self.verb == "add" and isinstance(entry, LocalAddress) else ""
         return f"{entry.ip_object} {self.verb} {entry}{suffix}"
 
     def __str__(self) -> str:

@@ -4,14 +4,17 @@ from collections.abc import Iterator
 
 from meshnet.compiler.common import replies_from_localhost, uses_outbound_tproxy
 from meshnet.kernel import links, tproxy_settings
+from meshnet.kernel.netlink.address_conflicts import find_address_conflict
 from meshnet.kernel.netlink.interfaces import read_interfaces
 from meshnet.model.cidr import Family
 from meshnet.model.errors import MeshnetError
 from meshnet.model.host import FORWARDING_SYSCTLS
+from meshnet.model.routing import LocalAddress
 from meshnet.model.spec import Spec
 from meshnet.model.text import printable
 from meshnet.reconciler.lockout import lockout_warnings
 from meshnet.reconciler.session import Session
+from meshnet.spec.warnings import local_client_warnings
 
 Families = tuple[Family, ...]
 MAX_WARNINGS_PER_CHECK = 10
@@ -21,6 +24,7 @@ def host_warnings(session: Session, spec: Spec, *, follows_restarts: bool = Fals
     """Return the warnings. ``follows_restarts`` means that a unit applies the spec before each start of a service."""
     spec, families = session.resolve(spec)
     warnings = [] if follows_restarts else list(_recreated_cgroups(spec))
+    warnings += local_client_warnings(spec)
     for subject, check in CHECKS.items():
         try:
             warnings += list(check(session, spec, families))[:MAX_WARNINGS_PER_CHECK]
@@ -114,6 +118,19 @@ def _localhost_backends(session: Session, spec: Spec, families: Families) -> Ite
         )
 
 
+def _passthrough_owners(session: Session, spec: Spec, families: Families) -> Iterator[str]:
+    if not (spec.inbound.active or spec.inbound.udp_active):
+        return
+    owners = dict.fromkeys(session.facts.node, "it is the node's address")
+    owners |= dict.fromkeys((*session.facts.resolvers, *spec.dns.resolvers), "it is a name server")
+    for address in map(spec.passthrough.for_family, families):
+        if LocalAddress(address).is_routable and (reason := find_address_conflict(address) or owners.get(address)):
+            yield (
+                f"passthrough.ipv{address.family} would make {address.address} unreachable, but {reason}. "
+                "Use an address that no host in your network has"
+            )
+
+
 CHECKS = {
     "for ports without a proxy": lambda session, spec, families: lockout_warnings(session.namespace, spec, families),
     "br_netfilter": _bridges,
@@ -121,5 +138,6 @@ CHECKS = {
     "the guest interfaces": _guests,
     "forwarding": _forwarding,
     "route_localnet": _localhost_backends,
+    "the passthrough addresses": _passthrough_owners,
     "the cgroups": _legacy_cgroups,
 }

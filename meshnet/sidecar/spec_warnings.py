@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from meshnet.model.spec import Spec
 from meshnet.sidecar.config import Settings
+from meshnet.spec.warnings import SUGGESTED_PASSTHROUGH, has_loopback_passthrough, local_client_warnings
 
 
 def sidecar_warnings(
@@ -11,6 +12,7 @@ def sidecar_warnings(
 ) -> Iterator[str]:
     """Yield one line for each ineffective setting, with what to do instead."""
     yield from idle_proxy_warnings(spec)
+    yield from _clients_of_other_family(spec)
     yield from _unserved_ports(spec)
     yield from _disabled_settings(spec)
     has_udp = spec.inbound.udp_active or "udp" in dict(spec.outbound.listeners)
@@ -25,11 +27,24 @@ def sidecar_warnings(
 
 
 def idle_proxy_warnings(spec: Spec) -> Iterator[str]:
+    """Yield the warnings that the embedded proxy shares with Envoy."""
+    yield from local_client_warnings(spec)
     is_front_proxy_spec = spec.routing.return_path or spec.routing.reply_via
     if is_front_proxy_spec and not (spec.inbound.active or spec.inbound.udp_active or spec.outbound.active):
         yield (
             "the spec only routes replies, so this proxy has no listener; "
             "configure a front proxy such as nginx yourself, or set inbound.mode or outbound.mode"
+        )
+
+
+def _clients_of_other_family(spec: Spec) -> Iterator[str]:
+    inbound = spec.inbound
+    has_ipv4_balancer = any(cidr.family == 4 for cidr in inbound.trusted_peers)
+    if inbound.original_source and has_ipv4_balancer and has_loopback_passthrough(spec):
+        yield (
+            "IPv6 clients look local if the load balancer connects over IPv4: the application sees them as "
+            f"{spec.passthrough.ipv4.address}; "
+            f"set passthrough.ipv4 to an unused address such as {SUGGESTED_PASSTHROUGH}"
         )
 
 

@@ -360,6 +360,7 @@ def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:
         ("outbound.otherwise", spec.outbound.otherwise != "direct", "never rejects traffic"),
         ("outbound.excludeUsers", bool(spec.outbound.exclude_users), "excludes only the sidecar's user"),
         ("outbound.loopbackPorts", bool(spec.outbound.loopback_ports), "does not match loopback traffic by port"),
+        ("passthrough.ipv4", not LOOPBACK[4].covers(spec.passthrough.ipv4), "needs an address in 127.0.0.0/8"),
         ("interfaces.networks", bool(spec.interfaces.networks), "has no per-interface networks"),
         ("inbound.udpPort", spec.inbound.udp_port is not None, "intercepts UDP only for DNS"),
         ("outbound.mode", spec.outbound.mode == "tproxy", "intercepts outbound traffic only with REDIRECT"),

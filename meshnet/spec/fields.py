@@ -57,7 +57,7 @@ CIDR = ScalarType("cidr", "a CIDR", "10.0.0.0/8", parse_cidr)
 CLIENT = ScalarType("client", 'a CIDR or "node"', "10.0.0.0/8", scalars.parse_source)
 ADDRESS = ScalarType("address", "an address", "10.0.0.10", scalars.parse_host_address)
 LOOPBACK = ScalarType("loopbackCidr", "a loopback CIDR", "127.0.0.1/32", scalars.parse_loopback_cidr)
-PASSTHROUGH4 = ScalarType("passthroughIpv4", "a loopback address", "127.0.0.6", scalars.parse_passthrough4)
+PASSTHROUGH4 = ScalarType("passthroughIpv4", "an IPv4 address", "127.0.0.6", scalars.parse_passthrough4)
 PASSTHROUGH6 = ScalarType("passthroughIpv6", "an IPv6 address", "::6", scalars.parse_passthrough6)
 ID = ScalarType("id", "a user or group id", "1337", scalars.parse_id, allow_quotes=False)
 IDS = ScalarType("ids", "an id or a range", "106-108", scalars.parse_id_range)
@@ -325,9 +325,11 @@ PASSTHROUGH = (
     Field(
         "ipv4",
         SingleValue(PASSTHROUGH4),
-        "The proxy's IPv4 source address for connections to the application, unless it uses the client's address.",
+        "The proxy's IPv4 source address for connections to the application, unless it uses the client's address. "
+        "Some servers trust all of 127.0.0.0/8. For those, use an address that no host has, such as 192.0.2.6. meshnet "
+        "adds it to the loopback interface, and drops packets that carry it on any other interface.",
     ),
-    Field("ipv6", SingleValue(PASSTHROUGH6), "The IPv6 equivalent. meshnet adds it to the loopback interface."),
+    Field("ipv6", SingleValue(PASSTHROUGH6), "The IPv6 equivalent. The default is not a loopback address."),
 )
 
 MARKS = (

@@ -77,6 +77,7 @@ The istio profile rejects these settings, because istio-iptables has no equivale
 - `outbound.udpPort`, `outbound.excludeUsers`, `outbound.loopbackPorts` and `outbound.otherwise: reject`
 - `outbound.mode: tproxy`, `outbound.users`, `outbound.cgroups` and `outbound.originalSource`
 - `inbound.udpPort`, `interfaces.networks`, `routing.returnPath` and `routing.replyVia`
+- `passthrough.ipv4` outside 127.0.0.0/8
 """
 
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Callable
 from typing import Literal
 
-from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, Cidr, parse_address, parse_cidr
+from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, MULTICAST, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import is_mac, is_safe_cgroup
+from meshnet.model.names import PASSTHROUGH4, PASSTHROUGH6, is_mac, is_safe_cgroup
 from meshnet.model.ports import parse_decimal
 from meshnet.model.spec import MAX_ID, NODE, IdRange
 from meshnet.spec.nearest import closest_match
@@ -21,6 +21,14 @@ MAX_INTERFACE_LENGTH = 15
 MAX_TABLE_NAME_LENGTH = 63
 FORBIDDEN_INTERFACE_CHARS = "/:\\'\"`!*,;#{}$"
 """The kernel forbids ``/`` and ``:`` (dev_valid_name). The other characters have a special meaning in rule syntax."""
+
+UNUSABLE_SOURCES = {
+    "reserved": (*LOCALHOST.values(), *map(parse_cidr, ("0.0.0.0/8", "127.0.0.0", "::"))),
+    "broadcast": (parse_cidr("127.255.255.255"), parse_cidr("255.255.255.255")),
+    "multicast": tuple(MULTICAST.values()),
+    "link-local": (parse_cidr("fe80::/10"),),  # a socket can't bind one without naming an interface
+    "IPv4-mapped": (Cidr(6, 0xFFFF << 32, 96),),
+}
 
 
 def parse_id(text: str) -> int:
@@ -187,26 +195,21 @@ def parse_host_address(text: str) -> Cidr:
 
 
 def parse_passthrough4(text: str) -> Cidr:
-    """Parse ``passthrough.ipv4``, which must be a host address in 127.0.0.0/8 other than 127.0.0.1."""
-    host = parse_host_address(text)
-    network_and_broadcast = (LOOPBACK[4].network, LOOPBACK[4].last)
-    numeric_address = host.network
-    if not LOOPBACK[4].covers(host) or numeric_address in network_and_broadcast:
-        raise InvalidValue(f"not a loopback address ({text})", "use an address in 127.0.0.0/8, such as 127.0.0.6")
-    if host == LOCALHOST[4]:
-        raise InvalidValue(f"reserved address is not allowed ({text})", "use another address, such as 127.0.0.6")
-    return host
+    return _parse_passthrough(text, 4, PASSTHROUGH4)
 
 
 def parse_passthrough6(text: str) -> Cidr:
-    """Parse ``passthrough.ipv6``, which must be a unicast IPv6 address other than :: and ::1."""
+    return _parse_passthrough(text, 6, PASSTHROUGH6)
+
+
+def _parse_passthrough(text: str, family: Family, example: str) -> Cidr:
+    """Parse an address that the proxy can bind, and that tells its connections from all others."""
     host = parse_host_address(text)
-    if host.family != 6:
-        raise InvalidValue(f"not an IPv6 address ({text})", "use an address such as ::6")
-    if host.address in ("::", "::1"):
-        raise InvalidValue(f"reserved address is not allowed ({text})", "use another address, such as ::6")
-    if host.network >> 120 == 0xFF:  # ff00::/8
-        raise InvalidValue(f"multicast address is not allowed ({text})", "use a unicast address, such as ::6")
+    if host.family != family:
+        raise InvalidValue(f"not an IPv{family} address ({text})", f"use an address such as {example}")
+    for kind, cidrs in UNUSABLE_SOURCES.items():
+        if any(cidr.covers(host) for cidr in cidrs):
+            raise InvalidValue(f"{kind} address is not allowed ({text})", f"use another address, such as {example}")
     return host
 
 

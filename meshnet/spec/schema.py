@@ -54,9 +54,9 @@ SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
         description="An IPv4 CIDR inside 127.0.0.0/8 without host bits, or a single address.",
     ),
     "passthroughIpv4": _string_schema(
-        rf"(?!127\.0\.0\.[01]$)127(\.{OCTET}){{3}}",
-        title="loopback address",
-        description="An address in 127.0.0.0/8, but not 127.0.0.1.",
+        rf"(?!127\.0\.0\.[01]$){IPV4}",
+        title="IPv4 address",
+        description="A unicast IPv4 address, but not 127.0.0.1.",
     ),
     "passthroughIpv6": _string_schema(IPV6, title="IPv6 address", description="An IPv6 address, but not ::1."),
     "id": {

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshnet.cni.plugin.podinfo import SPEC_ANNOTATION as SPEC_ANNOTATION
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import MAX_PROBLEMS, SpecError
 from meshnet.model.spec import Spec
 from meshnet.spec.jsontext import decode
@@ -18,6 +19,16 @@ from meshnet.spec.load import load_data
 
 MAX_LENGTH = 256 * 1024
 """Kubernetes has the same limit for all of a pod's annotations together."""
+
+PASSTHROUGH_CIDRS = (
+    "192.0.2.0/24",
+    "198.51.100.0/24",
+    "203.0.113.0/24",
+    "169.254.0.0/16",
+    "240.0.0.0/4",
+    "127.0.0.0/8",
+)
+"""The pod answers ARP for its passthrough address, even on interfaces that another plugin adds later."""
 
 
 def parse_spec_annotation(text: object) -> Spec:
@@ -43,6 +54,11 @@ def parse_spec_annotation(text: object) -> Spec:
         raise SpecError(
             f"{SPEC_ANNOTATION}.dns.resolvers: the plugin cannot read the pod's resolv.conf: "
             "list the name servers, or set dns.capture to all"
+        )
+    if not any(parse_cidr(cidr).covers(spec.passthrough.ipv4) for cidr in PASSTHROUGH_CIDRS):
+        raise SpecError(
+            f"{SPEC_ANNOTATION}.passthrough.ipv4: {spec.passthrough.ipv4.address} may belong to another host: "
+            f"use an address in {', '.join(PASSTHROUGH_CIDRS)}"
         )
     return spec
 

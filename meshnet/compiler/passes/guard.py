@@ -6,6 +6,7 @@ from meshnet.compiler.common import interface_rule_labels, replies_from_localhos
 from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
 from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.hooks import PREROUTING_TABLES
+from meshnet.model.routing import LocalAddress
 from meshnet.rules.extensions.addresses import destination, source
 from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.interfaces import Interface
@@ -16,6 +17,33 @@ from meshnet.rules.match import Match
 
 
 def protect_localhost(draft: Draft) -> None:
+    """Keep the addresses of ``lo`` off the other interfaces, including excluded ones."""
+    _protect_loopback_network(draft)
+    _protect_passthrough(draft)
+
+
+def _protect_passthrough(draft: Draft) -> None:
+    """Drop packets that carry a passthrough address outside loopback over any interface but ``lo``.
+
+    Otherwise a neighbour could pose as the proxy, and any process here could bind the address and pose as its owner.
+    """
+    inbound = draft.spec.inbound
+    if not (inbound.active or inbound.udp_active):
+        return
+    arriving, leaving = Interface("in", ("lo",), negated=True), Interface("out", ("lo",), negated=True)
+    for family in draft.families:
+        address = draft.spec.passthrough.for_family(family)
+        if not LocalAddress(address).is_routable:
+            continue
+        for chain, rule_id, matches in (
+            (PREROUTING_CHAIN, "in.guard.from-passthrough", [arriving, source((address,))]),
+            (PREROUTING_CHAIN, "in.guard.to-passthrough", [arriving, destination((address,))]),
+            (OUTPUT_CHAIN, "out.guard.from-passthrough", [leaving, source((address,))]),
+        ):
+            draft.add(("mangle", chain), rule_id, matches, Drop(), f"passthrough.ipv{family}", family)
+
+
+def _protect_loopback_network(draft: Draft) -> None:
     """With an application on 127.0.0.1, drop external packets to or from 127.0.0.0/8.
 
     Such pods often have route_localnet set in their manifest. A neighbouring host could then reach services on

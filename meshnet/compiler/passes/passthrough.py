@@ -1,9 +1,10 @@
-"""Rules for the passthrough address (127.0.0.6 or ::6), the source of the sidecar's connections to the application."""
+"""Rules for the passthrough address, the source of the sidecar's connections to the application."""
 
 from __future__ import annotations
 
 from meshnet.compiler.common import sidecar_identities
 from meshnet.compiler.draft import OUTPUT_CHAIN, Draft
+from meshnet.model.cidr import LOOPBACK
 from meshnet.model.hooks import TableName
 from meshnet.model.spec import Passthrough, port
 from meshnet.rules.extensions.addresses import destination, source
@@ -17,7 +18,7 @@ from meshnet.rules.program import LoopbackAddress
 
 
 def bypass(draft: Draft) -> None:
-    """Let traffic from the passthrough address bypass interception. For IPv6, also add that address to ``lo``."""
+    """Let traffic from the passthrough address bypass interception. Add it to ``lo``, unless it is in 127.0.0.0/8."""
     spec = draft.spec
     if not (spec.inbound.active or spec.inbound.udp_active):
         return
@@ -28,7 +29,7 @@ def bypass(draft: Draft) -> None:
         for table in tables:
             matches: list[Match] = [source((address,)), TO_LOOPBACK_INTERFACE]
             draft.add((table, OUTPUT_CHAIN), "out.passthrough.bypass", matches, Return(), spec_field, family)
-        if family == 6:
+        if not LOOPBACK[family].covers(address):
             draft.loopback_addresses.append(LoopbackAddress(address, spec.routing.table))
 
 

@@ -8,8 +8,9 @@ from typing import Literal
 from meshnet.diagnosis.paths.captures import capturing_hop, proxy_target, target_ports
 from meshnet.diagnosis.paths.proxy import Dialling, is_privileged, ways_to_dial
 from meshnet.diagnosis.paths.questions import Question
-from meshnet.diagnosis.paths.system import PASSTHROUGH, System
+from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.paths.witnesses import APPLICATION_ID
+from meshnet.model.cidr import format_address
 from meshnet.model.host import Listener
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.value import replace
@@ -136,10 +137,11 @@ def with_plain_udp_replies(system: System, working: Answer) -> Answer:
 
 def _follow(system: System, question: Question, proxy: ListeningSocket | None, way: Dialling | None) -> Answer:
     behaviour = way.behaviour if way else None
-    lacks_address = way and way.behaviour.bind == PASSTHROUGH[6] and not system.routing.is_local(PASSTHROUGH[6])
+    lacks_address = way and way.behaviour.bind == system.passthrough and not system.routing.is_local(system.passthrough)
     if way and lacks_address and not way.is_observed:
         unbound = _follow(system, question, proxy, Dialling(replace(way.behaviour, bind=None)))
-        doubt = "the proxy's source address: the rules expect ::6, which the namespace lacks"
+        address = format_address(system.family, system.passthrough)
+        doubt = f"the proxy's source address: the rules expect {address}, which the namespace lacks"
         return replace(unbound, result="unknown", doubt=doubt) if unbound.recaptured else unbound
     conversation, works = simulate_relayed(
         system.pod,

@@ -11,7 +11,7 @@ from meshnet.diagnosis.paths.captures import proxy_target, targets
 from meshnet.diagnosis.paths.edits import Edit, RuleText, insert_rule, position
 from meshnet.diagnosis.paths.proxy import is_privileged
 from meshnet.diagnosis.paths.severity import selects_by
-from meshnet.diagnosis.paths.system import PASSTHROUGH, System
+from meshnet.diagnosis.paths.system import System
 from meshnet.model.cidr import format_address
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LOCAL_TABLE, MAIN_TABLE
@@ -280,8 +280,8 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
         if mark:
             texts = _skip(f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}")
             yield insert_rule(system, hop, texts, "exempt the proxy's mark")
-        if behaviour.bind == PASSTHROUGH[system.family]:
-            source = format_address(system.family, PASSTHROUGH[system.family])
+        if behaviour.bind == system.passthrough:
+            source = format_address(system.family, system.passthrough)
             texts = _skip(f"-s {source}", f"{'ip' if system.family == 4 else 'ip6'} saddr {source}")
             yield insert_rule(system, hop, texts, "exempt the proxy's source address")
         entry = next(other for other in hops if (other.hook, other.table) == (hop.hook, hop.table))

@@ -132,7 +132,7 @@ def _as_observed(system: System, identity: SidecarBehaviour, entry: Connection) 
     return replace(
         identity,
         uses_client_address=is_external(system, entry.address),
-        bind=entry.address if entry.address == PASSTHROUGH[system.family] else None,
+        bind=entry.address if entry.address in (system.passthrough, PASSTHROUGH[system.family]) else None,
         mark=entry.mark,
         default_mark=entry.mark,
         uses_client_port=any(
@@ -214,14 +214,14 @@ def _to_application(
             if (entry.peer_address, entry.peer_port) in configured
             or (envoy.passthrough and not system.routing.is_loopback(entry.peer_address))
         ]
-    local.sort(key=lambda entry: (not entry.transparent, entry.address != PASSTHROUGH[system.family]))
+    local.sort(key=lambda entry: (not entry.transparent, entry.address != system.passthrough))
     for entry in sorted(local, key=lambda entry: entry.peer_port != flow.port):
         to_loopback = system.routing.is_loopback(entry.peer_address)
         if entry.peer_port == flow.port or not to_loopback:
             upstream = (entry.peer_address, flow.port) if to_loopback else None
             return [Dialling(replace(_as_observed(system, identity, entry), connect_to=upstream), True)]
     has_return_path = any(saves_mark(rule) or restores_mark(rule) for rule in system.general_rules)
-    passthrough = PASSTHROUGH[system.family]
+    passthrough = system.passthrough
     looks_proxied = not system.is_live and (system.owner_ids or system.delivery_marks or socket.port in MESH_PORTS)
     if envoy and envoy.original_source:
         ways = [Dialling(replace(identity, uses_client_address=True, mark=envoy.mark), True)]
@@ -259,7 +259,7 @@ def _overridden(system: System, question: Question, way: Dialling) -> Dialling:
         case "original-source":
             behaviour = replace(behaviour, uses_client_address=True, bind=None, connect_to=None)
         case "passthrough":
-            behaviour = replace(behaviour, uses_client_address=False, bind=PASSTHROUGH[system.family], connect_to=None)
+            behaviour = replace(behaviour, uses_client_address=False, bind=system.passthrough, connect_to=None)
         case "loopback":
             behaviour = replace(behaviour, connect_to=(LOCALHOST[system.family], question.flow.port))
     if settings.sidecar_mark is not None:

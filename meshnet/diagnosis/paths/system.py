@@ -16,7 +16,7 @@ from meshnet.diagnosis.paths.captures import (
     target_ports,
     targets,
 )
-from meshnet.diagnosis.pod import PodSettings
+from meshnet.diagnosis.pod import PodSettings, passthrough_address
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
@@ -67,6 +67,10 @@ class System:
     @property
     def remote(self) -> int:
         return parse_address(REMOTE_ADDRESS[self.family])[1]
+
+    @cached_property
+    def passthrough(self) -> int:
+        return passthrough_address(self.rules)
 
     @cached_property
     def sockets(self) -> list[ListeningSocket]:

@@ -8,6 +8,7 @@ import struct
 from collections.abc import Iterable
 from socket import if_nametoindex
 
+from meshnet.kernel.netlink.address_conflicts import find_address_conflict
 from meshnet.kernel.netlink.client import ECHO, PROTOCOL_FAMILY, ROUTE, Netlink, attribute
 from meshnet.kernel.netlink.rtnetlink import (
     FR_ACT_TO_TBL,
@@ -36,7 +37,7 @@ from meshnet.kernel.netlink.rtnetlink import (
     parse_rule,
 )
 from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
-from meshnet.model.errors import ToolError
+from meshnet.model.errors import ToolError, UsageError
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 
 Entry = PolicyRule | Route | LocalAddress
@@ -54,6 +55,9 @@ IFF_UP = 1
 
 IFA_F_NODAD = 0x2
 """Skips duplicate address detection, during which a new IPv6 address cannot be bound for about a second."""
+
+IFA_CACHEINFO, DEPRECATED_FOREVER = 6, struct.pack("=II8x", 0, 0xFFFFFFFF)
+"""The preferred and the valid lifetime. A deprecated address can be bound, but is the kernel's last choice."""
 
 NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
 """The errors for a policy rule, route or address that does not exist."""
@@ -73,7 +77,7 @@ HINTS = {
 def apply_changes(changes: Iterable[RoutingChange]) -> None:
     """Apply all additions in order, then all deletions. Deleting a missing entry is not an error.
 
-    Raises ToolError for the first change that the kernel rejects.
+    Raises ToolError for the first change that the kernel rejects, and UsageError for an address that is in use.
     """
     deletions = []
     with Netlink(ROUTE, "routing") as netlink:
@@ -81,6 +85,7 @@ def apply_changes(changes: Iterable[RoutingChange]) -> None:
             if change.verb == "del":
                 deletions.append(change)
                 continue
+            _require_unused_address(change.entry)
             _change_next_hop(netlink, change)
             message_type, body = _encode_entry(change.entry)
             code, _ = netlink.request(message_type, _create_flags(change), body)
@@ -89,6 +94,14 @@ def apply_changes(changes: Iterable[RoutingChange]) -> None:
         _delete(netlink, deletions)
         for change in deletions:
             _change_next_hop(netlink, change)
+
+
+def _require_unused_address(entry: Entry) -> None:
+    if isinstance(entry, LocalAddress) and entry.is_routable and (reason := find_address_conflict(entry.address)):
+        raise UsageError(
+            f"passthrough.ipv{entry.family}: cannot use {entry.address.address}: {reason}",
+            hint="use an address that no host in your network has",
+        )
 
 
 def _change_next_hop(netlink: Netlink, change: RoutingChange) -> None:
@@ -212,7 +225,11 @@ def _encode_entry(entry: Entry) -> tuple[int, bytes]:
         return NEW_ROUTE, header + destination + _u32_attributes(attrs)
     address = _pack_address(entry.family, entry.address.network)
     flags = IFA_F_NODAD if entry.family == 6 else 0
-    header = struct.pack("=BBBxI", family, entry.address.prefix, flags, LOOPBACK_INDEX)  # struct ifaddrmsg
+    header = struct.pack(
+        "=BBBBI", family, entry.address.prefix, flags, SCOPE[entry.family], LOOPBACK_INDEX
+    )  # ifaddrmsg
+    if entry.family == 6 and entry.is_routable:
+        header += attribute(IFA_CACHEINFO, DEPRECATED_FOREVER)
     return NEW_ADDRESS, header + attribute(IFA_LOCAL, address) + attribute(IFA_ADDRESS, address)
 
 

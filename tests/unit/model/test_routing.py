@@ -27,7 +27,7 @@ CIDR, ADDRESS = parse_cidr("10.0.0.0/8"), parse_cidr("10.1.2.3")
         (Route(CIDR, 5, 3, "blackhole", ""), "route add blackhole 10.0.0.0/8 table 5 proto 3"),
         (Route(CIDR, 5, 3, "12", ""), "route add 12 10.0.0.0/8 table 5 proto 3"),
         (LocalAddress(parse_cidr("::6")), "addr add ::6/128 dev lo nodad"),
-        (LocalAddress(ADDRESS), "addr add 10.1.2.3/32 dev lo"),
+        (LocalAddress(ADDRESS), "addr add 10.1.2.3/32 dev lo scope host"),
     ],
 )
 def test_change_is_formatted_for_ip(entry: PolicyRule | Route | LocalAddress, text: str) -> None:

@@ -78,10 +78,24 @@ def test_invalid_names(name: str) -> None:
         scalars.parse_name(name)
 
 
-@pytest.mark.parametrize("text", ["127.0.0.0", "127.255.255.255", "128.0.0.1", "::7f00:6"])
-def test_invalid_passthrough_addresses(text: str) -> None:
-    with pytest.raises(InvalidValue, match="not a loopback address"):
-        scalars.parse_passthrough4(text)
+@pytest.mark.parametrize(
+    ("family", "problem", "texts"),
+    [
+        (4, "reserved", ["0.0.0.0", "0.1.2.3", "127.0.0.0", "127.0.0.1"]),
+        (4, "broadcast", ["127.255.255.255", "255.255.255.255"]),
+        (4, "multicast", ["224.0.0.1", "239.255.255.255"]),
+        (4, "not an IPv4", ["::7f00:6"]),
+        (6, "reserved", ["::", "::1"]),
+        (6, "multicast", ["ff02::1"]),
+        (6, "link-local", ["fe80::6"]),
+        (6, "IPv4-mapped", ["::ffff:192.0.2.6"]),
+        (6, "not an IPv6", ["192.0.2.6"]),
+    ],
+)
+def test_invalid_passthrough_addresses(family, problem, texts):
+    for text in texts:
+        with pytest.raises(InvalidValue, match=problem):
+            getattr(scalars, f"parse_passthrough{family}")(text)
 
 
 def test_choice_with_a_single_value() -> None:

@@ -138,7 +138,7 @@ INVALID_VALUES = [
     ("outbound.excludeUsers", [{"uids": [1], "ports": []}]), ("outbound.excludeUsers", [{"uids": [1], "extra": 1}]),
     ("outbound.excludeUsers", [{"uids": [1], "transport": "icmp"}]), ("interfaces.networks", [{"interface": "br0"}]),
     ("interfaces.networks", [{"interface": "br0", "cidrs": []}]), ("interfaces.networks", [{"cidrs": ["10.0.0.0/8"]}]),
-    ("passthrough.ipv4", "127.0.0.1"), ("passthrough.ipv4", "10.0.0.1"), ("passthrough.ipv6", "127.0.0.6"),
+    ("passthrough.ipv4", "127.0.0.1"), ("passthrough.ipv4", "::6"), ("passthrough.ipv6", "127.0.0.6"),
     ("marks.mask", 0), ("marks.mask", 0x100000000), ("routing.table", 254), ("routing.table", 0),
     ("dropInvalid", "yes"), ("apiVersion", "meshnet/v2"), ("kind", "Pod"), ("inbound", []), ("extra", 1),
 ]  # fmt: skip

@@ -24,7 +24,7 @@ def test_bypass_is_in_every_table_with_own_pod_rules(mode, tables):
 def test_custom_addresses_are_used_and_ipv6_is_added_to_lo():
     compiled = program("passthrough: {ipv4: 127.0.0.9, ipv6: '::9'}\nrouting: {table: 77}\n")
     assert compiled.loopback_addresses == (LoopbackAddress(parse_cidr("::9"), 77),)
-    sources = {rule.matches[0] for rule in compiled.rules() if "passthrough" in rule.id}
+    sources = {rule.matches[0] for rule in compiled.rules() if "passthrough.bypass" in rule.id}
     assert sources == {source((parse_cidr("127.0.0.9"),)), source((parse_cidr("::9"),))}
 
 

@@ -1,0 +1,34 @@
+"""Find settings that are valid but unsafe, whichever proxy runs."""
+
+from collections.abc import Iterator
+
+from meshnet.model.cidr import LOOPBACK
+from meshnet.model.spec import Spec
+
+SUGGESTED_PASSTHROUGH = "192.0.2.6"
+"""Reserved for documentation (RFC 5737), so no real host has it, and outside the private ranges that servers trust."""
+
+
+def has_loopback_passthrough(spec: Spec) -> bool:
+    """Return whether the proxy has a source address in 127.0.0.0/8. The default for IPv6, ::6, is not loopback."""
+    has_ipv4 = spec.families == "auto" or 4 in spec.families
+    return has_ipv4 and LOOPBACK[4].covers(spec.passthrough.ipv4)
+
+
+def local_client_warnings(spec: Spec) -> Iterator[str]:
+    """Yield a warning if remote clients reach the application from a loopback address."""
+    inbound = spec.inbound
+    if inbound.original_source or not (inbound.active or inbound.udp_active):
+        return
+    if inbound.connect_to == "loopback":
+        addresses, fix = "127.0.0.1 or ::1", "set inbound.originalSource to true, or remove inbound.connectTo"
+    elif has_loopback_passthrough(spec):
+        addresses = spec.passthrough.ipv4.address
+        fix = f"set passthrough.ipv4 to an unused address such as {SUGGESTED_PASSTHROUGH}"
+    else:
+        return
+    profile = "set profile to meshnet, and " if spec.profile == "istio" else ""
+    yield (
+        f"remote clients look local: the application sees them as {addresses}, which servers such as Redis trust; "
+        f"{profile}{fix}"
+    )
