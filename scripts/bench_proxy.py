@@ -1,9 +1,12 @@
-"""Benchmark the embedded proxy against Envoy, alternating between them in the same pod.
+"""Benchmark the embedded proxy against Envoy, nginx and HAProxy, alternating between them.
 
-Results are medians. The client, server and proxy share the CPUs and have real-time priority, so other load on the
-machine has little effect.
+Each proxy has one thread and connects to the server from the client's address. Results are medians. CPU time is the
+proxy's, in user and kernel mode. The client, server and proxy share the CPUs and have real-time priority, so other load
+on the machine has little effect.
 
-The last table has the embedded proxy's memory use over 100,000 UDP flows. `--udp` skips TCP.
+The last table has the embedded proxy's memory use over 100,000 UDP flows. `--udp` skips TCP, and `--tcp` skips UDP.
+
+With `--stalled`, report the memory that each proxy holds for 400 transfers whose receiver has stopped reading.
 
 With `--endurance`, report the embedded proxy's memory use instead, over 100,000 connections and with 10,000 open.
 """
@@ -12,15 +15,19 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import os
+import re
 import resource
+import selectors
+import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
@@ -32,50 +39,96 @@ from meshnet.model.value import replace  # noqa: E402
 from meshnet.reconciler.session import Session  # noqa: E402
 from meshnet.sidecar.config import settings_from_spec  # noqa: E402
 from meshnet.sidecar.envoy import EnvoyOptions  # noqa: E402
+from meshnet.spec.load import load_text  # noqa: E402
 from meshnet.testbed.network import Network  # noqa: E402
 from meshnet.testbed.process import start  # noqa: E402
 from meshnet.testbed.servers import ADMIN_SOCKET, ProxyKind, start_proxy  # noqa: E402
+from scripts.benchmarks._peers import FRONT_PROXY_SPEC, start_peer  # noqa: E402
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from meshnet.kernel.netns import Namespace
 
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 ECHO_PORT, SINK_PORT = 8080, 8081
 ROUNDS, SECONDS = 5, 1.0
-METRICS = {
-    "new connections/s": ("connect", POD, str(ECHO_PORT), str(SECONDS)),
-    "requests/s on 64 connections": ("requests", POD, str(ECHO_PORT), str(SECONDS), "64"),
-    "one stream, Mbit/s": ("stream", POD, str(SINK_PORT), str(SECONDS)),
-}
+FRONT_PORT_OFFSET = 1000
+PROXIES = {"embedded": "Embedded", "envoy": "Envoy", "nginx": "nginx", "haproxy": "HAProxy"}
+STALLED_TRANSFERS = 400
+
+
+class Metric(NamedTuple):
+    """A mode of load.c. ``scale`` turns CPU seconds per unit of its rate into ``cpu_label``."""
+
+    rate_label: str
+    cpu_label: str
+    scale: float
+    mode: str
+    port: int
+    options: tuple[str, ...] = ()
+
+
+METRICS = (
+    Metric("Connections/s, reset", "µs per connection, reset", 1e6, "connect", ECHO_PORT),
+    Metric("Connections/s, closed", "µs per connection, closed", 1e6, "close", ECHO_PORT),
+    Metric("Requests/s on 1 connection", "µs per request, 1 connection", 1e6, "requests", ECHO_PORT, ("1",)),
+    Metric("Requests/s on 64 connections", "µs per request, 64 connections", 1e6, "requests", ECHO_PORT, ("64",)),
+    Metric("One upload, Mbit/s", "ms per GB, upload", 8e6, "stream", SINK_PORT),
+    Metric("One download, Mbit/s", "ms per GB, download", 8e6, "download", SINK_PORT),
+)
 TOTAL_CONNECTIONS, OPEN_CONNECTIONS = 100_000, 10_000
 DATAGRAM_SIZES = (100, 1200)
 FLOW_SOURCES, FLOWS_PER_SOURCE = [f"10.111.0.{number}" for number in range(11, 16)], 20_000
 
 
 def main() -> None:
-    if sys.argv[1:] not in ([], ["--udp"], ["--endurance"]):
-        sys.exit("usage: bench_proxy.py [--udp | --endurance]")
-    with tempfile.TemporaryDirectory() as directory, Network((4,)) as network:
+    if sys.argv[1:] not in ([], ["--tcp"], ["--udp"], ["--stalled"], ["--endurance"]):
+        sys.exit("usage: bench_proxy.py [--tcp | --udp | --stalled | --endurance]")
+    with tempfile.TemporaryDirectory() as directory:
+        if "--stalled" in sys.argv:
+            report_stalled()
+        elif "--endurance" in sys.argv:
+            with served_pod(load_binary := build("load", directory), ECHO_PORT, SINK_PORT) as (client, pod):
+                report_memory(load_binary, client, pod, apply(Inbound(), pod))
+        else:
+            if "--udp" not in sys.argv:
+                report_tcp(build("load", directory))
+            if "--tcp" not in sys.argv:
+                with served_pod(load_binary := build("datagrams", directory), ECHO_PORT) as (client, pod):
+                    print(format_table(measure_udp(load_binary, client, pod)), end="\n\n")
+                    report_udp_memory(load_binary, client, pod)
+
+
+@contextlib.contextmanager
+def new_pod() -> Iterator[tuple[Namespace, Namespace]]:
+    with Network((4,)) as network:
         client, pod = network.add_host(), network.add_host()
         network.connect("eth0", (client, {4: CLIENT}), (pod, {4: POD}))
         network.route(pod, via={4: CLIENT})
-        rates = {}
-        if "--udp" not in sys.argv:
-            load_binary = build("load", directory)
-            options = apply(Inbound(), pod)
-            with start("server", (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)), pod) as server:
-                set_realtime_priority(server.pid)
-                if "--endurance" in sys.argv:
-                    report_memory(load_binary, client, pod, options)
-                    return
-                rates = measure(load_binary, client, pod, options)
         for source in FLOW_SOURCES:
             network.assign(client, "eth0", {4: source})
-        load_binary = build("datagrams", directory)
-        with start("server", (load_binary, "serve", str(ECHO_PORT)), pod) as server:
-            set_realtime_priority(server.pid)
-            print(format_table(rates | measure_udp(load_binary, client, pod)), end="\n\n")
-            report_udp_memory(load_binary, client, pod)
+        yield client, pod
+
+
+@contextlib.contextmanager
+def served_pod(load_binary: str, *ports: int) -> Iterator[tuple[Namespace, Namespace]]:
+    with new_pod() as (client, pod), start("server", (load_binary, "serve", *map(str, ports)), pod) as server:
+        set_realtime_priority(server.pid)
+        yield client, pod
+
+
+@contextlib.contextmanager
+def tcp_proxy(kind: str, pod: Namespace) -> Iterator[tuple[int, int]]:
+    """Start a proxy with its rules. Yield its process id, and what a client adds to the server's port."""
+    if kind in ("embedded", "envoy"):
+        with start_proxy(kind, apply(Inbound(), pod), pod) as proxy:
+            yield proxy.child.pid, 0
+        return
+    with Session(NamespaceRef("path", f"/proc/self/fd/{pod.fd}")) as session:
+        session.apply(load_text(FRONT_PROXY_SPEC, "spec"))
+    with start_peer(kind, pod, POD, {port + FRONT_PORT_OFFSET: port for port in (ECHO_PORT, SINK_PORT)}) as child:
+        yield child.pid, FRONT_PORT_OFFSET
 
 
 def build(name: str, directory: str) -> str:
@@ -134,17 +187,69 @@ def report_udp_memory(load_binary: str, client: Namespace, pod: Namespace) -> No
             print("|", " | ".join(f"{figure:,.0f}" for figure in figures), "|", flush=True)
 
 
-def measure(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyOptions) -> dict[str, dict[str, float]]:
-    """Return the median rates, keyed by metric and then by proxy."""
-    rates: dict[str, dict[str, list[float]]] = {name: {"embedded": [], "envoy": []} for name in METRICS}
+def report_tcp(load_binary: str) -> None:
+    rates, costs = (collections.defaultdict(lambda: collections.defaultdict(list)) for _ in range(2))
     for number in range(ROUNDS):
-        for kind in ("embedded", "envoy") if number % 2 else ("envoy", "embedded"):
+        for kind in list(PROXIES)[:: 1 if number % 2 else -1]:
             print(f"round {number + 1} of {ROUNDS}: {kind}", file=sys.stderr)
-            with start_proxy(kind, options, pod) as proxy:
-                set_realtime_priority(proxy.child.pid)
-                for name, args in METRICS.items():
-                    rates[name][kind].append(measure_rate(client, load_binary, *args))
-    return {name: {kind: statistics.median(values) for kind, values in kinds.items()} for name, kinds in rates.items()}
+            # A new pod each time, so that no proxy meets another's sockets in TIME-WAIT.
+            with served_pod(load_binary, ECHO_PORT, SINK_PORT) as (client, pod), tcp_proxy(kind, pod) as (pid, offset):
+                set_realtime_priority(pid)
+                for metric in METRICS:
+                    before = cpu_seconds(pid)
+                    arguments = (metric.mode, POD, str(metric.port + offset), str(SECONDS), *metric.options)
+                    rate = measure_rate(client, load_binary, *arguments)
+                    rates[metric.rate_label][kind].append(rate)
+                    costs[metric.cpu_label][kind].append((cpu_seconds(pid) - before) / (rate * SECONDS) * metric.scale)
+    for samples in (rates, costs):
+        medians = {label: {kind: statistics.median(row[kind]) for kind in PROXIES} for label, row in samples.items()}
+        print(format_table(medians), end="\n\n")
+
+
+def report_stalled() -> None:
+    rows = collections.defaultdict(dict)
+    for kind, direction in itertools.product(PROXIES, ("downloads", "uploads")):
+        with new_pod() as (client, pod), tcp_proxy(kind, pod) as (pid, offset), contextlib.ExitStack() as stack:
+            before = resident_kib(pid)
+            with pod.entered():
+                server = stack.enter_context(socket.create_server(("", SINK_PORT)))
+            server.settimeout(10)
+            senders = []
+            for _ in range(STALLED_TRANSFERS):
+                with client.entered():
+                    outside = stack.enter_context(socket.create_connection((POD, SINK_PORT + offset), timeout=10))
+                inside = stack.enter_context(server.accept()[0])
+                senders.append(inside if direction == "downloads" else outside)
+            fill(senders)
+            rows[f"Stalled {direction}, MB in sockets"][kind] = socket_bytes(pid, pod) / 1e6
+            rows[f"Stalled {direction}, MB in the process"][kind] = max(1, resident_kib(pid) - before) * 1024 / 1e6
+    print(format_table(rows))
+
+
+def fill(senders: list[socket.socket]) -> None:
+    """Send on every socket until none has taken anything for a second."""
+    data = bytes(1 << 18)
+    with selectors.DefaultSelector() as selector:
+        for sock in senders:
+            sock.setblocking(False)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(data))
+            selector.register(sock, selectors.EVENT_WRITE)
+        while ready := selector.select(1):
+            for key, _ in ready:
+                with contextlib.suppress(BlockingIOError):
+                    key.fileobj.send(data)
+
+
+def socket_bytes(pid: int, pod: Namespace) -> int:
+    """Return the memory that the kernel charges for a process's TCP sockets: both queues, and what it has reserved."""
+    with pod.entered():
+        listing = subprocess.run(("ss", "-HOtnmp"), capture_output=True, text=True, check=True, timeout=60).stdout
+    sizes = re.findall(rf"pid={pid},.*skmem:\(r(\d+),.*?,f(\d+),w(\d+)", listing)
+    return sum(map(int, itertools.chain(*sizes)))
+
+
+def cpu_seconds(pid: int) -> float:
+    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
 def report_memory(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyOptions) -> None:
@@ -172,7 +277,7 @@ def raise_file_limit() -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     files = min(files, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    return min(OPEN_CONNECTIONS, (files - 300) // 2)
+    return min(OPEN_CONNECTIONS, (files - 100) // 2)
 
 
 def resident_kib(pid: int) -> int:
@@ -202,12 +307,15 @@ def measure_rate(client: Namespace, *command: str) -> float:
     return float(result.stdout.split()[0])
 
 
-def format_table(rates: dict[str, dict[str, float]]) -> str:
-    lines = ["| | embedded | Envoy | ratio |", "|---|---:|---:|---:|"]
-    for name, by_proxy in rates.items():
-        embedded, envoy = by_proxy["embedded"], by_proxy["envoy"]
-        lines.append(f"| {name} | {embedded:,.0f} | {envoy:,.0f} | {embedded / envoy:.2f} |")
+def format_table(rows: dict[str, dict[str, float]]) -> str:
+    """Return a Markdown table. The brackets hold the embedded proxy's figure divided by the other's."""
+    kinds = list(next(iter(rows.values())))
+    lines = [f"| | {' | '.join(PROXIES[kind] for kind in kinds)} |", "|---|" + "---:|" * len(kinds)]
+    for label, row in rows.items():
+        others = (f"{row[kind]:,.0f} ({row['embedded'] / row[kind]:.2f})" for kind in kinds[1:])
+        lines.append(f"| {label} | {row['embedded']:,.0f} | {' | '.join(others)} |")
     return "\n".join(lines)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,10 @@
 /* Load generator and server for bench_datapath.py and bench_proxy.py.
  *
- *   load serve ECHO-PORT SINK-PORT       the echo port sends one byte and then echoes; the sink port discards all data
+ *   load serve ECHO-PORT SINK-PORT       the echo port sends one byte and then echoes; the sink port discards all data,
+ *                                        or sends without end if it gets a D
  *   load connect ADDRESS PORT SECONDS    connects repeatedly; prints connections/s, and p50 and p99 in microseconds
+ *   load close ADDRESS PORT SECONDS      the same, but ends each connection with a FIN instead of a reset
+ *   load download ADDRESS PORT SECONDS   receives on one connection; prints Mbit/s
  *   load stream ADDRESS PORT SECONDS     sends on one connection; prints Mbit/s
  *   load requests ADDRESS PORT SECONDS CONNECTIONS
  *                                        keeps one 100-byte request in flight per connection; prints requests/s
@@ -12,6 +15,7 @@
 #include <errno.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -53,11 +57,21 @@ static void watch(int poll, int fd, int sink) {
     if (epoll_ctl(poll, EPOLL_CTL_ADD, fd, &event)) fail("epoll_ctl");
 }
 
+static void send_from_child(int poll, int fd) {
+    if (!fork()) {
+        while (send(fd, buffer, sizeof buffer, MSG_NOSIGNAL) > 0) continue;
+        _exit(0);
+    }
+    epoll_ctl(poll, EPOLL_CTL_DEL, fd, NULL);
+    close(fd);
+}
+
 static void serve(int echo_port, int sink_port) {
     struct epoll_event ready[EVENTS];
     int poll = epoll_create1(0), echo = listen_on(echo_port), sink = listen_on(sink_port);
     watch(poll, echo, 0);
     watch(poll, sink, 1);
+    signal(SIGCHLD, SIG_IGN);
     puts("ready");
     fflush(stdout);
     for (;;) {
@@ -74,6 +88,7 @@ static void serve(int echo_port, int sink_port) {
             ssize_t size = recv(fd, buffer, sizeof buffer, 0);
             if (size <= 0) close(fd);
             else if (!is_sink) send(fd, buffer, size, MSG_NOSIGNAL);
+            else if (buffer[0] == 'D') send_from_child(poll, fd);
         }
     }
 }
@@ -90,8 +105,8 @@ static int connect_to(const struct sockaddr_in *to) {
     return fd;
 }
 
-static void bench_connect(const struct sockaddr_in *to, double seconds) {
-    struct linger reset = {1, 0};
+static void bench_connect(const struct sockaddr_in *to, double seconds, int resets) {
+    struct linger reset = {resets, 0};
     float *times = malloc(MAX_SAMPLES * sizeof *times);
     double start = now(), end = start + seconds, begin = start;
     long count = 0;
@@ -120,6 +135,18 @@ static void bench_stream(const struct sockaddr_in *to, double seconds) {
     printf("%.1f\n", sent * 8 / 1e6 / (now() - start));
 }
 
+static void bench_download(const struct sockaddr_in *to, double seconds) {
+    int fd = connect_to(to);
+    double start = now(), end = start + seconds, received = 0;
+    if (send(fd, "D", 1, MSG_NOSIGNAL) != 1) fail("send");
+    while (now() < end) {
+        ssize_t size = recv(fd, buffer, sizeof buffer, 0);
+        if (size <= 0) fail("recv");
+        received += size;
+    }
+    printf("%.1f\n", received * 8 / 1e6 / (now() - start));
+}
+
 static void bench_requests(const struct sockaddr_in *to, double seconds, int connections) {
     struct epoll_event ready[EVENTS];
     int poll = epoll_create1(0);
@@ -146,11 +173,13 @@ int main(int argc, char **argv) {
     struct sockaddr_in to = {.sin_family = AF_INET};
     if (argc == 4 && !strcmp(argv[1], "serve")) serve(atoi(argv[2]), atoi(argv[3]));
     if (argc < 5 || inet_pton(AF_INET, argv[2], &to.sin_addr) != 1) {
-        fprintf(stderr, "usage: load serve PORT PORT | load connect|stream|requests ADDRESS PORT SECONDS [CONNECTIONS]\n");
+        fprintf(stderr, "usage: load serve PORT PORT | load MODE ADDRESS PORT SECONDS [CONNECTIONS]\n");
         return 2;
     }
     to.sin_port = htons(atoi(argv[3]));
-    if (!strcmp(argv[1], "connect")) bench_connect(&to, atof(argv[4]));
+    if (!strcmp(argv[1], "connect")) bench_connect(&to, atof(argv[4]), 1);
+    else if (!strcmp(argv[1], "close")) bench_connect(&to, atof(argv[4]), 0);
+    else if (!strcmp(argv[1], "download")) bench_download(&to, atof(argv[4]));
     else if (!strcmp(argv[1], "requests")) bench_requests(&to, atof(argv[4]), argc > 5 ? atoi(argv[5]) : 1);
     else bench_stream(&to, atof(argv[4]));
     return 0;
