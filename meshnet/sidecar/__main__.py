@@ -22,6 +22,7 @@ from meshnet.sidecar.config import Settings
 from meshnet.sidecar.limited_log import STDOUT_FD, LimitedLog, print_line, protect_output
 from meshnet.sidecar.limits import claim_resources, describe_limits, fit_limits
 from meshnet.sidecar.listener import Listener, close_all, open_listeners
+from meshnet.sidecar.poller import ProxyLoop
 from meshnet.sidecar.privilege import die_with_parent
 from meshnet.sidecar.proxy import Proxy
 from meshnet.sidecar.readiness import Readiness
@@ -70,7 +71,8 @@ def _start(settings: Settings, writer: RecordWriter | None, stack: contextlib.Ex
     except OSError as error:
         print_line(f"sidecar: {error.strerror or error}")
         return EXIT_FAILED
-    asyncio.run(_run(proxy, udp, listeners, readiness, writer, describe_limits(settings, resources)))
+    with asyncio.Runner(loop_factory=ProxyLoop) as runner:
+        runner.run(_run(proxy, udp, listeners, readiness, writer, describe_limits(settings, resources)))
     return 0
 
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import select
 import socket
 from collections.abc import Callable, Sequence
 
+from meshnet.sidecar import tcp
 from meshnet.sidecar.ledger import Direction
 from meshnet.sidecar.limited_log import LimitedLog
 from meshnet.sidecar.listener import BACKLOG, Listener
 from meshnet.sidecar.origin import Endpoint, endpoint_from_sockaddr
+from meshnet.sidecar.poller import Poller
 from meshnet.sidecar.record import error_text
 from meshnet.sidecar.relay import configure_socket
 
@@ -27,52 +30,71 @@ class Acceptor:
 
     def __init__(
         self,
+        poller: Poller,
         listeners: Sequence[Listener],
         on_accept: Callable[[Listener, socket.socket, Endpoint], None],
         log: LimitedLog,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._listeners = list(listeners)
+        self._poller = poller
+        self._listeners = {listener.socket.fileno(): listener for listener in listeners}
+        # Connections that are already waiting have not inherited the listener's options.
+        self._with_early_clients = set(self._listeners)
         self._on_accept = on_accept
         self._log = log
         for listener in listeners:
             configure_socket(listener.socket)
-            self._watch(listener)
+            self._watch(listener.socket.fileno())
 
     def accept_waiting(self, direction: Direction | None = None) -> None:
-        for listener in self._select(direction):
-            self._accept(listener, BACKLOG + 1)
+        for fd in self._select(direction):
+            for _ in range(BACKLOG + 1):
+                if not self._accept(fd):
+                    break
 
     def stop(self, direction: Direction | None = None) -> list[Listener]:
         """Stop accepting in one direction, or in both. Return the listeners, which are still open."""
         stopped = self._select(direction)
-        for listener in stopped:
-            self._loop.remove_reader(listener.socket)
-            self._listeners.remove(listener)
-        return stopped
+        for fd in stopped:
+            self._unwatch(fd)
+        return [self._listeners.pop(fd) for fd in stopped]
 
-    def _select(self, direction: Direction | None) -> list[Listener]:
-        return [listener for listener in self._listeners if direction in (None, listener.direction)]
+    def _select(self, direction: Direction | None) -> list[int]:
+        return [fd for fd, listener in self._listeners.items() if direction in (None, listener.direction)]
 
-    def _watch(self, listener: Listener) -> None:
-        if listener in self._listeners:
-            self._loop.add_reader(listener.socket, self._accept, listener)
+    def _watch(self, fd: int) -> None:
+        if fd in self._listeners and fd not in self._poller.handlers:
+            self._poller.epoll.register(fd, select.EPOLLIN)
+            self._poller.handlers[fd] = self._handle_events
 
-    def _accept(self, listener: Listener, limit: int = ACCEPT_BATCH_SIZE) -> None:
-        for _ in range(limit):
-            try:
-                sock, sockaddr = listener.socket.accept()
-            except BlockingIOError:
-                return
-            except OSError as error:
-                # Pause when out of memory or file descriptors. Other errors affect only one connection (accept(2)).
-                if error.errno in RESOURCE_ERRNOS:
-                    self._log.warn("accept", f"cannot accept connections on port {listener.port}: {error_text(error)}")
-                    self._loop.remove_reader(listener.socket)
-                    self._loop.call_later(ACCEPT_RETRY_SECONDS, self._watch, listener)
-                    return
-                continue
-            sock.setblocking(False)
-            if not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
-                configure_socket(sock)  # it connected before the listener had these options
-            self._on_accept(listener, sock, endpoint_from_sockaddr(sockaddr))
+    def _unwatch(self, fd: int) -> None:
+        if self._poller.handlers.pop(fd, None):
+            self._poller.epoll.unregister(fd)
+
+    def _handle_events(self, fd: int, _events: int) -> None:
+        # A quiet proxy saves the accept that would find the queue empty. A busy one must keep up with the queue.
+        count = min(ACCEPT_BATCH_SIZE, self._poller.batch_size // 2)
+        if fd in self._with_early_clients:
+            count = ACCEPT_BATCH_SIZE
+        while self._accept(fd) and count > 1:
+            count -= 1
+
+    def _accept(self, fd: int) -> bool:
+        """Accept one connection, and return whether to try for another."""
+        listener = self._listeners[fd]
+        try:
+            sock, sockaddr = tcp.accept(listener.socket)
+        except BlockingIOError:
+            self._with_early_clients.discard(fd)
+            return False
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRNOS:  # it affects only one connection (accept(2))
+                return True
+            self._log.warn("accept", f"cannot accept connections on port {listener.port}: {error_text(error)}")
+            self._unwatch(fd)
+            self._loop.call_later(ACCEPT_RETRY_SECONDS, self._watch, fd)
+            return False
+        if fd in self._with_early_clients:
+            configure_socket(sock)
+        self._on_accept(listener, sock, endpoint_from_sockaddr(sockaddr))
+        return True

@@ -18,6 +18,8 @@ from meshnet.sidecar.stream_filter import StreamFilter
 EVICTION_IDLE_SECONDS = 60.0
 """A client at its limit may evict one of its connections that has been idle for this long."""
 
+ZERO_LINGER = struct.pack("ii", 1, 0)
+
 NO_CONNECTIONS: OrderedDict[Connection, None] = OrderedDict()
 
 
@@ -46,6 +48,7 @@ class Connection:
         "direction",
         "error",
         "filter",
+        "flow",
         "half_closed",
         "host",
         "last_used",
@@ -68,6 +71,7 @@ class Connection:
         self.client = client
         self.real_client = client
         self.destination = destination
+        self.flow: Flow = (client, destination)
         self.client_socket = client_socket
         self.upstream: socket.socket | None = None
         self.upstream_flow: Flow | None = None
@@ -87,10 +91,6 @@ class Connection:
         self.error: str | None = None
         # All open connections from the same client, least recently used first.
         self._client_queue: OrderedDict[Connection, None] = NO_CONNECTIONS
-
-    @property
-    def flow(self) -> Flow:
-        return (self.client, self.destination)
 
     def enqueue(self, client_queue: OrderedDict[Connection, None]) -> None:
         """Append this connection to its client's open connections, which are ordered least recently used first."""
@@ -149,7 +149,8 @@ class ConnectionPool:
         """
         client = client_key(connection.real_client.host, connection.direction)
         client_connections = self._by_client.get(client, NO_CONNECTIONS)
-        is_full = self._count >= self.limit or self._count + len(self._opposite or ()) >= self._shared_limit
+        opposite_count = 0 if self._opposite is None else self._opposite._count
+        is_full = self._count >= self.limit or self._count + opposite_count >= self._shared_limit
         if (is_full or len(client_connections) >= self.client_limit) and not self._make_room(client_connections):
             self._ledger.limit_refused += 1
             return False
@@ -217,4 +218,4 @@ def client_key(host: str, direction: Direction = "inbound") -> str:
 def reset_on_close(sock: socket.socket) -> None:
     """Make the socket send a TCP reset when it is closed, by setting SO_LINGER to zero."""
     if sock.fileno() >= 0:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, ZERO_LINGER)

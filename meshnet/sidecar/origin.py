@@ -44,7 +44,7 @@ class Endpoint(NamedTuple):
     @property
     def sockaddr(self) -> tuple[str, int] | tuple[str, int, int, int]:
         """The address tuple for ``socket.bind`` and ``socket.connect``."""
-        return (self.host, self.port) if self.family == 4 else (self.host, self.port, 0, self.scope)
+        return (self.host, self.port) if ":" not in self.host else (self.host, self.port, 0, self.scope)
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}" if self.family == 4 else f"[{self.host}]:{self.port}"
@@ -52,10 +52,8 @@ class Endpoint(NamedTuple):
 
 def endpoint_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Endpoint:
     """Convert an IPv4 or IPv6 address tuple from the socket module to an endpoint."""
-    if len(sockaddr) == 2:
-        return Endpoint(*sockaddr)
-    host, port, _flowinfo, scope = sockaddr
-    return Endpoint(host, port, scope)
+    # A NamedTuple's own constructor is Python code, and several times slower.
+    return tuple.__new__(Endpoint, (sockaddr[0], sockaddr[1], 0 if len(sockaddr) == 2 else sockaddr[3]))
 
 
 def parse_sockaddr_in(raw: bytes) -> Endpoint:

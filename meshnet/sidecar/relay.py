@@ -14,22 +14,20 @@ import socket
 from collections.abc import Callable
 
 from meshnet.model.errors import NotAllowed
-from meshnet.sidecar import tcp
+from meshnet.sidecar import buffers, tcp
 from meshnet.sidecar.connections import Connection, reset_on_close
+from meshnet.sidecar.poller import open_poller
 from meshnet.sidecar.record import error_text
+from meshnet.sidecar.splice import Pipe
 
-CHUNK_BYTES = 256 * 1024
+CHUNK_BYTES = 512 * 1024
 """Size of one read. The next read waits until the other socket has accepted all of it."""
 
 MAX_CHUNKS_PER_CALL = 4
 """Maximum number of chunks to forward in one direction before serving other connections."""
 
-MAX_EVENTS = 256
-"""Maximum number of sockets to serve before yielding to the event loop."""
-
-TCP_NOTSENT_LOWAT = 25  # some builds of Python lack this constant
-MAX_UNSENT_BYTES = 256 * 1024
-"""Limit on the data that the kernel queues for a slow reader. The default is up to 4 MiB (tcp_wmem in tcp(7))."""
+BULK_BYTES = 32 * 1024
+"""After a read of this size, the stream is spliced. Smaller reads are cheaper to copy."""
 
 READ_EVENTS = select.EPOLLIN | select.EPOLLPRI | select.EPOLLRDHUP | select.EPOLLET
 """Edge-triggered, so that a blocked or half-closed socket does not cause repeated wake-ups."""
@@ -40,12 +38,16 @@ class Side:
 
     __slots__ = (
         "at_eof",
+        "buffer",
         "bytes_read",
         "connection",
         "failure",
         "fd",
+        "has_urgent_data",
+        "is_bulk",
         "must_read_until_empty",
         "other",
+        "resize_at",
         "socket",
         "unsent",
         "watching_writable",
@@ -53,8 +55,9 @@ class Side:
 
     other: Side
 
-    def __init__(self, connection: Connection, socket: socket.socket) -> None:
+    def __init__(self, connection: Connection, socket: socket.socket, buffer: memoryview) -> None:
         self.connection = connection
+        self.buffer = buffer
         self.socket = socket
         self.fd = socket.fileno()
         self.bytes_read = 0
@@ -63,7 +66,8 @@ class Side:
         self.failure: Failure | None = None  # shared by both sides
         self.must_read_until_empty = False
         """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
-        self.watching_writable = False
+        self.watching_writable = self.is_bulk = self.has_urgent_data = False
+        self.resize_at = buffers.SMALL_AFTER_BYTES
 
 
 class Failure:
@@ -82,7 +86,6 @@ class Failure:
 class Relay:
     """Forwards data for all open connections, and calls ``on_finished(connection, error)`` when one ends.
 
-    The relay uses a dedicated epoll instance, because per-socket asyncio callbacks are several times slower.
     ``on_resume`` is called when a connection's filter can resume, and no data is buffered.
     """
 
@@ -94,27 +97,32 @@ class Relay:
         self._on_resume = on_resume
         self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
-        self._epoll = select.epoll()
-        self._loop.add_reader(self._epoll.fileno(), self._handle_events)
+        self.poller = open_poller()
+        self._epoll, self._handlers = self.poller.epoll, self.poller.handlers
         self._sides: dict[int, Side] = {}  # the client side and upstream side of each connection, by file descriptor
         self._backlog: dict[Side, None] = {}  # ordered set of sides that were paused and may have more data to read
         self._buffer = memoryview(bytearray(CHUNK_BYTES))
+        # A long first read would make the kernel offer a window that the small receive buffer can't hold.
+        self._first_buffer = self._buffer[: buffers.SMALL_AFTER_BYTES]
+        self._pipe = Pipe()
+        self._buffers = buffers.Buffers()
 
     def close(self) -> None:
-        self._loop.remove_reader(self._epoll.fileno())
-        self._epoll.close()
+        self.poller.close()
+        self._pipe.close()
 
     def add(self, connection: Connection) -> None:
         """Start relaying between the connection's two sockets. Raises OSError if they cannot be set up."""
         assert connection.upstream is not None
-        configure_socket(connection.upstream)
-        client = Side(connection, connection.client_socket)
-        upstream = Side(connection, connection.upstream)
+        configure_socket(connection.upstream, is_local=connection.direction == "inbound")
+        client = Side(connection, connection.client_socket, self._first_buffer)
+        upstream = Side(connection, connection.upstream, self._first_buffer)
         client.other = upstream
         upstream.other = client
-        self._sides |= {client.fd: client, upstream.fd: upstream}
-        for side in (client, upstream):
-            self._epoll.register(side.fd, READ_EVENTS)
+        self._sides[client.fd], self._sides[upstream.fd] = client, upstream
+        self._handlers[client.fd] = self._handlers[upstream.fd] = self._handle_events
+        self._epoll.register(client.fd, READ_EVENTS)
+        self._epoll.register(upstream.fd, READ_EVENTS)
         if connection.filter is not None:
             try:
                 data = connection.filter.resume()
@@ -153,31 +161,34 @@ class Relay:
             if client.failure is not None and client.failure.flush_task is not None:
                 client.failure.flush_task.cancel()
             upstream = client.other
-            del self._sides[upstream.fd]
+            del self._sides[upstream.fd], self._handlers[client.fd], self._handlers[upstream.fd]
+            self._buffers.large_sources.discard(client.socket)
+            self._buffers.large_sources.discard(upstream.socket)
             del client.other, upstream.other  # break the reference cycle
             connection.sent += client.bytes_read
             connection.received += upstream.bytes_read
 
-    def _handle_events(self) -> None:
-        """Forward data for the sockets that the previous call left unfinished, then for those with new epoll events."""
-        if self._epoll.closed:
-            return
+    def _handle_events(self, fd: int, events: int) -> None:
+        side = self._sides[fd]
+        if events != select.EPOLLIN:
+            if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
+                side.must_read_until_empty = True
+                side.has_urgent_data |= bool(events & select.EPOLLPRI)
+            if events & select.EPOLLOUT and side.other.unsent:  # writable again: send the buffered data
+                self._forward(side.other)
+        if events != select.EPOLLOUT and side not in self._backlog:
+            self._forward(side)
+
+    def _postpone(self, side: Side) -> None:
+        """Forward from ``side`` once the other connections have had their turn."""
+        if not self._backlog:
+            self._loop.call_soon(self._forward_backlog)
+        self._backlog[side] = None
+
+    def _forward_backlog(self) -> None:
         backlog, self._backlog = self._backlog, {}
         for side in backlog:
             self._forward(side)
-        for fd, events in self._epoll.poll(timeout=0, maxevents=MAX_EVENTS):
-            if fd not in self._sides:
-                continue  # closed while handling an earlier event
-            side = self._sides[fd]
-            if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
-                side.must_read_until_empty = True
-            if events & select.EPOLLOUT and side.other.unsent:  # writable again: send the buffered data
-                self._forward(side.other)
-            is_readable = events != select.EPOLLOUT
-            if is_readable and side not in self._backlog:
-                self._forward(side)
-        if self._backlog:
-            self._loop.call_soon(self._handle_events)
 
     def _forward(self, source: Side) -> None:  # noqa: C901 (the hot path, where extra calls are costly)
         """Forward data from ``source`` until there is no more to read or the other socket is full.
@@ -202,32 +213,50 @@ class Relay:
                 current_side = source
                 if connection.filter is not None and not self._review_filter(source):
                     return
-                size = source.socket.recv_into(self._buffer)
-                data = self._buffer[:size]
-                if connection.filter is not None:
-                    data = self._apply_filter(source, data)
-                if not size:
-                    self._handle_eof(source)
-                    return
-                current_side = sink
+                if source.bytes_read >= source.resize_at:
+                    self._resize_buffers(source)
+                if source.is_bulk and not source.has_urgent_data and (size := self._pipe.fill(source.fd, CHUNK_BYTES)):
+                    current_side = sink
+                    source.bytes_read += size
+                    unsent = self._pipe.drain(sink.fd)
+                    is_empty = False
+                else:
+                    size = source.socket.recv_into(source.buffer)
+                    data = source.buffer[:size]
+                    if connection.filter is not None:
+                        data = self._apply_filter(source, data)
+                    if not size:
+                        self._handle_eof(source)
+                        return
+                    current_side = sink
+                    source.bytes_read += len(data)
+                    try:
+                        sent = sink.socket.send(data)
+                    except BlockingIOError:
+                        sent = 0
+                    unsent = bytes(data[sent:]) if sent < len(data) else b""
+                    is_empty = size < len(source.buffer)
                 connection.mark_active()
-                source.bytes_read += len(data)
-                try:
-                    sent = sink.socket.send(data)
-                except BlockingIOError:
-                    sent = 0
-                if sent < len(data):
-                    self._buffer_until_writable(source, bytes(data[sent:]))
+                source.is_bulk = size >= BULK_BYTES and connection.filter is None
+                if unsent:
+                    self._buffer_until_writable(source, unsent)
                     return
-                if size < CHUNK_BYTES and not source.must_read_until_empty and connection.filter is None:
+                if is_empty and not source.must_read_until_empty and connection.filter is None:
                     return  # a short read means that no more data is waiting
-            self._backlog[source] = None  # the dict is used as an ordered set
+            self._postpone(source)
         except BlockingIOError:
             return
         except NotAllowed as refusal:
             self._refuse(connection, refusal)
         except OSError as error:
             self._handle_error(current_side, error)
+
+    def _resize_buffers(self, source: Side) -> None:
+        source.buffer = self._buffer
+        is_local = source.connection.direction == "inbound" and source.socket is source.connection.upstream
+        source.resize_at = self._buffers.resize(
+            source.socket, source.other.socket, source.bytes_read, is_local=is_local
+        )
 
     def _refuse(self, connection: Connection, refusal: NotAllowed) -> None:
         connection.refusal_reason = refusal.rule
@@ -239,7 +268,7 @@ class Relay:
         if source.socket is connection.client_socket:
             return memoryview(connection.filter.from_client(bytes(data)))
         if not data and connection.filter.paused:  # the server's EOF ends the pause
-            self._backlog[source.other] = None
+            self._postpone(source.other)
         connection.filter.from_server(bytes(data))
         return data
 
@@ -297,8 +326,7 @@ class Relay:
         if source.failure is not None:
             source.failure.is_forwarded = True
             if source.failure.follows_eof:
-                with contextlib.suppress(OSError):
-                    source.other.socket.shutdown(socket.SHUT_WR)
+                tcp.send_eof(source.other.socket)
         elif source.other.at_eof:
             self._on_finished(connection, None)
         elif source.at_eof:  # the EOF was already forwarded
@@ -308,19 +336,21 @@ class Relay:
             source.at_eof = connection.half_closed = True
             connection.upload_finished = source.socket is connection.client_socket
             connection.mark_active()
-            with contextlib.suppress(OSError):  # if the other socket has failed, epoll will report it
-                source.other.socket.shutdown(socket.SHUT_WR)
+            tcp.send_eof(source.other.socket)
 
 
-def configure_socket(sock: socket.socket) -> None:
+def configure_socket(sock: socket.socket, *, is_local: bool = False) -> None:
     """Set the TCP options for a relayed socket. Accepted sockets inherit them from their listener.
 
-    Keep-alive detects peers that vanish silently and would otherwise keep counting towards the connection limit.
+    Keep-alive detects peers that vanish silently and would otherwise keep counting towards the connection limit. A
+    peer on this host can't vanish.
     """
-    sock.setblocking(False)
+    if sock.timeout != 0:
+        sock.setblocking(False)
     reset_on_close(sock)  # until the stream is complete, so that it doesn't look complete if the proxy is killed
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+    if is_local:
+        return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)

@@ -29,6 +29,23 @@ _failed_sends: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDi
 """The kernel reports a reset only once. If a write gets the error, later reads see what looks like a clean EOF."""
 
 
+class Socket(socket.socket):
+    """A socket that skips the Python code of ``socket.socket``, which only ``makefile`` needs."""
+
+    _closed, _io_refs = False, 0
+    __init__ = socket.SocketType.__init__
+    close = socket.SocketType.close
+    family = socket.SocketType.family  # type: ignore[assignment]
+
+
+def accept(listener: socket.socket) -> tuple[socket.socket, Any]:
+    """Return a non-blocking socket and its peer's address. ``listener.accept`` spends most of its time on enums."""
+    fd, address = listener._accept()  # type: ignore[attr-defined]
+    sock = Socket(socket.AF_INET if len(address) == 2 else socket.AF_INET6, socket.SOCK_STREAM, 0, fd)
+    sock.setblocking(False)
+    return sock, address
+
+
 def state(sock: socket.socket) -> int:
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
 
@@ -54,6 +71,13 @@ def is_flushed(sock: socket.socket) -> bool:
 def finish_on_close(sock: socket.socket) -> None:
     """Undo ``reset_on_close``."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
+
+
+def send_eof(sock: socket.socket) -> None:
+    try:
+        sock.shutdown(socket.SHUT_WR)
+    except OSError:  # the socket has failed, which its next read reports
+        return
 
 
 async def connect(sock: socket.socket, address: Any) -> None:

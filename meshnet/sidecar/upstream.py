@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from meshnet.sidecar import tcp
 from meshnet.sidecar.config import Settings
@@ -25,6 +25,8 @@ SOURCE_PORTS = range(1024, 32768)
 PREFERRED_PORT_COUNT = 2768
 """30000 to 32767. Kubernetes reserves them for node ports, so applications rarely listen there."""
 
+NON_BLOCKING_STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+
 MAX_BIND_ATTEMPTS = 100
 ATTEMPTS_PER_RANGE = 3
 TIME_WAIT_SECONDS = 60
@@ -32,13 +34,8 @@ TIME_WAIT_SECONDS = 60
 PORT_ERRNOS = (errno.EADDRINUSE, errno.EACCES)
 """bind(2) errors that another port avoids. EACCES means that the port is below 1024."""
 
-INBOUND_BUFFER_BYTES = 256 * 1024
-"""Receive buffer for connections to the application. If a client stops reading, the default buffer grows to the
-tcp_rmem maximum (32 MiB on some systems), which is wasted on a connection inside the pod."""
 
-
-@dataclass(frozen=True, slots=True)
-class UpstreamParams:
+class UpstreamParams(NamedTuple):
     """The parameters of one upstream connection.
 
     The kernel chooses the source address if ``source`` is None. A free port is chosen if the source port is 0 or is in
@@ -153,12 +150,10 @@ def _random_port(direction: Direction, attempt: int) -> int:
 
 def _try_connect(params: UpstreamParams, source: Endpoint | None) -> socket.socket | None:
     """Return a non-blocking socket that has started to connect, or None if the source port is taken."""
-    sock = socket.socket(params.destination.address_family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock: socket.socket = tcp.Socket(params.destination.address_family, NON_BLOCKING_STREAM)
     try:
         # Lets an application listen on this port, and the proxy use it again, even during TIME-WAIT.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if params.direction == "inbound":
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, INBOUND_BUFFER_BYTES)
         if params.mark is not None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, params.mark.to_bytes(4, sys.byteorder))
         if params.transparent:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import socket
 import time
 from typing import TYPE_CHECKING
@@ -137,27 +138,30 @@ def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
     assert (stats["expired"], stats["open"]) == (1, 0)
 
 
-def test_stalled_client_uses_little_memory(pod: Pod) -> None:
-    """The client reads quickly at first, so that the kernel grows the buffers, and then stops."""
+@pytest.mark.parametrize("direction", ["download", "upload"])
+@pytest.mark.parametrize(("read_first", "limit"), [(0, 700_000), (16 << 20, 4 << 20)])
+def test_a_stalled_transfer_uses_little_memory(pod: Pod, direction: str, read_first: int, limit: int) -> None:
+    """Reading quickly at first makes the kernel grow the buffers. Both ends hold up to 128 KiB themselves."""
     pod.load(4, rules(4, "redirect"))
     sent = received = 0
-    with pod.pod.socket(4) as listener, start_sidecar(Settings(inbound_mode="redirect"), pod.pod):
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+    with (
+        pod.pod.socket(4) as listener,
+        pod.client.socket(4) as client,
+        start_sidecar(Settings(inbound_mode="redirect"), pod.pod),
+    ):
+        for sock, option in itertools.product((listener, client), (socket.SO_SNDBUF, socket.SO_RCVBUF)):
+            sock.setsockopt(socket.SOL_SOCKET, option, 64 << 10)
         listener.bind(("0.0.0.0", 80))
         listener.listen()
-        with pod.client.socket(4) as client:
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
-            client.connect((POD[4], 80))
-            application, _ = listener.accept()
-            with application:
-                application.settimeout(1)
-                client.settimeout(1)
-                with contextlib.suppress(TimeoutError):
-                    while True:
-                        sent += application.send(bytes(1 << 16))
-                        if received < 64 << 20:
-                            received += len(client.recv(1 << 20))
-    assert sent - received < 4 << 20
+        client.connect((POD[4], 80))
+        with listener.accept()[0] as application, contextlib.suppress(TimeoutError):
+            sender, receiver = (application, client) if direction == "download" else (client, application)
+            sender.settimeout(0.3)
+            while True:
+                sent += sender.send(bytes(1 << 16))
+                if received < read_first:
+                    received += len(receiver.recv(1 << 20))
+    assert 0 < sent - received < limit
 
 
 @pytest.mark.slow

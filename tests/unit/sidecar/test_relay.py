@@ -1,13 +1,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from meshnet.sidecar import relay
+from meshnet.sidecar import relay, tcp
 from meshnet.sidecar.relay import Relay, close_with_reset, configure_socket
+from meshnet.sidecar.splice import Pipe
 from tests.unit.sidecar.pairs import connection_from, tcp_pair
 
 
@@ -144,7 +147,6 @@ def test_accepted_sockets_inherit_listener_options() -> None:
             with accepted:
                 for level, option in (
                     (socket.IPPROTO_TCP, socket.TCP_NODELAY),
-                    (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT),
                     (socket.SOL_SOCKET, socket.SO_KEEPALIVE),
                     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE),
                     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL),
@@ -162,3 +164,41 @@ def test_a_response_before_a_reset_survives_a_failed_upload(sockets: tuple[socke
         assert await read(client) == b"413"
 
     assert run_relay(sockets, exchange) == ("server: connection reset by peer", 6, 3)
+
+
+def test_a_spliced_stream_keeps_every_byte_around_urgent_data(sockets: tuple[socket.socket, ...]) -> None:
+    parts = [os.urandom(1 << 20) for _ in range(3)]
+
+    async def send(client: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        await loop.sock_sendall(client, parts[0] + parts[1])
+        while not tcp.is_flushed(client):
+            await asyncio.sleep(0.001)
+        client.send(b"!", socket.MSG_OOB)
+        await loop.sock_sendall(client, parts[2])
+        client.shutdown(socket.SHUT_WR)
+
+    async def exchange(client: socket.socket, server: socket.socket) -> None:
+        sender = asyncio.create_task(send(client))
+        received = bytearray()
+        while data := await read(server, 50_000):
+            received += data
+        await sender
+        assert received == b"".join(parts)
+        server.close()
+
+    assert run_relay(sockets, exchange) == (None, 3 << 20, 0)
+
+
+def test_a_broken_sink_leaves_nothing_in_the_shared_pipe(sockets: tuple[socket.socket, ...]) -> None:
+    client, accepted, upstream, server = sockets
+    with contextlib.closing(Pipe()) as pipe:
+        client.send(b"secret")
+        upstream.shutdown(socket.SHUT_WR)
+        assert pipe.fill(accepted.fileno(), 100) == 6
+        with pytest.raises(BrokenPipeError):
+            pipe.drain(upstream.fileno())
+        server.send(b"next")
+        assert pipe.fill(upstream.fileno(), 100) == 4
+        assert pipe.drain(accepted.fileno()) == b""
+        assert client.recv(100) == b"next"
