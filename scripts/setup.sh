@@ -9,7 +9,8 @@ cd "$(dirname "$0")/.."
 
 stage=${1:-test}
 packages=(iptables iproute2 python3 python3-venv)
-lab=(nftables openssl nginx-light libnginx-mod-stream haproxy go-mmproxy squid libzookeeper-java default-jre-headless)
+lab=(nftables openssl nginx-light libnginx-mod-stream haproxy go-mmproxy squid redis-server
+    libzookeeper-java default-jre-headless)
 # The tests need a compiler for python-iptables, container runtimes for the CNI plugin, a browser for the lab report, and
 # upstream proxies for the sandbox.
 test=(ipset conntrack util-linux procps tcpdump python3-dev gcc libc6-dev libxtables-dev

@@ -21,7 +21,9 @@ from tests import conformance
 ROOT = "root with full capabilities"
 CONFORMANCE = "MESHNET_CONFORMANCE"
 NETFILTER = ("iptables-nft-restore", "iptables-legacy-restore", "nft", "ipset", "ip", "sysctl")
-SERVERS = ("envoy", "go-mmproxy", "haproxy", "java", "nginx", "nginx-stream", "openssl", "squid", "zookeeper")
+SERVERS = (
+    "envoy", "go-mmproxy", "haproxy", "java", "nginx", "nginx-stream", "openssl", "redis-server", "squid", "zookeeper",
+)  # fmt: skip
 # CHOWN, DAC_OVERRIDE, KILL, SETGID, SETUID, SETPCAP, NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN
 CAPABILITIES = sum(1 << bit for bit in (0, 1, 5, 6, 7, 8, 12, 13, 19, 21))
 

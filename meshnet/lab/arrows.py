@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from meshnet.lab.packets import UDP, Segment, parse_frame
+from meshnet.lab.packets import UDP, Segment, parse_frames
 from meshnet.testbed.capture import Frame
 from meshnet.testbed.topology import ADDRESSES
 
@@ -70,7 +70,7 @@ def build_arrows(
     ``steps`` lists the scenario's steps as (start time in nanoseconds, name). With two or more steps, a heading is
     inserted before each step's packets. Headings are also stored as Arrow objects.
     """
-    segments = [segment for frame in frames if (segment := parse_frame(frame)) is not None]
+    segments = parse_frames(frames)
     arrows = _ArrowBuilder(segments, traits).arrows()
     start = segments[0].frame.timestamp_ns if segments else 0
     headings = [

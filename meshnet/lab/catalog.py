@@ -19,6 +19,7 @@ from meshnet.testbed.installed import (
     nginx_binary,
     nginx_stream_module,
     openssl_binary,
+    redis_binary,
     squid_binary,
     zookeeper_classpath,
 )
@@ -31,6 +32,7 @@ TOOL_FINDERS: dict[str, tuple[Callable[[], str], ...]] = {
     "nginx-stream": (nginx_stream_module,),
     "go-mmproxy": (go_mmproxy_binary,),
     "squid": (squid_binary,),
+    "redis": (redis_binary,),
     "openssl": (openssl_binary,),
     "zookeeper": (java_binary, zookeeper_classpath),
 }

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from meshnet.lab.arrows import APPLICATION, CLIENT, SIDECAR, STEP, Arrow, shorten
-from meshnet.lab.packets import TCP, UDP, Segment, parse_frame
+from meshnet.lab.packets import TCP, UDP, Segment, parse_frames
 from meshnet.testbed.capture import Frame
 from meshnet.testbed.proxies import endpoint
 
@@ -32,7 +32,7 @@ class StepStart:
 
 def build_leg_arrows(frames: Sequence[Frame], steps: Sequence[StepStart]) -> tuple[list[Arrow], int]:
     """Return the arrows, and how many were omitted from the middle of a long diagram."""
-    segments = [segment for frame in frames if (segment := parse_frame(frame))]
+    segments = parse_frames(frames)
     origin_ns = segments[0].frame.timestamp_ns if segments else 0
     arrows: list[Arrow] = []
     for step, following in zip(steps, [*steps[1:], None], strict=False):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 from meshnet.model.cidr import Family, format_address
 from meshnet.probe import frames
@@ -68,6 +69,26 @@ def parse_frame(frame: Frame) -> Segment | None:
     flow = (source, parsed.source_port, destination, parsed.port)
     numbers = (parsed.flag_bits, parsed.sequence, parsed.acknowledged, len(parsed.payload), parsed.mss)
     return Segment(frame, parsed.family, TCP if parsed.transport == "tcp" else UDP, *flow, *numbers)
+
+
+def parse_frames(captured: Iterable[Frame]) -> list[Segment]:
+    """Return the TCP and UDP segments, with each connection on lo under the source port that its server sees.
+
+    A capture on lo comes after NAT in both directions. So if NAT changes a port, the replies show the original one.
+    """
+    syn_ports: dict[tuple[str, int], int] = {}
+    server_side_ports: dict[tuple[str, int, str, int], int] = {}
+    segments = []
+    for segment in filter(None, map(parse_frame, captured)):
+        if segment.frame.interface == "lo" and segment.transport == TCP:
+            if segment.kind == "SYN":
+                syn_ports[segment.source, (segment.sequence + 1) & 0xFFFFFFFF] = segment.source_port
+            elif segment.kind == "SYN-ACK":
+                port = syn_ports.get((segment.destination, segment.acknowledged), segment.destination_port)
+                server_side_ports[segment.flow] = port
+            segment = replace(segment, destination_port=server_side_ports.get(segment.flow, segment.destination_port))
+        segments.append(segment)
+    return segments
 
 
 def tcp_packet(source: str, destination: str, ports: tuple[int, int], seq_ack: tuple[int, int], data: bytes) -> bytes:

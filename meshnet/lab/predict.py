@@ -129,6 +129,7 @@ def _simulated_pod(run: Run) -> Pod:
     compiled = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
     assert compiled.program is not None
     network = _simulated_network(run, bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0)))
+    network = _with_loopback_addresses(network, [entry.address for entry in compiled.program.loopback_addresses])
     network = _with_routing(network, compiled.program.local_routes, compiled.program.policy_rules)
     return Pod(compiled.rules, network, compiled.proxies)
 
@@ -137,16 +138,19 @@ def _with_routing(network: NetworkConfig, routes: tuple[Route, ...], rules: tupl
     return replace(network, routes=network.routes + routes, policy_rules=network.policy_rules + rules)
 
 
+def _with_loopback_addresses(network: NetworkConfig, cidrs: list[Cidr]) -> NetworkConfig:
+    loopback, *others = network.links
+    addresses = (Address(cidr.family, cidr.network, cidr.prefix) for cidr in cidrs)
+    return replace(network, links=(replace(loopback, addresses=(*loopback.addresses, *addresses)), *others))
+
+
 def _simulated_network(run: Run, localnet: bool) -> NetworkConfig:
     """Return the pod's interfaces, main routes and listeners for the simulator."""
     addresses = tuple(
         Address(family, address_to_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
     )
     routes = tuple(unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
-    # The sidecar connects to the application from this address, so it must be assigned to lo.
-    passthrough = Address(6, address_to_int(ADDRESSES["passthrough"][6]), 128)
-    loopback = replace(LOOPBACK_LINK, addresses=(*LOOPBACK_LINK.addresses, passthrough))
-    links = (loopback, Link("eth0", addresses, route_localnet=localnet))
+    links = (LOOPBACK_LINK, Link("eth0", addresses, route_localnet=localnet))
     return NetworkConfig(links, routes, listeners=_listeners(run), assume_listeners=False)
 
 

@@ -13,6 +13,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import InvalidValue
 from meshnet.model.spec import ConnectTo, Spec
 from meshnet.sidecar.envoy import ClientHeader, DeclaredPort
+from meshnet.testbed import redis
 from meshnet.testbed.topology import ADDRESSES, Layout
 from meshnet.testbed.topology import APPLICATION_UID as APPLICATION_UID
 
@@ -29,19 +30,21 @@ Action = Literal[
     "keep-conntrack",
     "start-ensemble",
     "restart-service",
+    "clash",
+    "redis-ping",
 ]
 Transport = Literal["tcp", "udp"]
 ClientTls = Literal["none", "anonymous", "certificate"]
 Through = Literal["direct", "inbound", "outbound", "both"]
 SidecarKind = Literal["embedded", "envoy", "none", "nginx", "haproxy", "go-mmproxy", "squid"]
-ApplicationKind = Literal["echo", "nginx", "zookeeper", "none"]
+ApplicationKind = Literal["echo", "nginx", "zookeeper", "redis", "none"]
 Listens = Literal["any", "pod", "loopback", "backend"]
 Balancer = Literal["none", "plain", "proxy-protocol", "x-forwarded-for"]
 LabBackend = Literal["iptables-legacy", "iptables-nft", "nftables"]
 Masquerade = Literal["none", "same-backend", LabBackend]
 Use = Literal["sidecar", "front-proxy", "gateway", "udp", "service"]
 
-PROGRAMS = frozenset(("envoy", "nginx", "zookeeper", "haproxy", "go-mmproxy", "squid"))
+PROGRAMS = frozenset(("envoy", "nginx", "zookeeper", "haproxy", "go-mmproxy", "squid", "redis"))
 FRONT_PROXY_KINDS = ("nginx", "haproxy", "go-mmproxy", "envoy")
 LOOP = "loop"
 LOOP_THRESHOLD = 500
@@ -125,6 +128,8 @@ class Step:
     def expected(self, family: Family) -> str:
         """Return the expected outcome for one family, such as ``10.244.9.20, inbound``."""
         outcome = ADDRESSES[self.expect][family] if self.expect in ADDRESSES else self.expect
+        if outcome == redis.ADMITTED_BY_NEW_VERSIONS:
+            outcome = redis.ADMITTED if redis.trusts_loopback_network() else redis.DENIED
         return f"{outcome}, {self.through}" if self.through else outcome
 
 

@@ -7,9 +7,11 @@ Actions that measure nothing return "".
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from meshnet.kernel.process.run import run
 from meshnet.lab import packets
@@ -17,6 +19,7 @@ from meshnet.lab.scenario import LOOP, LOOP_THRESHOLD, Step
 from meshnet.lab.testbed import Testbed
 from meshnet.lab.zookeeper import run_ensemble
 from meshnet.model.errors import UsageError
+from meshnet.testbed import redis
 from meshnet.testbed.certificate import client_context
 from meshnet.testbed.client import (
     Endpoints,
@@ -125,6 +128,29 @@ def _open_connection(testbed: Testbed, step: Step) -> str:
 def _reuse_connection(testbed: Testbed, step: Step) -> str:
     """Send another request on a connection that an earlier step opened."""
     return _find_connection(testbed, step).request()
+
+
+def _clash(testbed: Testbed, step: Step) -> str:
+    """Send a request from the source port that the application sees for an open connection."""
+    port = _find_connection(testbed, step).request("/port")
+    if not port.isdecimal():
+        raise UsageError(
+            f"step {step.name!r}: connection {step.connection!r} gave no port ({port})",
+            hint="open it to the echo application or nginx in an earlier step",
+        )
+    try:
+        return _send_request(testbed, replace(step, source_port=int(port)))
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise UsageError(
+            f"step {step.name!r}: the client itself uses port {port}",
+            hint="this step needs a sidecar that connects from another port than its client",
+        ) from None
+
+
+def _ping_redis(testbed: Testbed, step: Step) -> str:
+    return redis.ping(_step_endpoints(testbed, step))
 
 
 def _send_out_of_window(testbed: Testbed, step: Step) -> str:
@@ -262,4 +288,6 @@ ACTIONS: dict[str, Callable[[Testbed, Step], str]] = {
     "keep-conntrack": _keep_conntrack,
     "start-ensemble": _start_ensemble,
     "restart-service": _restart_service,
+    "clash": _clash,
+    "redis-ping": _ping_redis,
 }

@@ -21,7 +21,7 @@ from meshnet.reconciler.session import Session
 from meshnet.sidecar.config import Settings, settings_from_spec
 from meshnet.sidecar.envoy import EnvoyOptions
 from meshnet.sidecar.process import module_command
-from meshnet.testbed import proxies, servers
+from meshnet.testbed import proxies, redis, servers
 from meshnet.testbed.capture import Capture, Frame
 from meshnet.testbed.client import HttpConnection
 from meshnet.testbed.process import Child, start, start_application
@@ -90,7 +90,7 @@ class Testbed:
             for pod in self.pods:
                 if self.variant.applied:  # otherwise, a later step applies the rules
                     self.apply(pod)
-            if self.variant.application.kind in ("echo", "nginx"):
+            if self.variant.application.kind in ("echo", "nginx", "redis"):
                 self._start_applications()
             for pod in self.pods:
                 self._start_sidecar(pod)
@@ -231,7 +231,7 @@ class Testbed:
                 Xtables("legacy").restore(family, text)
 
     def _start_applications(self) -> None:
-        """Start one nginx or echo server for each application port, in the pod or on the backend host."""
+        """Start one server for each application port, in the pod or on the backend host."""
         application = self.variant.application
         namespace = self.topology["backend" if application.listens == "backend" else "pod"]
         addresses = ADDRESSES.get(application.listens)
@@ -247,6 +247,8 @@ class Testbed:
                     trusted=sidecar_addresses,
                     hosts=addresses or servers.ANY_HOST,
                 )
+            elif application.kind == "redis":
+                child = redis.start_redis(namespace, port=port, uid=application.uid)
             else:
                 bind_hosts = list((addresses or proxies.WILDCARD).values())
                 udp_hosts = bind_hosts if self.variant.sends_datagrams else []

@@ -66,11 +66,11 @@ class HttpConnection:
         self._socket.setblocking(False)
         code = self._socket.connect_ex((self.endpoints.host, self.endpoints.port))
         if code not in (0, errno.EINPROGRESS):
-            return _failure_outcome(code)
+            return failure_outcome(code)
         if not self._wait_for(write=True):
             return "timeout"
         code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        return _failure_outcome(code) if code else self._tls_handshake()
+        return failure_outcome(code) if code else self._tls_handshake()
 
     def request(self, path: str = "/peer", *, close: bool = False) -> str:
         """Send a GET request and return the response body, or a failure outcome.
@@ -91,7 +91,7 @@ class HttpConnection:
         except SSLError:  # with TLS 1.3, a missing client certificate is reported only after the handshake
             return "reset"
         except OSError as error:
-            return _failure_outcome(error.errno or 0)
+            return failure_outcome(error.errno or 0)
 
     def local_address(self) -> tuple[str, int]:
         """Return the socket's local address and port."""
@@ -195,7 +195,7 @@ def request_over_udp(endpoints: Endpoints) -> str:
         except TimeoutError:
             return "timeout"
         except OSError as error:
-            return _failure_outcome(error.errno or 0)
+            return failure_outcome(error.errno or 0)
     return " then ".join(dict.fromkeys(replies))
 
 
@@ -218,7 +218,7 @@ def query_server_name(endpoints: Endpoints, transport: str, timeout: float = TIM
         except TimeoutError:
             return "timeout"
         except OSError as error:
-            return _failure_outcome(error.errno or 0)
+            return failure_outcome(error.errno or 0)
     return parse_txt_record(reply)
 
 
@@ -242,7 +242,7 @@ def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     return True
 
 
-def _failure_outcome(code: int) -> str:
+def failure_outcome(code: int) -> str:
     """Convert an errno to a failure outcome."""
     outcomes = {
         errno.ECONNREFUSED: "refused",

@@ -69,6 +69,16 @@ def go_mmproxy_binary() -> str:
     return _debian_program("go-mmproxy")
 
 
+def redis_binary() -> str:
+    return _debian_program("redis-server")
+
+
+def redis_version() -> tuple[int, ...]:
+    """Return Redis's major and minor version, or () if it prints none. Raises MissingToolError if it is missing."""
+    version = re.search(r" v=(\d+)\.(\d+)", run([redis_binary(), "--version"]).out)
+    return tuple(map(int, version.groups())) if version else ()
+
+
 def _debian_program(name: str) -> str:
     path = find_program(name)
     if path is None:

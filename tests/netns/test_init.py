@@ -326,8 +326,9 @@ def test_warns_about_known_bugs_in_the_istio_profile(namespace: Namespace) -> No
     assert [line for line in loops.err_lines if "warning" in line and "--profile meshnet" in line]
     several = init(namespace, "-b", "*", "-u", "1,2")
     assert [line for line in several.err_lines if "uid 2" in line and "--profile meshnet" in line]
+    as_root = init(namespace, "-m", "TPROXY", "-b", "*", "-u", "0").err
+    assert "port clash" in as_root and "redirect loop" not in as_root
     for args in (
-        ("-m", "TPROXY", "-b", "*", "-u", "0"),
         ("-b", "*", "-u", "1"),
         ("-b", "*", "-u", "1,2", "--profile", "meshnet"),
     ):

@@ -16,6 +16,11 @@ def known_bug_warnings(spec: Spec) -> tuple[str, ...]:
             f"in TPROXY mode, Istio's rules cause a redirect loop if the sidecar runs as uid {non_root_uids[0]} "
             "and preserves the client's address; use --profile meshnet to avoid this"
         )
+    if spec.inbound.mode == "tproxy" and spec.inbound.original_source:
+        warnings.append(
+            "in TPROXY mode, Istio's rules make a connection hang if the client picks a source port that the sidecar "
+            "already uses in its name (port clash); use --profile meshnet to avoid this"
+        )
     if spec.inbound.mode == "redirect" and len(spec.sidecar.uids) > 1:
         warnings.append(
             "in REDIRECT mode, Istio's rules only fully support one proxy uid: connections from "

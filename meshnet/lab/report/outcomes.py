@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from meshnet.lab.runner import ScenarioResult
 from meshnet.lab.scenario import LOOP, Run, Scenario, Step, Variant
+from meshnet.testbed.redis import ADMITTED, DENIED
 from meshnet.testbed.topology import ADDRESSES, address_name
 
 Rating = Literal["good", "bad", "neutral"]
@@ -104,6 +105,8 @@ def rate(step: Step, outcome: str) -> Rating:
         return "bad"
     if outcome == "each other":  # in the ZooKeeper scenario, the servers see each other's real addresses
         return "good"
+    if outcome in (ADMITTED, DENIED):  # protected mode is meant to admit only the pod itself
+        return "good" if (outcome == ADMITTED) == (step.origin == "pod") else "bad"
     apparent_client = address_name(outcome)
     # A name that ends in "-second" is the address of that host's second interface.
     is_outbound_or_loopback = step.target in ("remote", "client-second", "loopback")

@@ -25,9 +25,10 @@ def packet(
     *,
     out: bool = False,
     mss: int = 0,
+    ack: int = 0,
 ) -> Frame:
     data = b"x" if flags & PSH else b""
-    raw = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (time_ms, 0), data))
+    raw = bytearray(tcp_packet(source[0], target[0], (source[1], target[1]), (time_ms, ack), data))
     raw[33] = flags
     if mss:
         raw[32] = 6 << 4
@@ -44,6 +45,26 @@ CLIENT_HANDSHAKE = [
     packet(1, "eth0", (CLIENT, 4000), (POD, 80), SYN),
     packet(2, "eth0", (POD, 80), (CLIENT, 4000), SYN | ACK, out=True, mss=1386),
 ]
+
+
+def test_a_source_port_that_nat_changed_and_a_client_then_uses():
+    frames = [
+        *CLIENT_HANDSHAKE,
+        packet(3, "lo", (CLIENT, 9936), (POD, 80), SYN),
+        packet(4, "lo", (POD, 80), (CLIENT, 56728), SYN | ACK, mss=65495, ack=4),
+        packet(5, "lo", (POD, 80), (CLIENT, 56728), PSH | ACK),
+        packet(6, "eth0", (CLIENT, 9936), (POD, 80), SYN),
+        packet(7, "eth0", (POD, 80), (CLIENT, 9936), SYN | ACK, out=True, mss=1386),
+    ]
+    arrows, _ = build_arrows(frames, TRAITS)
+    assert summarise(arrows)[2:] == [
+        ("SYN", "sidecar", "application", "lo"),
+        ("SYN-ACK", "application", "sidecar", "lo"),
+        ("data", "application", "sidecar", "lo"),
+        ("SYN", "client", "sidecar", "eth0"),
+        ("SYN-ACK", "sidecar", "client", "eth0"),
+    ]
+    assert not any(arrow.problem for arrow in arrows)
 
 
 def test_intercepted_connection_with_original_source() -> None:

@@ -11,8 +11,8 @@ from meshnet.testbed import client
 from meshnet.testbed.client import (
     Endpoints,
     HttpConnection,
-    _failure_outcome,
     build_dns_query,
+    failure_outcome,
     parse_txt_record,
     query_server_name,
     wait_until,
@@ -88,8 +88,8 @@ def test_stall_callback_runs_before_timeout(monkeypatch):
     ("code", "outcome"), [(errno.ECONNRESET, "reset"), (errno.EPIPE, "reset"), (errno.ENETUNREACH, "unreachable")]
 )
 def test_errno_maps_to_outcome(code, outcome):
-    assert _failure_outcome(code) == outcome
-    assert _failure_outcome(errno.EACCES) == "Permission denied"
+    assert failure_outcome(code) == outcome
+    assert failure_outcome(errno.EACCES) == "Permission denied"
 
 
 def test_dns_query_returns_server_name():

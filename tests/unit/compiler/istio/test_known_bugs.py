@@ -10,9 +10,9 @@ from tests.unit.compiler.istio.helpers import spec
 @pytest.mark.parametrize(
     ("options", "fragments"),
     [
-        ({"m": "TPROXY", "b": "*"}, ["uid 1337"]),
-        ({"m": "TPROXY", "b": "80", "u": "0,7"}, ["uid 7"]),
-        ({"m": "TPROXY", "b": "*", "u": "0"}, []),
+        ({"m": "TPROXY", "b": "*"}, ["uid 1337", "port clash"]),
+        ({"m": "TPROXY", "b": "80", "u": "0,7"}, ["uid 7", "port clash"]),
+        ({"m": "TPROXY", "b": "*", "u": "0"}, ["port clash"]),
         ({"m": "TPROXY", "u": "7"}, []),
         ({"b": "*", "u": "1,2"}, ["uid 2"]),
         ({"b": "*", "u": "1"}, []),
