@@ -125,3 +125,7 @@ def parse_rule_id(comment: str) -> str:
     if not comment.startswith(COMMENT_PREFIX):
         return ""
     return comment[len(COMMENT_PREFIX) :]
+
+
+def is_clash_rule(comment: str) -> bool:
+    return CLASH_RULE in parse_rule_id(comment)

@@ -35,10 +35,10 @@ UNTRACKED_TYPES = (*range(130, 137), 143)
 
 
 class Connections:
-    """The conntrack table. Maps (zone, tuple) to (connection, is_reply), with one entry for each direction."""
+    """The conntrack table. Maps (is_reply, zone, tuple) to a connection, with one entry for each direction."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[int, FiveTuple], tuple[Connection, bool]] = {}
+        self._entries: dict[tuple[bool, int, FiveTuple], Connection] = {}
         self.forced_mark = 0
         self.forced_nat_type = ""
         """The connection mark and NAT type ("DNAT", "SNAT" or "") for connections created by ``force_state``."""
@@ -54,11 +54,8 @@ class Connections:
             self.force_state(packet, packet.forced_state)
             return
         zones = packet.zones or DEFAULT_ZONES
-        original_zone, reply_zone = zones
         five_tuple = packet.five_tuple()
-        entry = self._entries.get((original_zone, five_tuple))
-        if entry is None and reply_zone != original_zone:
-            entry = self._entries.get((reply_zone, five_tuple))
+        entry = self._find(five_tuple, zones)
         if entry is None:
             self._start_connection(packet, five_tuple, zones)
             return
@@ -71,6 +68,13 @@ class Connections:
             packet.state = ESTABLISHED
         else:
             packet.state = RELATED if connection.related else NEW
+
+    def _find(self, five_tuple: FiveTuple, zones: tuple[int, int]) -> tuple[Connection, bool] | None:
+        """Return (connection, is_reply). Each direction is found only with its own zone (nf_ct_zone_equal)."""
+        for is_reply in (False, True):
+            if connection := self._entries.get((is_reply, zones[is_reply], five_tuple)):
+                return connection, is_reply
+        return None
 
     def _start_connection(self, packet: Packet, five_tuple: FiveTuple, zones: tuple[int, int]) -> None:
         """Create a connection for the packet, or mark the packet INVALID or UNTRACKED if it cannot start one.
@@ -99,17 +103,15 @@ class Connections:
             return
         connection.confirmed = True
         original_zone, reply_zone = connection.zones
-        self._entries[original_zone, connection.original] = (connection, False)
-        self._entries[reply_zone, connection.reply] = (connection, True)
+        self._entries[False, original_zone, connection.original] = connection
+        self._entries[True, reply_zone, connection.reply] = connection
 
     def is_tuple_in_use(self, reply_tuple: FiveTuple, connection: Connection) -> bool:
         """Return whether a different connection already uses this reply tuple (nf_nat_used_tuple)."""
-        _, reply_zone = connection.zones
-        entry = self._entries.get((reply_zone, reply_tuple))
-        if entry is None:
-            return False
-        existing, _ = entry
-        return existing is not connection
+        original_zone, reply_zone = connection.zones
+        directions = (False, True) if original_zone == reply_zone else (True,)
+        owners = (self._entries.get((is_reply, reply_zone, reply_tuple), connection) for is_reply in directions)
+        return any(owner is not connection for owner in owners)
 
     def force_state(self, packet: Packet, state: str) -> None:
         """Give the packet a conntrack state. For ESTABLISHED and RELATED, also create a connection for it."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from meshnet.model.cidr import LOOPBACK, Family
-from meshnet.model.names import CLASH_RULE, parse_rule_id
+from meshnet.model.names import is_clash_rule
 from meshnet.rules.extensions.connmark import HasConnectionMark, SetConnectionMark
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.nat import Translate
@@ -85,7 +85,7 @@ def find_selections(rules: RuleSet, captures: Sequence[Capture]) -> list[Capture
 
 
 def _serves(rule: Rule, family: Family, purpose: str) -> bool:
-    if CLASH_RULE in parse_rule_id(rule.comment):  # it only takes another way to the proxy that TPROXY selected
+    if is_clash_rule(rule.comment):  # it only takes another way to the proxy that TPROXY selected
         return False
     if purpose == "proxy":
         return proxy_target(rule, family) is not None

@@ -22,6 +22,7 @@ from meshnet.model.cidr import Family, format_address, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host import Address, Listener, NetworkConfig
 from meshnet.model.marks import Mark
+from meshnet.model.names import is_clash_rule
 from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.model.value import replace
 from meshnet.rules.extensions.cgroup import InCgroup
@@ -148,7 +149,8 @@ class System:
     @cached_property
     def general_rules(self) -> list[Rule]:
         chains = (chain for table in self.rules.tables for chain in table.chains)
-        return [rule for chain in chains if not chain.name.startswith(SERVICE_CHAINS) for rule in chain.rules]
+        rules = (rule for chain in chains if not chain.name.startswith(SERVICE_CHAINS) for rule in chain.rules)
+        return [rule for rule in rules if not is_clash_rule(rule.comment)]  # those don't say what the rules are for
 
     @cached_property
     def matches(self) -> list[Match]:
