@@ -60,6 +60,7 @@ nav:
       - Upgrading: reference/upgrading.md
   - Background:
       - How the kernel behaves: background/kernel.md
+      - The port clash: background/port-clash.md
       - The nftables backend: background/nftables.md
       - Differences from Istio's rules: background/profiles.md
       - How the simulator works: background/simulator.md

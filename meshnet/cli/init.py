@@ -37,7 +37,7 @@ from meshnet.model.spec import Families, Profile, Spec
 from meshnet.model.value import replace
 from meshnet.reconciler.changes import ToolInput, tool_inputs
 from meshnet.reconciler.reconcile import reconcile
-from meshnet.reconciler.session import BackendOption, Session
+from meshnet.reconciler.session import BackendOption, Session, WarningNotice
 from meshnet.render.plan import render
 from meshnet.spec.check import command_line_hint, find_conflicts
 from meshnet.spec.dialects.istio import IdLookup, is_dual_stack, istio_families, limit_families, spec_from_options
@@ -273,7 +273,7 @@ def _log_session_info(session: Session) -> None:
     """Print the chosen backend and any notices to standard error."""
     _log(f"backend {session.backend}: {session.reason}")
     for notice in session.notices:
-        _log(f"note: {notice}")
+        _log(f"{'warning' if isinstance(notice, WarningNotice) else 'note'}: {notice}")
 
 
 def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:

@@ -7,6 +7,7 @@ are moved. Until then, temporary rules drop the segments that have no entry, and
 from __future__ import annotations
 
 from functools import cache
+from typing import TypeVar
 
 from meshnet.compiler.common import TO_ELSEWHERE
 from meshnet.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN
@@ -15,7 +16,8 @@ from meshnet.kernel.netlink.rtnetlink import route_to
 from meshnet.model.cidr import Family
 from meshnet.model.marks import Mark
 from meshnet.model.names import COMMENT_PREFIX, ZONE_SIDECAR, ZONE_UPSTREAM, parse_rule_id
-from meshnet.model.plan import Plan
+from meshnet.model.nft import NftTable
+from meshnet.model.plan import Plan, TableText
 from meshnet.model.value import replace
 from meshnet.reconciler.connections import parsed_rules
 from meshnet.render.plan import render
@@ -42,6 +44,8 @@ HOLD_RULE = "mangle.moving"
 FAMILIES: tuple[Family, ...] = (4, 6)
 NO_ZONES: Zones = (0, 0)
 
+Table = TypeVar("Table", TableText, NftTable)
+
 
 def changes_zones(old: Plan, new: Plan) -> bool:
     """Return whether connections that both plans serve may be in the wrong zone for the new one."""
@@ -64,13 +68,14 @@ def holding_plan(plan: Plan) -> Plan:
     rendered = render(Program("", (4,), tuple(chains)), "nftables" if plan.nft else "")
     first = {chain.name: chain.rules for table in rendered.tables for chain in table.chains}
     first |= {chain.name: chain.rules for table in rendered.nft for chain in table.chains}
-    tables = (
-        replace(table, chains=tuple(replace(one, rules=first.get(one.name, ()) + one.rules) for one in table.chains))
-        if table in plan.nft or table.table == "mangle"
-        else table
-        for table in (*plan.tables, *plan.nft)
-    )
-    return replace(plan, **{"nft" if plan.nft else "tables": tuple(tables)})
+
+    def hold(table: Table) -> Table:
+        return replace(
+            table, chains=tuple(replace(one, rules=first.get(one.name, ()) + one.rules) for one in table.chains)
+        )
+
+    tables = tuple(hold(table) if table.table == "mangle" else table for table in plan.tables)
+    return replace(plan, tables=tables, nft=tuple(map(hold, plan.nft)))
 
 
 def move_connections(plan: Plan) -> int:

@@ -15,7 +15,7 @@ from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import CLASH_RULE, COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL
+from meshnet.model.names import COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL, is_clash_rule
 from meshnet.model.routing import PolicyRule
 from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
@@ -49,7 +49,9 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     if spec.families == "auto" and 4 in families and not _was_set_up_for_ipv6(rules, routing):
         families = (4,)  # without ISTIO_DUAL_STACK, istio-cni leaves a dual-stack pod's IPv6 alone
     unknown_reason = ""
-    for reference in _references(spec, session.facts):
+    # 0.2.0 wrote no rules against the port clash, and some kernels can't load them.
+    has_clash_rules = any(is_clash_rule(rule.comment) for rule_set in rules.values() for rule in rule_set.rules())
+    for reference in _references(spec, replace(session.facts, has_clash_modules=has_clash_rules)):
         reason = ""
         for family in families or spec_families:
             verdict = _compare_family(reference, rules[family], routing[family], is_starting)
@@ -83,22 +85,14 @@ def _was_set_up_for_ipv6(rules: dict[Family, RuleSet], routing: dict[Family, Rou
 
 def _references(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
     """Yield the spec's rules, and then those of the other profile if it supports the same settings."""
-    yield from _versions(spec, facts)
+    yield rules_from_spec(spec, facts=facts)
     if spec.profile == "istio":
         other = with_meshnet_profile(replace(spec, marks=replace(spec.marks, mask=MARK_MASK)))
     else:
         other = replace(spec, profile="istio", marks=replace(spec.marks, mask=FULL_MASK))
     lacks_resolvers = spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
     if not lacks_resolvers and not any(find_conflicts(other)):
-        yield from _versions(other, facts)
-
-
-def _versions(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
-    """Yield a spec's rules with and without those against the port clash, which 0.2.0 and some kernels lack."""
-    rules = rules_from_spec(spec, facts=facts)
-    yield rules
-    if rules.program is not None and any(CLASH_RULE in rule.id for rule in rules.program.rules()):
-        yield rules_from_spec(spec, facts=replace(facts, has_clash_modules=False))
+        yield rules_from_spec(other, facts=facts)
 
 
 def _compare_family(reference: LoadedRules, rules: RuleSet, routing: RoutingState, is_starting: bool) -> Verdict:
