@@ -96,10 +96,15 @@ def _build_diagnosis(
         loaded_rules.name,
         tuple(sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))),
         tuple(notes),
-        assumptions=tuple(filter(None, map(_describe_assumption, verdicts))),
+        assumptions=(*filter(None, map(_describe_assumption, verdicts)), *_host_assumptions(verdicts)),
         checked=tuple(path for verdict in verdicts for path in verdict.checked()),
         unseen=tuple(dict.fromkeys(unseen)),
     )
+
+
+def _host_assumptions(verdicts: Sequence[Verdict]) -> list[str]:
+    steps = (step for verdict in verdicts for entry in verdict.answers for step in entry.conversation.steps)
+    return sorted({assumption for step in steps for assumption in step.trace.assumptions})
 
 
 def _describe_assumption(verdict: Verdict) -> str:

@@ -139,6 +139,7 @@ def explain(
         title = f"{100 * float(branch.share):.3g}%" if len(branches) > 1 else ""
         steps.append(describe_trace(branch.result.trace, loaded_rules, title))
         outcomes.append(_describe_outcome(flow, branch, steps[-1], loaded_rules))
+        notes += branch.result.trace.assumptions
         notes += _arrival_notes(flow, branch.result, loaded_rules, has_sockets=sockets is not None)
     if any(step.result == "undecided" for step in steps):
         notes += _undecided_notes(predictor, loaded_rules)
@@ -266,6 +267,7 @@ def explain_connection(
     worst = traces[worst_localnet]
     best = traces[best_localnet]
     notes = [*_notes(loaded_rules, packet.family), sidecar_note]
+    notes += dict.fromkeys(assumption for step in worst.steps for assumption in step.trace.assumptions)
     if sockets is not None:
         notes += _arrival_notes(flow, first_packet, loaded_rules, has_sockets=True)
     if (worst.disposition, worst.app_sees) != (best.disposition, best.app_sees):

@@ -190,7 +190,7 @@ def _parse_iptables(dump: VariantState, family: Family, covered: set[str], unrea
         return []
     if not problem:
         try:
-            rule_set = parse_iptables(dump.text, family, f"IPv{family} rules")
+            rule_set = parse_iptables(dump.text, family, f"IPv{family} rules", is_live=True)
             tables = [table for table in rule_set.tables if table.name not in covered]
             validate_rules(RuleSet(family, tuple(tables)))
             return tables

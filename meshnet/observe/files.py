@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from os import PathLike
 from pathlib import Path
@@ -13,6 +14,7 @@ from meshnet.model.spec import Spec
 from meshnet.spec.load import load_text, validate
 
 File = str | PathLike[str]
+BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
 MAX_FILE_BYTES = 64 * 1024 * 1024
 SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20}  # by file type; the YAML readers have their own limit
 
@@ -36,6 +38,7 @@ def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[st
                 f"{name} is larger than {limit >> 20} MiB", hint=f"check that it is the right {file_type} file"
             )
         data = _from_wide_encoding(data)
+        data = BPF_TERMINATOR.sub(rb"\1", data) if b"\0" in data else data
         if b"\0" in data:
             raise UsageError(
                 f"{name} is not text: NUL byte at offset {data.index(0)}",

@@ -61,6 +61,9 @@ class Simulator(Protocol):
     def history_test(self, tokens: Sequence[str], when_idle: bool) -> PacketTest:
         """Return a test for a match that depends on earlier traffic."""
 
+    def list_test(self, access: Any) -> PacketTest:
+        """Return a test that reads or changes a list of recent clients. ``access`` is a ``ListAccess``."""
+
     def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool | None:
         """Return whether there is a route back to the packet's source, or None if unknown (nft_fib_ipv4.c)."""
 
@@ -119,6 +122,11 @@ class Match:
 
     is_unpredictable = False
     """Whether the same packet may match one time and not the next."""
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether evaluating this match changes what later rules see, so that its position in the rule matters."""
+        return False
 
     @property
     def sort_order(self) -> int:
@@ -195,6 +203,9 @@ def all_of(matches: Iterable[Match], simulator: Simulator) -> PacketTest | None:
 
     Matches that the simulator may be unable to evaluate run last, so they only matter if all the others succeed.
     """
+    matches = tuple(matches)
+    if any(match.has_effect for match in matches):
+        return _in_order(matches, simulator)
     ordered = sorted(matches, key=lambda match: (match.is_unpredictable, match.may_be_undecided))
     tests = [test for match in ordered if (test := match.build_test(simulator)) is not None]
     if len(tests) < 2:
@@ -209,6 +220,23 @@ def all_of(matches: Iterable[Match], simulator: Simulator) -> PacketTest | None:
             if matched is not True and isinstance(matched, Unsure):
                 result = matched
         return result
+
+    return test_all
+
+
+def _in_order(matches: Sequence[Match], simulator: Simulator) -> PacketTest:
+    steps = [(test, match.has_effect) for match in matches if (test := match.build_test(simulator)) is not None]
+
+    def test_all(packet: Packet) -> Any:
+        unsure = None
+        for test, has_effect in steps:
+            if unsure and has_effect:
+                break
+            matched = test(packet)
+            if not matched:
+                return False
+            unsure = matched if isinstance(matched, Unsure) else unsure
+        return unsure or True
 
     return test_all
 

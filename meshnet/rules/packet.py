@@ -99,6 +99,7 @@ class Packet:
     """A simulated packet. Addresses are integers, ``port`` is the destination port, and ``flags`` are TCP flags."""
 
     __slots__ = (
+        "assumptions",
         "choosers",
         "connection",
         "destination",
@@ -108,6 +109,7 @@ class Packet:
         "hook",
         "hops",
         "in_interface",
+        "list_changes",
         "mark",
         "out_interface",
         "port",
@@ -121,6 +123,7 @@ class Packet:
         "source_port",
         "state",
         "tproxy_socket",
+        "unsimulated_effects",
         "zones",
     )  # fmt: skip
 
@@ -156,6 +159,9 @@ class Packet:
         self.tproxy_socket: Sock | None = None
         self.redirected = False  # redirected by DNAT, REDIRECT or TPROXY
         self.choosers: tuple[object, ...] = ()  # the random matches that it has met
+        self.list_changes: tuple[Any, ...] = ()  # what it did to the lists of -m recent and to dynamic sets
+        self.unsimulated_effects: tuple[str, ...] = ()  # such as a new DSCP value
+        self.assumptions: tuple[str, ...] = ()  # on which its path depends
         self.route: Any = None
         self.hops: list[tuple[str, str, str, int, Any, str, int]] = []  # the fields of trace.Hop
 
@@ -169,6 +175,11 @@ class Packet:
 
     def five_tuple(self) -> FiveTuple:
         return self.protocol, self.source, self.source_port, self.destination, self.port
+
+    def assume(self, assumption: str) -> None:
+        """Record, once, that the packet's path depends on an assumption about the host."""
+        if assumption not in self.assumptions:
+            self.assumptions += (assumption,)
 
     def note(self, text: str) -> None:
         """Record a kernel decision, such as routing, in the packet's trace."""

@@ -50,6 +50,7 @@ class Trace:
     redirected: bool = False  # whether a rule redirected it
     route_table: int = 0
     gateway: int | None = None
+    assumptions: tuple[str, ...] = ()  # about the host, such as that the client is new to it
 
 
 @value

@@ -147,7 +147,7 @@ class _CompiledTable(dict[str, Chain]):
     def __init__(self, table: Table, kernel: SimulatedKernel) -> None:
         self._name, self._kernel = table.name, kernel
         self._sources = {chain.name: chain for chain in table.chains}
-        self.passive_rules = PassiveRules(table)
+        self.passive_rules = PassiveRules(table, counts_edits=kernel.is_exhaustive)
         if kernel.is_exhaustive:  # compare numbers rate limits and random choices in the order of the input
             for name in self._sources:
                 self.__missing__(name)

@@ -42,8 +42,8 @@ _BRANCH: ContextVar[_Branch | None] = ContextVar("branch", default=None)
 def outcomes(simulate: Callable[[], T], *, idle: bool = False) -> list[Outcome[T]]:
     """Call ``simulate`` once for each combination of choices. It must start from the same state each time.
 
-    The shares add up to 1. If they can't be computed, the only outcome is undecided. With ``idle``, rate limits and
-    lists of recent clients behave as if there had been no earlier traffic, and the outcome lists these assumptions.
+    The shares add up to 1. If they can't be computed, the only outcome is undecided. With ``idle``, rate limits
+    behave as if there had been no earlier traffic, and the outcome lists these assumptions.
     """
     results: list[Outcome[T]] = []
     scripts: list[tuple[bool, ...]] = [()]

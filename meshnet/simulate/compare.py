@@ -223,8 +223,8 @@ class Exploration:
         for sample in self.samples():
             results = [self._simulate(pod, sample) for pod in self._watched_pods]
             outcomes = [_outcome(result) for result in results]
-            if results[LEFT].end == "undecided" and not self.undecided:
-                self.undecided = f"{self._to_flow(sample)} {results[LEFT].reason}"
+            if not self.undecided and (doubt := _doubt(results[LEFT], results[RIGHT])):
+                self.undecided = f"{self._to_flow(sample)} {doubt}"
             # "mark | 1" and "1" agree on an unmarked sample, but not on the rest of its region.
             if self._hides_mark_changes or _mark_changes(results[LEFT]) != _mark_changes(results[RIGHT]):
                 self._tracker.split_on_connection_mark()
@@ -403,6 +403,17 @@ def _collect_rule_values(rule_sets: list[RuleSet], networks: list[NetworkConfig]
 def _restores_mark(rules: RuleSet) -> bool:
     """Return whether any rule copies the connection mark to the packet mark."""
     return any(isinstance(part, RestoreMark) for rule in rules.rules() for part in rule.target.parts())
+
+
+def _doubt(left: PacketResult, right: PacketResult) -> str:
+    """Return why equal outcomes of a packet would not prove that the sides treat it the same, or ""."""
+    if left.end == "undecided":
+        return left.reason
+    effects = [result.packet.unsimulated_effects for result in (left, right)]
+    if effects[LEFT] == effects[RIGHT]:
+        return ""
+    first, second = (", ".join(texts) or "nothing" for texts in effects)
+    return f"takes the same path, but with effects that meshnet can't compare: {first} against {second}"
 
 
 def _mark_changes(result: PacketResult) -> list[object]:

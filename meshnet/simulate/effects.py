@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from meshnet.rules.compound import Lookup, Steps, build_search
+from meshnet.rules.extensions.log import PassiveTarget
 from meshnet.rules.extensions.sockets import HasSocket
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Jump, Return
@@ -78,13 +79,15 @@ def _sequence(effects: list[Effect]) -> Effect:
 class PassiveRules:
     """Finds the rules that only decide what is logged or counted, like the rate limits in ufw's logging chains."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, *, counts_edits: bool = False) -> None:
+        """With ``counts_edits``, a change that isn't simulated, such as a new DSCP value, is an effect too."""
+        self._counts_edits = counts_edits
         self._rules = {chain.name: chain.rules for chain in table.chains}
         self._last_effects: dict[str, int] = {}
 
     def includes(self, chain: str, number: int) -> bool:
         rule = self._rules[chain][number - 1]
-        return number > self._last_effect(chain) if isinstance(rule.target, Return) else self._is_passive(rule)
+        return self._is_passive(rule) and not (isinstance(rule.target, Return) and number <= self._last_effect(chain))
 
     def _last_effect(self, chain: str) -> int:
         if chain not in self._last_effects:
@@ -96,7 +99,9 @@ class PassiveRules:
         return self._last_effects[chain]
 
     def _is_passive(self, rule: Rule) -> bool:
-        if any(isinstance(match, HasSocket) and match.restore_mark for match in rule.matches):
+        if any(match.has_effect or (isinstance(match, HasSocket) and match.restore_mark) for match in rule.matches):
+            return False
+        if self._counts_edits and isinstance(rule.target, PassiveTarget) and rule.target.edit:
             return False
         if isinstance(rule.target, Jump):
             return not rule.target.goto and not self._last_effect(rule.target.chain)

@@ -50,6 +50,7 @@ def to_trace(result: PacketResult, proxies: ProxyPorts) -> Trace:
         packet.redirected,
         packet.route.table if packet.route else 0,
         packet.route.gateway if packet.route else None,
+        packet.assumptions,
     )
 
 

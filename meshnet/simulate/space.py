@@ -16,6 +16,7 @@ from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family
 from meshnet.model.host import NetworkConfig
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ranges import Ranges, merge_ranges
+from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.fields import Field, InterfaceNames, MaskedValues, RangeSet, Values
 from meshnet.rules.match import Match, PacketTest, Target
@@ -85,6 +86,7 @@ class MatchedValues:
         self.by_field: dict[str, dict[Values, None]] = {}  # the inner dicts are ordered sets
         self.opaque_matches: list[str] = []  # matches that the simulator cannot evaluate
         self.uses_tproxy = False
+        self._port_shifts: set[tuple[int, int, int]] = set()  # first, last and base port
         self.covers_all_marks = True
         self._stateful_match_counts: dict[str, int] = {}  # used to number repeated matches, such as two "-m limit"
         for rules in rule_sets:
@@ -94,9 +96,22 @@ class MatchedValues:
             for rule in rules.rules():
                 for part in (*rule.matches, *rule.target.parts()):
                     self._record(part)
+        self._separate_shifted_ports()
         for bounds in _special_ranges(network, family):  # loopback, multicast, local subnets and routes
             self.field_test("source", RangeSet((bounds,)))
             self.field_test("destination", RangeSet((bounds,)))
+
+    def _separate_shifted_ports(self) -> None:
+        """A shifted range treats each port differently, so try each edge of a range, and the port that maps to it."""
+        if not self._port_shifts:
+            return
+        ranges = [bounds for values in self.range_sets("port") for bounds in values.ranges]
+        edges = {port for bounds in ranges for port in _boundary_values(*bounds)}
+        ports = set(edges)
+        for first, last, base in self._port_shifts:
+            ports.update(base + port - first for port in edges if first - 1 <= port <= last + 1)
+        for port in sorted(port for port in ports if 0 <= port <= 65535):
+            self.field_test("port", RangeSet(((port, port),)))
 
     def _record(self, part: Match | Target) -> None:
         if isinstance(part, Match):
@@ -105,6 +120,8 @@ class MatchedValues:
         for field, values in part.relevant_values():
             self.field_test(field, values)
         self.uses_tproxy |= isinstance(part, Tproxy)
+        if isinstance(part, Translate) and part.ports and part.base_port is not None:
+            self._port_shifts.add((*part.ports, part.base_port))
 
     def field_test(self, field: Field, values: Values, negated: bool = False, if_missing: bool = False) -> PacketTest:
         """Record that a rule compares ``field`` with ``values``. ICMP types are stored under the port field."""
@@ -128,6 +145,9 @@ class MatchedValues:
     def history_test(self, tokens: Sequence[str], when_idle: bool) -> PacketTest:
         del when_idle
         return self.custom_test(tokens)
+
+    def list_test(self, access: Any) -> PacketTest:
+        return self.custom_test(access.identity) if access.reads else _placeholder_test
 
     def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool:
         raise NotImplementedError
@@ -203,7 +223,8 @@ class MatchedValues:
         """Return one representative for each class of marks, starting with 0."""
         all_values = [*self.by_field.get("mark", ()), *self.by_field.get("connmark", ())]
         mark_values = [values for values in all_values if isinstance(values, MaskedValues)]
-        rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers}
+        # A target that copies marks names no value, but has an effect only if some bit is set.
+        rule_marks = {(mark, values.mask) for values in mark_values for mark in values.numbers or (values.mask,)}
         masks = {FULL_MASK, *(values.mask for values in mark_values)}
         # One rule may change the mark before another compares it, so express each comparison in terms of the
         # packet's initial mark. A comparison is a (value, mask) pair.

@@ -34,6 +34,7 @@ class _Saved:
         self.key = (
             (packet.five_tuple(), packet.mark, packet.state, None if packet.state else packet.zones),
             (sock and (sock.address, sock.port, sock.peer), self._connection, routed_mark),
+            frozenset(packet.list_changes),
         )
 
     def restore(self) -> None:

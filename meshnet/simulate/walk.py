@@ -66,6 +66,7 @@ class Pod:
         self.connections = Connections()
         for kernel in self._kernels:
             kernel.connections = self.connections
+            kernel.client_lists.clear()
 
     def routing(self, family: Family) -> Routing:
         return self._routing[family]

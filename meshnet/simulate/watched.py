@@ -306,7 +306,9 @@ class WatchedKernel(SimulatedKernel):
         between those two cases.
         """
         has_original_port = packet.port == self._tracker.sample["port"]
-        if target.ports is not None and has_original_port:
+        if target.base_port is not None:
+            self._tracker.pin("port")
+        elif target.ports is not None and has_original_port:
             first, last = target.ports
             if first != last:
                 cache_key = ("range", first, last)

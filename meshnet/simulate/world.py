@@ -10,15 +10,18 @@ from meshnet.model.cidr import Family
 from meshnet.model.host import NetworkConfig
 from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import Translate
+from meshnet.rules.extensions.recent import ListAccess
 from meshnet.rules.fields import Field, Values
 from meshnet.rules.match import ACCEPTED, DROPPED, UNDECIDED, Match, PacketTest, Unsure, all_of
 from meshnet.rules.packet import ESTABLISHED, ICMP, INVALID, PROTOCOLS_WITH_PORTS, TCP, Packet, Sock
 from meshnet.simulate import choices, nat
+from meshnet.simulate.client_lists import ClientLists
 from meshnet.simulate.conntrack import Connections
 from meshnet.simulate.routing import LINK_LOCAL6, Routing, allows_zero_source
 from meshnet.simulate.sockets import Sockets
 
 UNSURE = Unsure()
+ALL_PORTS = (1, 65535)
 
 REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_interface", "out_interface", "mark"))
 """Fields that every packet has. A missing interface is compared as an empty name (ip_packet_match)."""
@@ -70,6 +73,7 @@ class SimulatedKernel:
         self.routing = routing
         self.sockets = sockets
         self.connections = connections
+        self.client_lists = ClientLists()
         self.sets = {ipset.name: ipset for ipset in network.sets}
         # An assumed network says nothing about interfaces other than a pod's own.
         self.plain_interfaces = tuple(
@@ -141,6 +145,18 @@ class SimulatedKernel:
         assumption = f"'{text}' {'matches' if when_idle else 'does not match'}"
         return lambda _: when_idle if choices.assume_idle(assumption) else unsure
 
+    def list_test(self, access: ListAccess) -> PacketTest:
+        if not self.is_exhaustive:
+            return lambda packet: self.client_lists.evaluate(access, packet)
+        # compare must cover busy hosts too, so a list may hold anything.
+        is_listed = self.custom_test(access.identity, access.negated) if access.reads else lambda _: not access.negated
+
+        def test(packet: Packet) -> Any:
+            packet.unsimulated_effects += (" ".join(access.identity),) if access.has_effect else ()
+            return is_listed(packet)
+
+        return test
+
     def has_reverse_path(self, packet: Packet, strict: bool, uses_mark: bool) -> bool | None:
         link, source = packet.in_interface, packet.source
         if link == "lo" and packet.tproxy_socket is not None:
@@ -179,7 +195,9 @@ class SimulatedKernel:
             return DROPPED, f"DROP: {error}"
         if error:
             return UNDECIDED, f"undecided: {error}"
-        if target.kind != "REDIRECT":
+        if target.changes_source and packet.has_ports:
+            packet.unsimulated_effects += _source_port_choice(target)
+        if target.kind != "REDIRECT" or not packet.has_ports:
             return ACCEPTED, target.kind
         translated_tuple = nat.invert_tuple(packet.connection.reply) if packet.connection else packet.five_tuple()
         *_, destination_port = translated_tuple
@@ -197,6 +215,14 @@ class SimulatedKernel:
             address = packet.destination if primary is None else primary
         endpoints = (packet.source, packet.source_port, packet.destination, packet.port)
         return self.sockets.find_for_tproxy(packet.family, packet.protocol, *endpoints, (address, port))
+
+
+def _source_port_choice(target: Translate) -> tuple[str, ...]:
+    """Describe how the kernel picks a source port, if the simulator's own choice is only an example."""
+    first, last = target.ports or ALL_PORTS
+    if first == last or ((first, last) == ALL_PORTS and not target.is_random):
+        return ()
+    return (f"{'a random' if target.is_random else 'a'} source port from {first}-{last}",)
 
 
 def compile_matches(matches: Iterable[Match], kernel: SimulatedKernel) -> PacketTest | None:

@@ -138,6 +138,8 @@ def _parse_frame_type(text: str, negated: bool) -> Match:
 @parses_iptables_match("pkttype")
 def frame_type_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
+    if any(option.name != "--pkt-type" for option in options):
+        raise UnknownSyntax
     return [_parse_frame_type(option.value, option.negated) for option in options]
 
 

@@ -1,4 +1,4 @@
-"""Matches that count or remember packets: iptables `-m limit`, `-m recent` and `-m nfacct`, nft `limit`."""
+"""Matches that count packets: iptables `-m limit` and `-m nfacct`, nft `limit`."""
 
 from __future__ import annotations
 
@@ -45,17 +45,6 @@ def limit_from_iptables(options: list[Option], family: Family) -> Iterable[Match
     if any(option.negated or option.name not in ("--limit", "--limit-burst") for option in options):
         raise UnknownSyntax
     return [History(clause_tokens("limit", options), when_idle=True)]
-
-
-@parses_iptables_match("recent")
-def recent_from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
-    del family
-    for option in options:
-        if option.name == "--set":
-            return [Constant(clause_tokens("recent", options), not option.negated)]
-        if option.name in ("--rcheck", "--update", "--remove"):
-            return [History(clause_tokens("recent", options), option.negated)]
-    raise UnknownSyntax
 
 
 @parses_iptables_match("nfacct")

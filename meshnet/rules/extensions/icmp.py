@@ -80,7 +80,7 @@ def _parse_type(text: str, family: Family) -> int:
     return types_by_name[text] if text in types_by_name else parse_number(text, maximum=255)
 
 
-@parses_iptables_match("icmp", "1", "icmp6", "icmpv6", "ipv6-icmp", "58")  # protocol names and numbers
+@parses_iptables_match("icmp", "icmp6")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     for option in options:
         if option.name != ("--icmp-type" if family == 4 else "--icmpv6-type"):

@@ -6,12 +6,14 @@ from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.match import NO_VERDICT, Action, NftContext, Simulator, Target, check_safe_name
 from meshnet.rules.nft_tokens import NftTokens
+from meshnet.rules.packet import Packet
 from meshnet.rules.parsing import parse_number, parses_iptables_target, parses_nft_statement
 
 PASSIVE_TARGETS = (
     "AUDIT", "CHECKSUM", "CLASSIFY", "CONNSECMARK", "DSCP", "ECN", "IDLETIMER", "LED", "LOG", "RATEEST", "SECMARK",
     "TCPMSS", "TCPOPTSTRIP", "TOS", "TRACE", "ULOG",
 )  # fmt: skip
+OBSERVING_TARGETS = ("AUDIT", "IDLETIMER", "LED", "LOG", "NFLOG", "TRACE", "ULOG")
 LOG_OPTIONS = ("prefix", "snaplen", "group", "queue-threshold", "level")
 
 
@@ -42,15 +44,29 @@ class Log(Target):
 
 @value
 class PassiveTarget(Target):
-    """A target that does not affect the packet's path. Only its name is kept, so it cannot be rendered."""
+    """A target that does not affect the packet's path. It cannot be rendered.
+
+    ``edit`` is its text if it changes something that isn't simulated, such as the DSCP field.
+    """
 
     name: str
+    edit: str = ""
 
     is_passive = True
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return lambda _: (NO_VERDICT, self.name)
+
+        def action(packet: Packet) -> tuple[None, str]:
+            packet.unsimulated_effects += (self.edit,) if self.edit else ()
+            return NO_VERDICT, self.name
+
+        return action
+
+
+def passive_target(tokens: tuple[str, ...]) -> PassiveTarget:
+    """Return one of the ``PASSIVE_TARGETS``, given its name and options."""
+    return PassiveTarget(tokens[0], "" if tokens[0] in OBSERVING_TARGETS else " ".join(tokens))
 
 
 @parses_iptables_target("NFLOG")

@@ -48,6 +48,23 @@ class FromMac(Match):
         return simulator.custom_test(("-m", "mac", "--mac-source", self.address), self.negated, test)
 
 
+@value
+class FromEthernet(Match):
+    """Matches packets that arrived in an Ethernet frame, as nft requires before it reads that header."""
+
+    may_be_undecided = True
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        unsure = Unsure("the rule applies only if the incoming interface is of type Ethernet")
+
+        def test(packet: Packet) -> bool | Unsure:
+            if packet.in_interface == "lo" or packet.hook == "OUTPUT":
+                return False
+            return packet.source_mac is not None or packet.in_interface.startswith(("eth", "en")) or unsure
+
+        return simulator.custom_test(("meta", "iiftype", "ether"), test=test)
+
+
 def _parse_address(text: str, negated: bool) -> FromMac:
     if not is_mac(text.lower()):
         raise UnknownSyntax

@@ -11,6 +11,7 @@ from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tcp_flags import flags_from_option
+from meshnet.rules.extensions.unknown import UnknownMatch
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import (
     IptablesContext,
@@ -102,7 +103,7 @@ def destination_ports(ranges: Iterable[PortRange], *, negated: bool = False) -> 
     return Port("destination", tuple((ports.first, ports.last) for ports in ranges), negated)
 
 
-@parses_iptables_match(*PROTOCOLS_WITH_PORTS, "6", "17")  # TCP and UDP may be given by number
+@parses_iptables_match(*PROTOCOLS_WITH_PORTS)
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     """Parse the port and TCP flag options of a protocol match such as ``-m tcp``."""
     del family
@@ -112,6 +113,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
                 yield Port("source", (parse_port_range(option.value),), option.negated)
             case "--dport" | "--destination-port":
                 yield Port("destination", (parse_port_range(option.value),), option.negated)
+            case "--tcp-option" | "--chunk-types" | "--dccp-types" | "--dccp-option":
+                yield UnknownMatch(option.tokens())
             case _:
                 yield flags_from_option(option)
 

@@ -40,7 +40,12 @@ PROTOCOLS = {
 
 NAMES = {number: name for name, number in reversed(PROTOCOLS.items())}
 
-OTHER_PROTOCOLS = {"igmp": 2, "ipencap": 4, "ipv6": 41, "ospf": 89, "pim": 103, "vrrp": 112, "l2tp": 115}
+OTHER_PROTOCOLS = {
+    "igmp": 2, "ggp": 3, "ipencap": 4, "egp": 8, "igp": 9, "ipv6": 41, "ipv6-route": 43, "ipv6-frag": 44, "rsvp": 46,
+    "ipv6-nonxt": 59, "ipv6-opts": 60, "eigrp": 88, "ospf": 89, "ipip": 94, "etherip": 97, "encap": 98, "pim": 103,
+    "ipcomp": 108, "comp": 108, "vrrp": 112, "l2tp": 115, "isis": 124, "mobility-header": 135, "ipv6-mh": 135,
+    "mh": 135, "mpls-in-ip": 137, "hip": 139, "shim6": 140,
+}  # fmt: skip
 
 
 @value

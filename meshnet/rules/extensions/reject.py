@@ -12,6 +12,7 @@ from meshnet.rules.parsing import UnknownSyntax, check_options, parses_iptables_
 
 if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
+    from meshnet.rules.packet import Packet
 
 RESET, PORT_UNREACHABLE, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
 
@@ -57,7 +58,13 @@ class Reject(Target):
 
     def build_action(self, simulator: Simulator) -> Action:
         del simulator
-        return lambda _: (REJECTED, "REJECT")
+        effect = f"reject with {self.reply.removeprefix('icmp-').removeprefix('icmp6-')}"
+
+        def action(packet: Packet) -> tuple[str, str]:
+            packet.unsimulated_effects += (effect,)
+            return REJECTED, "REJECT"
+
+        return action
 
 
 @parses_iptables_target("REJECT")

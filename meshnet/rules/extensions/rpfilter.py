@@ -33,6 +33,6 @@ class ReversePath(Match):
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     del family
     names = {option.name for option in options}
-    if not names <= {"--loose", "--validmark", "--invert"}:
+    if not names <= {"--loose", "--validmark", "--invert"} or any(option.negated for option in options):
         raise UnknownSyntax
     return [ReversePath("--loose" not in names, "--validmark" in names, "--invert" in names)]

@@ -20,7 +20,8 @@ class UnknownMatch(Match):
     is_unpredictable = True
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        return simulator.custom_test(self.tokens)
+        # compare tells matches apart by their text, in which the limits of a value must stay visible.
+        return simulator.custom_test([f'"{word}"' if " " in word and word[0] != '"' else word for word in self.tokens])
 
 
 @value
@@ -40,16 +41,18 @@ class UnknownTarget(Target):
 
 @value
 class HiddenMatch(Match):
-    """An iptables match that nft lists without its options."""
+    """A match whose text doesn't tell all of its settings, so that equal text doesn't mean an equal match."""
 
     name: str
+    reason: str = ""  # if empty, it is an iptables match that nft lists without its options
 
     may_be_undecided = True
     is_unpredictable = True
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         del simulator
-        unsure = Unsure(f"nft doesn't show the options of the {self.name} match; use the output of iptables-save")
+        default = f"nft doesn't show the options of the {self.name} match; use the output of iptables-save"
+        unsure = Unsure(self.reason or default)
         return lambda _: unsure
 
 
@@ -91,3 +94,12 @@ class BridgePort(Match):
 def bridge_port_from_iptables(options: list[Option], family: Family) -> list[Match]:
     del family
     return [BridgePort(clause_tokens("physdev", options), all(option.negated for option in options))]
+
+
+@parses_iptables_match("abridged")
+def abridged_from_listing(options: list[Option], family: Family) -> list[Match]:
+    """``iptables/prose.py`` writes this for the matches that ``iptables -L`` describes only in part."""
+    del options, family
+    return [
+        HiddenMatch("abridged", "iptables -L doesn't show all options of this rule; use the output of iptables-save")
+    ]

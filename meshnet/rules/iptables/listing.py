@@ -1,21 +1,18 @@
 """Convert a listing (the output of ``iptables -S`` or ``iptables -L``) to the iptables-save format.
 
 A listing does not name its table, so the name is inferred from the built-in chains. ``-L`` describes matches and
-targets in prose, which is translated back to options. Unrecognised text becomes an unknown match.
+targets in prose, which ``prose.py`` translates back to options.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
-from meshnet.rules.extensions.tcp_flags import TCP_FLAGS
-from meshnet.rules.iptables.services import PORT_NUMBERS
-from meshnet.rules.ruleset import quote
+from meshnet.rules.iptables.prose import convert_prose
 
-Conversion = tuple[str, Callable[[re.Match[str]], str]]  # regex, function that returns the iptables options
 Line = tuple[int, str]  # line number in the input, text
 Record = tuple[int, str, str, str]  # line number, kind ("policy", "chain", "rule" or "other"), chain, text
 
@@ -156,9 +153,8 @@ def _convert_row(line: str, verbose: bool) -> str:
         in_interface = out_interface = "*"
     if opt not in OPT_COLUMN_OPTIONS:
         raise ValueError(f"invalid value in the opt column: {opt}")
-    details = re.sub(r"(?<=ID match )root(?!\S)", "0", " ".join(free_text))
-    match_options, target_options, unrecognised = _convert_details(details, target)
-    jump = "-g" if "[goto]" in details else "-j"
+    match_options, target_options = convert_prose(" ".join(free_text), target)
+    jump = "-g" if free_text[:1] == ["[goto]"] else "-j"
     options = [
         _convert_column("-p", protocol, ANY_PROTOCOL),
         _convert_column("-i", in_interface, ANY_INTERFACE),
@@ -167,7 +163,6 @@ def _convert_row(line: str, verbose: bool) -> str:
         _convert_column("-d", _numeric_host(destination), ANY_ADDRESS),
         OPT_COLUMN_OPTIONS[opt],
         *match_options,
-        f"-m unknown --text {quote(unrecognised)}" if unrecognised else "",
         f"{jump} {target}" if target else "",
         *target_options,
     ]
@@ -184,132 +179,3 @@ def _convert_column(option: str, text: str, wildcards: tuple[str, ...]) -> str:
 def _numeric_host(text: str) -> str:
     name = text.lstrip("!").partition("/")[0]
     return text.replace(name, HOSTS.get(name, name))
-
-
-def _numeric_ports(text: str) -> str:
-    return re.sub(r"[\w-]+", lambda m: str(PORT_NUMBERS.get(m[0], m[0])), text)
-
-
-def _transport_options(match: re.Match[str]) -> str:
-    """Convert text such as ``tcp spt:20 dpts:!1:1023 flags:0x17/0x02``."""
-    options = []
-    for field in match[2].split():
-        key, _, text = field.partition(":")
-        if key == "flags":
-            option = "--tcp-flags " + " ".join(map(_flag_names, text.lstrip("!").split("/")))
-        else:
-            option = f"--{key[0]}port {_numeric_ports(text.lstrip('!'))}"
-        options.append(_negation(text) + option)
-    return f"-m {match[1]} {' '.join(options)}" if options else ""
-
-
-def _negation(captured_text: str | None) -> str:
-    """Return "! " if a regex group captured a negation, otherwise ""."""
-    return "! " if captured_text and "!" in captured_text else ""
-
-
-def _flag_names(text: str) -> str:
-    """Convert a hexadecimal TCP flag mask to comma-separated flag names."""
-    if not text.startswith("0x"):
-        return text
-    bits = int(text, 16)
-    return ",".join(name for name, bit in TCP_FLAGS.items() if bits & bit) or "NONE"
-
-
-COMMENT_PATTERN: Conversion = (r"/\* (.*?) \*/", lambda m: f"-m comment --comment {quote(m[1])}")
-MATCH_PATTERNS: list[Conversion] = [
-    (r"\[goto\]", lambda _: ""),
-    (r"(?<!\S)(tcp|udp|sctp|dccp)((?: (?:[sd]pts?|flags):\S+)*)(?!\S)", _transport_options),
-    (
-        r"multiport ([sd]?)ports\s+(! ?)?(\S+)",
-        lambda m: f"-m multiport {_negation(m[2])}--{m[1]}ports {_numeric_ports(m[3])}",
-    ),
-    (r"limit: avg (\S+) burst (\d+)(?! mode)", lambda m: f"-m limit --limit {m[1]} --limit-burst {m[2]}"),
-    (
-        r"statistic mode random (! )?probability (\S+)",
-        lambda m: f"-m statistic --mode random {_negation(m[1])}--probability {m[2]}",
-    ),
-    (r"\brt type:(\d+)", lambda m: f"-m rt --rt-type {m[1]}"),
-    (r"\brpfilter((?: (?:loose|validmark|accept-local|invert))*)", lambda m: f"-m rpfilter{m[1].replace(' ', ' --')}"),
-    (r"PKTTYPE (!?)= (\w+)", lambda m: f"-m pkttype {_negation(m[1])}--pkt-type {m[2]}"),
-    (r"PHYSDEV match((?: +(?:! )?--physdev-(?:is-\w+|\w+ \S+))+)", lambda m: f"-m physdev{m[1]}"),
-    (r"(! )?(ct(?:orig|repl)(?:src|dst)(?:port)?) (\S+)", lambda m: f"-m conntrack {_negation(m[1])}--{m[2]} {m[3]}"),
-    (r"nfacct-name (\S+)", lambda m: f"-m nfacct --nfacct-name {m[1]}"),
-    (r"(?<!\S)icmp ([a-z]+-[a-z-]+)", lambda m: f"-m icmp --icmp-type {m[1]}"),
-    (
-        r"(! )?owner ([UG])ID match ([\d-]+)( incl\. suppl\. groups)?",
-        lambda m: f"-m owner {_negation(m[1])}--{m[2].lower()}id-owner {m[3]}{' --suppl-groups' if m[4] else ''}",
-    ),
-    (r"MAC ?(! ?)?((?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2})", lambda m: f"-m mac {_negation(m[1])}--mac-source {m[2]}"),
-    (r"cgroup (! )?([\w.@:+/-]*[a-zA-Z][\w.@:+/-]*)", lambda m: f"-m cgroup {_negation(m[1])}--path {m[2]}"),
-    (r"(! )?owner socket exists", lambda m: f"-m owner {_negation(m[1])}--socket-exists"),
-    (r"\b(conn)?mark match\s+(! ?)?(0x\S+)", lambda m: f"-m {m[1] or ''}mark {_negation(m[2])}--mark {m[3]}"),
-    (
-        r"(! )?ctstate (\S+)(?: ctdir (\S+))?",
-        lambda m: f"-m conntrack {_negation(m[1])}--ctstate {m[2]}{f' --ctdir {m[3]}' if m[3] else ''}",
-    ),
-    (r"ctdir (\S+)", lambda m: f"-m conntrack --ctdir {m[1]}"),
-    (r"(! )?state (\S+)", lambda m: f"-m state {_negation(m[1])}--state {m[2]}"),
-    (r"\bsocket((?: --[\w-]+)*)", lambda m: f"-m socket{m[1]}"),
-    (
-        r"ADDRTYPE match (src|dst)-type (!?)(\S+)(?: limit-(in|out))?",
-        lambda m: f"-m addrtype {_negation(m[2])}--{m[1]}-type {m[3]}{f' --limit-iface-{m[4]}' if m[4] else ''}",
-    ),
-    (r"(! )?match-set (\S+) (\S+)", lambda m: f"-m set {_negation(m[1])}--match-set {m[2]} {m[3]}"),
-    (
-        r"(source|destination) IP range (! )?(\S+)",
-        lambda m: f"-m iprange {_negation(m[2])}--{'src' if m[1] == 'source' else 'dst'}-range {m[3]}",
-    ),
-    (
-        r"(ipv6-)?icmp ?(!?)type (\d+)(?: code (\d+))?",
-        lambda m: (
-            f"-m {'icmp6' if m[1] else 'icmp'} {_negation(m[2])}--icmp{'v6' if m[1] else ''}-type {m[3]}"
-            f"{f'/{m[4]}' if m[4] else ''}"
-        ),
-    ),
-]
-"""Patterns for how ``-L`` describes a match, each with a function that returns the equivalent options."""
-
-TARGET_PATTERNS: list[Conversion] = [
-    (r'\bLOG (?:flags \d+ )?level \w+(?: prefix (".*"))?', lambda m: f"--log-prefix {m[1]}" if m[1] else ""),
-    (r"redir ports (\S+)", lambda m: f"--to-ports {m[1]}"),
-    (r"masq ports: (\S+)", lambda m: f"--to-ports {m[1]}"),
-    (r"(?:CONN)?MARK (xset|set) (0x\S+)", lambda m: f"--set-xmark {m[2]}"),
-    (r"(?:CONN)?MARK (and|or|xor) (0x\S+)", lambda m: f"--{m[1]}-mark {m[2]}"),
-    (r"CONNMARK (save|restore) mask (0x\S+)", lambda m: f"--{m[1]}-mark --nfmask {m[2]} --ctmask {m[2]}"),
-    (
-        r"CONNMARK (save|restore) ctmask ~?(0x\S+) nfmask ~?(0x\S+)",
-        lambda m: f"--{m[1]}-mark --nfmask {m[3]} --ctmask {m[2]}",
-    ),
-    (r"CONNMARK (save|restore)", lambda m: f"--{m[1]}-mark"),
-    (r"TPROXY redirect (\S+):(\d+) mark (\S+)", lambda m: f"--on-ip {m[1]} --on-port {m[2]} --tproxy-mark {m[3]}"),
-    (r"CT zone(-orig|-reply)? (\d+)", lambda m: f"--zone{m[1] or ''} {m[2]}"),
-    (r"CT notrack", lambda _: "--notrack"),
-    (r"reject-with (\S+)", lambda m: f"--reject-with {m[1]}"),
-    (r"(?<!mode )\b(random-fully|random|persistent)\b", lambda m: f"--{m[1]}"),
-    (r"nflog-prefix\s+(\S+)", lambda m: f"--nflog-prefix {m[1]}"),
-    (r"nflog-(group|size|threshold|range) (\d+)", lambda m: f"--nflog-{m[1]} {m[2]}"),
-]
-
-
-def _convert_details(text: str, target: str) -> tuple[list[str], list[str], str]:
-    """Convert the free text at the end of an ``iptables -L`` row to options.
-
-    Returns ``(match options, target options, unrecognised text)``.
-    """
-    match_options: list[str] = []
-    target_options: list[str] = []
-    target_patterns = list(TARGET_PATTERNS)
-    if nat_option := {"DNAT": "--to-destination", "SNAT": "--to-source"}.get(target):
-        target_patterns.append((r"to:(\S+)", lambda m: f"{nat_option} {m[1]}"))
-    for output, patterns in (
-        (match_options, [COMMENT_PATTERN]),  # first, so that no other pattern matches inside a comment
-        (target_options, target_patterns),
-        (match_options, MATCH_PATTERNS),
-    ):
-        for pattern, convert in patterns:
-            for match in re.finditer(pattern, text):
-                output.append(convert(match))
-            text = re.sub(pattern, " ", text)
-    unrecognised = " ".join(text.split())
-    return list(filter(None, match_options)), target_options, unrecognised

@@ -13,9 +13,11 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 from meshnet.model.value import replace
+from meshnet.rules.extensions.unknown import UnknownTarget
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.iptables.iptables_rule import parse_rules
 from meshnet.rules.iptables.listing import GAP, HIDDEN_INTERFACES, is_listing, to_save_format
+from meshnet.rules.iptables.vocabulary import ADD_ON_TARGETS
 from meshnet.rules.parsing import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 from meshnet.rules.unread import Unread, UnreadTarget, unread_rule
@@ -39,12 +41,13 @@ MAX_PROBLEMS = 20
 MAX_GAPS = 50
 
 
-def parse_iptables(text: str, family: Family, name: str = "rules") -> RuleSet:
+def parse_iptables(text: str, family: Family, name: str = "rules", *, is_live: bool = False) -> RuleSet:
     """Parse the rules of one IP family. ``name`` identifies the input in error messages.
 
-    Raises RulesError, listing the invalid lines with their numbers.
+    Raises RulesError, listing the invalid lines with their numbers. With ``is_live``, the kernel has accepted every
+    rule, so one that can't be parsed only makes the packets that reach it undecided.
     """
-    parser = IptablesParser(family, name)
+    parser = IptablesParser(family, name, is_live=is_live)
     if is_listing(text):
         parser.feed(to_save_format(text, name), is_listing=True)
     else:
@@ -103,6 +106,13 @@ class _TableBuilder:
         names = dict.fromkeys((*BUILT_IN_CHAINS.get(self.name, ()), *jumps))
         return [name for name in names if name not in self.rules]
 
+    def mark_unknown_targets(self, names: set[str]) -> None:
+        """Turn the jumps to these undeclared chains into targets without options."""
+        for rules in self.rules.values() if names else ():
+            for index, rule in enumerate(rules):
+                if isinstance(rule.target, Jump) and rule.target.chain in names:
+                    rules[index] = replace(rule, target=UnknownTarget((rule.target.chain,)))
+
     def build(self) -> Table:
         return Table(
             self.name,
@@ -113,7 +123,8 @@ class _TableBuilder:
 class IptablesParser:
     """A line-by-line parser for the iptables-save format."""
 
-    def __init__(self, family: Family, name: str) -> None:
+    def __init__(self, family: Family, name: str, *, is_live: bool = False) -> None:
+        self._is_live = is_live
         self._family = family
         self._input_name = name
         self._tables: dict[str, _TableBuilder] = {}
@@ -153,6 +164,8 @@ class IptablesParser:
         if self._problems:
             raise RulesError(self._problems, hint="use the unmodified output of iptables-save or ip6tables-save")
         for table in self._tables.values():
+            undeclared = set(table.missing_chains())
+            table.mark_unknown_targets(undeclared if self._is_live else undeclared & ADD_ON_TARGETS)
             if table.may_lack_chains and (missing := table.missing_chains()):
                 unread = self._add_unread(
                     f"chains of the {table.name} table are missing ({_truncate(', '.join(missing))})"
@@ -275,7 +288,13 @@ class IptablesParser:
     def _parse_rules(self, text: str) -> list[Rule]:
         if self._is_listing and text.endswith(HIDDEN_INTERFACES):
             return list(map(self._with_hidden_interfaces, self._parse_rules(text.rstrip(HIDDEN_INTERFACES))))
-        rules = parse_rules(text, self._family, self._line_number)
+        try:
+            rules = parse_rules(text, self._family, self._line_number)
+        except RuleSyntaxError as error:
+            if not self._is_live:
+                raise
+            unread = Unread(f"cannot read this rule: {_truncate(str(error))}", "check it by hand")
+            return [replace(unread_rule(unread), line=self._line_number, text=text)]
         self._extra_rule_count += len(rules) - 1
         if self._extra_rule_count > MAX_EXTRA_RULES:
             raise RulesError(f"{self._input_name}: the address lists add more than {MAX_EXTRA_RULES} rules")

@@ -14,33 +14,44 @@ from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import replace
 from meshnet.rules.compound import AnyOf, Key, Lookup
 from meshnet.rules.extensions.addresses import Address
-from meshnet.rules.extensions.history import History
 from meshnet.rules.extensions.ports import Port
+from meshnet.rules.extensions.recent import ListAccess
 from meshnet.rules.extensions.statistic import Chance
 from meshnet.rules.match import Match, Target
 from meshnet.rules.nft_tokens import NftTokens
 from meshnet.rules.nftables.elements import Element, split_elements
 from meshnet.rules.nftables.nft_rule import tokenise
 from meshnet.rules.nftables.parse import ListedTable
-from meshnet.rules.nftables.selectors import MAXIMUMS, NEVER, Selector, matches_for, parse_selectors
+from meshnet.rules.nftables.selectors import MAXIMUMS, NEVER, Selector, matches_for, packet_fields, parse_selectors
 from meshnet.rules.parsing import UnknownSyntax, parse_number, parse_range
 
 RELATIONS = {"<": "<", "lt": "<", "<=": "<=", "le": "<=", ">": ">", "gt": ">", ">=": ">=", "ge": ">="}
-SET_UPDATE = re.compile(r"\b(?:add|update|delete) (?:[\w. ]{1,80} )?@([^\s{]+)")
+SET_UPDATE = re.compile(r"\b(add|update|delete) (?:[\w. ]{1,80} )?@([^\s{]+)")
 
 
 class NamedSets:
-    """A table's sets and maps. Rules change those in ``dynamic``, so their listed members may be out of date."""
+    """A table's sets and maps. Rules change those in ``dynamic``, so they may gain members."""
 
     def __init__(self, listing: ListedTable) -> None:
         rules = (text for chain in listing.table.chains for text in chain.rules if "@" in text)
-        self.dynamic = {name for text in rules for name in SET_UPDATE.findall(text)}
+        updates = {update for text in rules for update in SET_UPDATE.findall(text)}
+        self.dynamic = {name for _, name in updates}
+        self.shrinking = {name for verb, name in updates if verb == "delete"}
         self.simple = {nft_set.name: nft_set for nft_set in listing.table.sets if nft_set.name not in self.dynamic}
+        self._table = f"{listing.family} {listing.table.name}"
         self._texts = dict(listing.elements)
         self._elements: dict[str, list[Element]] = {}
 
+    def list_name(self, name: str) -> str:
+        """Return a name for a dynamic set or meter that is unique in the namespace."""
+        return f"{self._table} {name}"
+
+    def is_empty_and_dynamic(self, reference: str) -> bool:
+        return reference[:1] == "@" and reference[1:] in self.dynamic and self._texts.get(reference[1:]) == ""
+
     def elements(self, name: str) -> list[Element]:
-        if name not in self._texts or name in self.dynamic:
+        """Return the listed members of a set or map."""
+        if name not in self._texts:
             raise UnknownSyntax
         if name not in self._elements:
             self._elements[name] = split_elements(list(tokenise(self._texts[name])))
@@ -84,7 +95,6 @@ class Operand:
 
     def __init__(self, tokens: NftTokens, sets: NamedSets, family: Family) -> None:
         self._tokens, self._sets, self._family = tokens, sets, family
-        self._start = tokens.position
         self._generator = _parse_generator(tokens)
         self._selectors: tuple[Selector, ...] = () if self._generator else parse_selectors(tokens)
         for selector in self._selectors:
@@ -93,6 +103,8 @@ class Operand:
         self.requirements = [match for selector in self._selectors for match in selector.requirements()]
 
     def lookup(self, parse_data: Callable[[Sequence[str]], Target]) -> Lookup:
+        if self._tokens.peek()[1:] in self._sets.dynamic:
+            raise UnknownSyntax
         elements = self._elements()
         if self._generator:
             keys = _chances(self._generator, tuple(element.key for element in elements))
@@ -104,8 +116,7 @@ class Operand:
         tokens = self._tokens
         negated = tokens.parse_negation()
         if tokens.peek().startswith("@") and tokens.peek()[1:] in self._sets.dynamic:
-            tokens.next()
-            return [History(self._sets.identify(tokens.items[self._start : tokens.position]), negated)]
+            return [self._dynamic_membership(negated)]
         elements = self._relation() if tokens.peek() in RELATIONS else self._elements()
         if generator := self._generator:
             count = generator.coverage(elements)
@@ -118,6 +129,19 @@ class Operand:
             ranges = merge_ranges(bounds for match in singles for bounds in match.ranges)
             return [replace(singles[0], ranges=ranges, negated=negated)]
         return keys[0] if len(keys) == 1 and not negated else [AnyOf(keys, negated)]
+
+    def _dynamic_membership(self, negated: bool) -> Match:
+        """A packet is in a dynamic set if the listing shows it there, or if a rule has added it since."""
+        name = self._tokens.next()[1:]
+        selectors = [selector.words for selector in self._selectors]
+        identity = (*(word for words in selectors for word in words), f"@{name}")
+        is_masked = any(selector.mask != FULL_MASK for selector in self._selectors)
+        identity += tuple(f"{selector.mask:#x}" for selector in self._selectors if is_masked)
+        was_added = ListAccess(identity, self._sets.list_name(name), "rcheck", packet_fields(selectors))
+        keys = tuple(map(self._key, self._sets.elements(name)))
+        if keys and name in self._sets.shrinking:
+            raise UnknownSyntax
+        return AnyOf((*keys, (was_added,)), negated) if keys else replace(was_added, negated=negated)
 
     def _key(self, element: Element) -> Key:
         if element.key and len(element.key) != len(self._selectors):

@@ -21,6 +21,7 @@ from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_table
 from meshnet.rules.nftables.statements import parse_for_family
 from meshnet.rules.parsing import UnknownSyntax, parse_number
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
+from meshnet.rules.unread import Unread, UnreadTarget, unread_rule
 
 FAMILIES: dict[str, tuple[Family, ...]] = {
     "inet": (4, 6),
@@ -37,6 +38,9 @@ PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "securit
 
 DEVICE_HOOKS = {"ingress": ("PREROUTING", -(1 << 34)), "egress": ("POSTROUTING", 1 << 34)}
 """The nearest IP hook, and an offset that puts a chain before or after all of that hook's chains."""
+
+UNKNOWN_DEVICE = "(devices-not-listed)"
+"""Stands for the devices that a listing omits. It is too long to be the name of one."""
 
 CHAIN_HEADER = re.compile(
     r"type (?P<type>\w+) hook (?P<hook>\w+)(?: devices?(?P<devices>[^;]+?))? "
@@ -110,10 +114,25 @@ def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
             ]
             if is_translated:
                 rules = [rule and _without_mistranslations(rule, sets, family) for rule in rules]
-            chains.append(Chain(chain.name.strip('"'), policy, tuple(filter(None, rules)), base))
+            parsed = Chain(chain.name.strip('"'), policy, tuple(filter(None, rules)), base)
+            chains.append(_on_unknown_devices(parsed, base) if base and base.devices == (UNKNOWN_DEVICE,) else parsed)
         if listing.family == "bridge":
             chains = list(_bridge_placeholders(chains))
         yield family, Table(f"{listing.family} {table.name}", tuple(chains))
+
+
+def _on_unknown_devices(chain: Chain, base: BaseChain) -> Chain:
+    """Attach a chain to every interface, and make the packets that it would affect undecided."""
+    unread = Unread(f"nft -j doesn't show the devices of chain {chain.name}", "use the output of nft list ruleset")
+    rules = [
+        rule
+        if (rule.target.is_passive or rule.target == Accept()) and not any(match.has_effect for match in rule.matches)
+        else replace(rule, target=UnreadTarget(unread))
+        for rule in chain.rules
+    ]
+    if chain.policy != "ACCEPT":
+        rules.append(replace(unread_rule(unread), text="policy drop"))
+    return Chain(chain.name, "ACCEPT", tuple(rules), replace(base, devices=("+",)))
 
 
 def _without_mistranslations(rule: Rule, sets: NamedSets, family: Family) -> Rule | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Literal, NamedTuple
 
@@ -14,6 +14,7 @@ from meshnet.rules.extensions.connmark import HasConnectionMark
 from meshnet.rules.extensions.conntrack import ConnectionField, in_state
 from meshnet.rules.extensions.mark import HasMark
 from meshnet.rules.extensions.owner import SocketExists
+from meshnet.rules.extensions.ports import PROTOCOLS_WITH_PORTS
 from meshnet.rules.extensions.protocol import PROTOCOLS, Protocol
 from meshnet.rules.extensions.rpfilter import ReversePath
 from meshnet.rules.nft_tokens import NftTokens, parse_element
@@ -24,6 +25,21 @@ TRACKED = in_state("INVALID", "UNTRACKED", negated=True)
 FAMILY_WORDS: dict[str, Family] = {"ip": 4, "icmp": 4, "ip6": 6, "icmpv6": 6}
 MAXIMUMS = {"sport": 65535, "dport": 65535, "skuid": MAX_OWNER_ID, "skgid": MAX_OWNER_ID, "mark": FULL_MASK}
 TUPLE_POSITIONS = {"saddr": 1, "proto-src": 2, "daddr": 3, "proto-dst": 4}
+PACKET_FIELDS: dict[tuple[str, ...], str] = {
+    **{(header, "saddr"): "source" for header in ("ip", "ip6")},
+    **{(header, "daddr"): "destination" for header in ("ip", "ip6")},
+    **{(header, "sport"): "source_port" for header in PROTOCOLS_WITH_PORTS},
+    **{(header, "dport"): "port" for header in PROTOCOLS_WITH_PORTS},
+    **dict.fromkeys((("l4proto",), ("ip", "protocol"), ("ip6", "nexthdr")), "protocol"),
+    ("iifname",): "in_interface",
+    ("oifname",): "out_interface",
+}
+
+
+def packet_fields(selectors: Iterable[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the attribute of a simulated packet for each selector, or nothing if one of them has none."""
+    fields = tuple(PACKET_FIELDS.get(words, "") for words in selectors)
+    return fields if all(fields) else ()
 
 
 class Selector(NamedTuple):

@@ -17,10 +17,11 @@ from meshnet.rules.compound import Steps
 from meshnet.rules.extensions.addresses import SET_TYPES, Address
 from meshnet.rules.extensions.history import Constant, History
 from meshnet.rules.extensions.interfaces import Interface
-from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget
+from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget, passive_target
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.nat import NFT_FLAGS
-from meshnet.rules.extensions.reject import Reject
+from meshnet.rules.extensions.protocol import TCP
+from meshnet.rules.extensions.reject import RESET, Reject
 from meshnet.rules.extensions.sockets import HasSocket
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import HiddenMatch, UnknownMatch, UnknownTarget
@@ -28,10 +29,12 @@ from meshnet.rules.extensions.verdicts import Accept, Continue, Jump
 from meshnet.rules.match import Match, Target
 from meshnet.rules.nft_tokens import OPERATOR_TOKENS, NftTokens, parse_element
 from meshnet.rules.nftables.arithmetic import parse_assignment
+from meshnet.rules.nftables.implied import implied_by_fields, implied_by_statement
 from meshnet.rules.nftables.lookups import NamedSets, Operand
 from meshnet.rules.nftables.nft_rule import JUMPS, VERDICTS, find_parser, split_comment
 from meshnet.rules.nftables.numeric import name_constants
 from meshnet.rules.nftables.selectors import FAMILY_WORDS, NEVER, TRACKED, Selector, matches_for
+from meshnet.rules.nftables.set_updates import parse_masked_lookup, parse_set_update
 from meshnet.rules.parsing import BIT_OPERATORS, NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
 from meshnet.rules.unread import Unread, UnreadTarget
@@ -42,7 +45,8 @@ MAX_STATEMENTS = 128  # NFT_RULE_MAXEXPRS
 CONTINUATIONS = frozenset((*OPERATOR_TOKENS - {"("}, *BIT_OPERATORS, "-", "/", "==", "!="))
 ENDPOINT_STATEMENTS = ("dnat", "snat", "redirect", "masquerade", "tproxy")
 FINAL_WORDS = frozenset((*VERDICTS, *JUMPS, *ENDPOINT_STATEMENTS, "reject", "counter", "log", "notrack", "xt"))
-EFFECT_WORDS = frozenset((*FINAL_WORDS, "set", "vmap", "queue", "dup", "fwd", "synproxy", "reset"))
+SET_VERBS = ("add", "update", "delete", "meter")
+EFFECT_WORDS = frozenset((*FINAL_WORDS, *SET_VERBS, "set", "vmap", "queue", "dup", "fwd", "synproxy", "reset", "flow"))
 SIMPLE_MATCH = re.compile(
     r"(?:socket cgroupv2 level \d+"
     r"|(?:meta|ip|ip6|tcp|udp|icmp|icmpv6|igmp|ether|vlan|arp|ct|socket|rt) (?!original|reply|option|count)[\w-]+"
@@ -50,11 +54,14 @@ SIMPLE_MATCH = re.compile(
 )
 """Unsupported comparisons whose end is certain, so that later matches can still rule out a packet."""
 
-PASSIVE = re.compile(
-    r"(?:tcp option maxseg size set (?:rt mtu|\d+)|flow (?:add|offload) @\S+"
-    r"|counter name (?!meta |ct |ip6? |tcp |udp )\S+"
-    r"|(?:ct (?:helper|timeout|event)|meta priority|ip6? (?:dscp|ecn)) set (?!meta |ct |ip |tcp |udp )\S+) "
+PASSIVE = re.compile(r"(?:flow (?:add|offload) @\S+|counter name (?!meta |ct |ip6? |tcp |udp )\S+) (?!map |\. )")
+EDIT = re.compile(
+    r"(?:tcp option maxseg size set (?:rt mtu|\d+)"
+    r"|(?:ct (?:helper|timeout|event)|meta priority|ip6? (?:dscp|ecn)) set (?!meta |ct |ip6? |tcp |udp )\S+) "
 )
+"""Statements that change something that isn't simulated."""
+
+NAMED_OBJECT = re.compile(r'(?:limit|quota) name "[^"]*" ')
 RATE = re.compile(
     r"(?:limit rate (?:over )?\d+ ?\w* ?/ ?\w+(?: burst \d+ \w+)?|ct count (?:over )?\d+"
     r"|quota (?:over |until )?\d+ \w+(?: used \d+ \w+)?) "
@@ -71,14 +78,17 @@ def parse_for_family(text: str, sets: NamedSets, family: Family, line: int = 0, 
     steps: list[Match | Target] = []
     passive: Target | None = None
     for item in parser.items():
-        if isinstance(item, Target) and item.is_passive:
+        is_edit = isinstance(item, PassiveTarget) and item.edit
+        if isinstance(item, Target) and item.is_passive and not is_edit:
             passive = passive or item
+        elif item == TCP and item in matches:  # as in "tcp dport 1 ct mark set 1 reject with tcp reset"
+            continue
         elif steps or isinstance(item, Target):
             steps.append(item)
         elif item.is_unpredictable or item not in matches:
             matches.append(item)
     if family not in parser.tokens.families:
-        if not steps:
+        if not steps and not any(match.has_effect for match in matches):
             return None
         steps.append(NEVER)
     return Rule(
@@ -136,7 +146,7 @@ class _Parser:
         start = tokens.position
         if common := self._common(tokens.items[start : start + 5]):
             return common
-        readers = (self._keyword, self._simple_match, self._statement, self._comparison, self._phrase)
+        readers = (self._keyword, self._simple_match, self._statement, self._comparison, self._masked, self._phrase)
         for read in readers[2:] if tokens.items[start] in ("dnat", "numgen") else readers:
             try:
                 items = read()
@@ -147,7 +157,7 @@ class _Parser:
             if items is not None and tokens.peek() not in CONTINUATIONS:
                 return items
             tokens.position = start
-        return [self._unknown()]
+        return self._unknown()
 
     def _common(self, words: list[str]) -> Items | None:
         """Read the phrases that kube-proxy repeats for each endpoint, without trying every reader."""
@@ -180,19 +190,12 @@ class _Parser:
             return [Interface(direction, ("lo",))] if tokens.consume("loopback") else None
         if word == "xt":
             return _hidden_extension(tokens.next(), tokens.next().strip('"'))
-        if word in ("add", "update", "delete", "meter"):
-            return self._set_update()
+        if word in SET_VERBS:
+            return parse_set_update(word, tokens, self._sets, self._family)
         return None
 
-    def _set_update(self) -> Items:
-        tokens = self.tokens
-        name = tokens.next()
-        if tokens.consume("size"):
-            tokens.next()
-        words = tokens.parse_block()
-        if {"limit", "count", "quota"}.isdisjoint(words):
-            return [PassiveTarget(f"update {name}")]
-        return [History(("meter", name, "{", *words, "}"), when_idle="over" not in words)]
+    def _masked(self) -> Items:
+        return parse_masked_lookup(self.tokens, self._sets)
 
     def _simple_match(self) -> Items | None:
         tokens = self.tokens
@@ -220,7 +223,9 @@ class _Parser:
         target = parser(tokens)
         if isinstance(target, Tproxy):
             return [replace(target, accepts=False)]
-        return None if target.ends_chain and tokens.remaining else [target]
+        if target.ends_chain and tokens.remaining:
+            return None
+        return [TCP, target] if target == Reject(RESET) else [target]
 
     def _mapped_statement(self) -> Items:
         """Parse a statement whose argument comes from a map, as one statement for each element."""
@@ -266,18 +271,29 @@ class _Parser:
     def _phrase(self) -> Items | None:
         tokens = self.tokens
         text = " ".join(tokens.items[tokens.position : tokens.position + MAX_STATEMENTS]) + " "
-        for pattern in (PASSIVE, RATE, ABSENT_FEATURE, SIMPLE_MATCH):
+        for pattern in (PASSIVE, EDIT, NAMED_OBJECT, RATE, ABSENT_FEATURE, SIMPLE_MATCH):
             if match := pattern.match(text):
-                words = self._take(len(match[0].rstrip()))
-                if pattern is PASSIVE:
-                    return [PassiveTarget(" ".join(words))]
-                if pattern is RATE:
-                    return [History(words, when_idle="over" not in words)]
-                if pattern is ABSENT_FEATURE:
-                    return [Constant(words, False)]
-                if EFFECT_WORDS.isdisjoint(words) and words[-1] not in CONTINUATIONS - {"}"}:
-                    return [*_implied_protocol(tokens, words[0]), UnknownMatch(self._sets.identify(words))]
+                return self._phrase_items(pattern, self._take(len(match[0].rstrip())))
         return None
+
+    def _phrase_items(self, pattern: re.Pattern[str], words: tuple[str, ...]) -> Items | None:
+        tokens, text = self.tokens, " ".join(words)
+        if pattern is PASSIVE:
+            # The kernel ends the rule unless it has just offloaded the flow.
+            ends_rule = words[0] == "flow" and tokens.remaining
+            return [PassiveTarget(text), *([UnknownMatch(words)] if ends_rule else [])]
+        if pattern is EDIT:
+            return [*implied_by_statement(list(words), words.index("set"), tokens), PassiveTarget(text, edit=text)]
+        if pattern is NAMED_OBJECT:
+            return [HiddenMatch(words[0], f"meshnet doesn't simulate {text}")]
+        if pattern is RATE:
+            return [History(words, when_idle="over" not in words)]
+        if pattern is ABSENT_FEATURE:
+            return [Constant(words, False)]
+        if not EFFECT_WORDS.isdisjoint(words) or words[-1] in CONTINUATIONS - {"}"} or tokens.peek() == "set":
+            return None
+        owner = Selector(words).requirements() if words[0] in ("skuid", "skgid") else ()
+        return [*implied_by_fields(words[:2], tokens), *owner, UnknownMatch(self._sets.identify(words))]
 
     def _take(self, characters: int) -> tuple[str, ...]:
         words = []
@@ -286,18 +302,16 @@ class _Parser:
             characters -= len(words[-1]) + 1
         return tuple(words)
 
-    def _unknown(self) -> Match | Target:
+    def _unknown(self) -> Items:
         """Skip to the next statement, unless the skipped words could themselves change the packet's path."""
         tokens = self.tokens
         rest = tokens.items[tokens.position :]
-        end = next((index for index, word in enumerate(rest) if word in EFFECT_WORDS), 0)
+        end = next((index for index, word in enumerate(rest) if word in EFFECT_WORDS), len(rest))
         words = rest[:end]
-        if not words or rest[end] not in FINAL_WORDS or words.count("{") != words.count("}"):
-            return self._unknown_target()
-        if rest[end] in ENDPOINT_STATEMENTS and rest[end + 1 : end + 2] != ["to"] and rest[end] != "masquerade":
-            return self._unknown_target()  # dnat and redirect are also values of ct status and icmp type
+        if not words or not _starts_statement(rest[end:]) or words.count("{") != words.count("}"):
+            return [*implied_by_statement(rest, end, tokens), self._unknown_target()]
         tokens.position += end
-        return UnknownMatch(self._sets.identify(words))
+        return [*implied_by_fields(words, tokens), UnknownMatch(self._sets.identify(words))]
 
     def _unknown_target(self) -> Target:
         tokens = self.tokens
@@ -318,10 +332,13 @@ def _plain_comparison(family: Family, *words: str) -> Items | None:
     return None
 
 
-def _implied_protocol(tokens: NftTokens, word: str) -> Items:
-    if word in FAMILY_WORDS:
-        tokens.restrict_family(FAMILY_WORDS[word])
-    return Selector((word,)).requirements() if word != "ct" else ()
+def _starts_statement(words: Sequence[str]) -> bool:
+    match words:
+        case [keyword, *rest] if keyword in ENDPOINT_STATEMENTS and keyword != "masquerade":
+            return rest[:1] == ["to"]  # dnat and redirect are also values of ct status and icmp type
+        case [keyword, *_]:
+            return keyword in FINAL_WORDS or keyword in SET_VERBS
+    return False
 
 
 def _hidden_extension(kind: str, name: str) -> Items:
@@ -329,7 +346,7 @@ def _hidden_extension(kind: str, name: str) -> Items:
     if kind == "match":
         return [] if name == "comment" else [HiddenMatch(name)]
     if name in (*PASSIVE_TARGETS, "NFLOG"):
-        return [PassiveTarget(name)]
+        return [passive_target((name,))]
     if name == "REJECT":
         return [Reject()]
     return [UnreadTarget(Unread(f"nft doesn't show the options of {name}", "use the output of iptables-save"))]

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import re
 from collections.abc import Iterator
 from typing import Any
 
 from meshnet.model.errors import RuleSyntaxError
+from meshnet.rules.nftables.nft_ruleset import DEVICE_HOOKS, UNKNOWN_DEVICE
 
 WORD = re.compile(r"[\w@.:/*+-]+")
 INTERFACE_KEYS = ("iif", "oif", "iifname", "oifname")
 OPERATORS = ("&", "|", "^", "<<", ">>")
 NAT = ("dnat", "snat", "redirect", "masquerade", "tproxy")
+MAP_UPDATE = re.compile(r"(?:add|update|delete) @[\w./-]+ \{ [\w .:/&-]+ \}")
+"""nft 1.0.6 has no JSON for this statement, and prints its text instead."""
+
+PLAIN_ELEMENT_KEYS = frozenset(("val", "timeout", "expires", "comment", "counter"))
 VERBS = ("add", "create", "insert", "replace", "delete", "destroy", "flush", "rename")
 
 
@@ -44,7 +51,8 @@ def _definition(kind: str, body: Any) -> str:
     if kind == "chain":
         if "hook" not in body:
             return ""
-        device = f" device {_expression(body['dev'])}" if isinstance(body.get("dev"), str) else ""
+        names = ", ".join(map(_quote, _as_list(body.get("dev") or UNKNOWN_DEVICE)))
+        device = f" devices = {{ {names} }}" if body["hook"] in DEVICE_HOOKS else ""
         hook = f"type {_word(body['type'])} hook {_word(body['hook'])}{device} priority {int(body['prio'])}"
         return f"{{ {hook}; policy {_word(body.get('policy', 'accept'))}; }}"
     elements = _expression({"set": body.get("elem", [])}, body.get("type") == "ifname")
@@ -56,19 +64,16 @@ def _definition(kind: str, body: Any) -> str:
 
 
 def _statement(statement: Any) -> str:
+    if isinstance(statement, str):
+        return statement if MAP_UPDATE.fullmatch(statement) else f"{_unsupported('statement', statement)} set"
     ((kind, body),) = statement.items()
     match kind, body:
         case "match", {"left": left, "right": right, "op": "==" | "!=" | "in" | "<" | ">" | "<=" | ">=" as operator}:
-            key = _expression(left)
-            # For flags, "==" is an exact comparison, and no operator is a test for any of them.
-            is_exact = key in ("tcp flags", "ct status") and not (isinstance(right, dict) and "set" in right)
-            is_implied = operator == "in" or (operator == "==" and not is_exact and " & " not in key)
-            value = _expression(right, key in INTERFACE_KEYS)
-            if isinstance(right, list) and not is_implied and "flags" in key:
-                value = value.replace(",", " | ")
-            return f"{key} {value}" if is_implied else f"{key} {operator} {value}"
+            return _comparison(_expression(left), operator, right)
         case "match", {"left": left, "right": right, "op": "!"}:
             return f"{_expression(left)} ! {_expression(right)}"
+        case "counter", {"map": _}:
+            return _unsupported(kind, body)
         case ("counter" | "log", _) | (_, None):
             return _word(kind)
         case "mangle", {"key": key, "value": value}:
@@ -79,14 +84,62 @@ def _statement(statement: Any) -> str:
             return "reject with tcp reset"
         case "reject", {"type": protocol, "expr": code}:
             return f"reject with {_word(protocol)} {_word(code)}"
-        case "limit", {"rate": int(rate), "per": unit} if body.get("rate_unit", "packets") == "packets":
-            burst = f" burst {int(body['burst'])} packets" if body.get("burst", 5) not in (0, 5) else ""
-            return f"limit rate {'over ' if body.get('inv') else ''}{rate}/{_word(unit)}{burst}"
         case "xt", {"type": role, "name": name}:
             return f"xt {_word(role)} {_quote(name)}"
         case _ if kind in NAT and body.keys() <= {"family", "addr", "port", "flags"}:
             return _nat(kind, {key: _expression(value) for key, value in body.items()})
-    return _expression(statement)
+    return _expression(statement) if kind in ("jump", "goto", "vmap") else _stateful_statement(kind, body)
+
+
+def _comparison(key: str, operator: str, right: Any) -> str:
+    # For flags, "==" is an exact comparison, and no operator is a test for any of them.
+    is_exact = key in ("tcp flags", "ct status") and not (isinstance(right, dict) and "set" in right)
+    is_implied = operator == "in" or (operator == "==" and not is_exact and " & " not in key)
+    value = _expression(right, key in INTERFACE_KEYS)
+    if isinstance(right, list) and not is_implied and "flags" in key:
+        value = value.replace(",", " | ")
+    return f"{key} {value}" if is_implied else f"{key} {operator} {value}"
+
+
+def _stateful_statement(kind: str, body: Any) -> str:
+    over = "over " if isinstance(body, dict) and body.get("inv") else ""
+    match kind, body:
+        case "limit", {"rate": int(rate), "per": unit} if body.get("rate_unit", "packets") == "packets":
+            burst = f" burst {int(body['burst'])} packets" if body.get("burst", 5) not in (0, 5) else ""
+            return f"limit rate {over}{rate}/{_word(unit)}{burst}"
+        case "limit", {"rate": int(rate), "per": unit, "rate_unit": size}:
+            burst = f" burst {int(body['burst'])} {_word(body['burst_unit'])}" if body.get("burst") else ""
+            return f"limit rate {over}{rate} {_word(size)}/{_word(unit)}{burst}"
+        case "limit" | "quota", str():
+            return f"{kind} name {_quote(body)}"
+        case "quota", {"val": int(amount), "val_unit": unit}:
+            used = f" used {int(body['used'])} {_word(body['used_unit'])}" if body.get("used") else ""
+            return f"quota {over}{amount} {_word(unit)}{used}"
+        case "ct count", {"val": int(count)}:
+            return f"ct count {over}{count}"
+        case "set", {"op": "add" | "update" | "delete" as verb, "elem": key, "set": name}:
+            return f"{verb} {_word(name)} {{ {_element(key, body.get('stmt', []))} }}"
+        case "map", {"op": "add" | "update" | "delete" as verb, "elem": key, "data": data, "map": name}:
+            return f"{verb} {_word(name)} {{ {_element(key, body.get('stmt', []))} : {_expression(data)} }}"
+        case "meter", {"name": name, "key": key, "stmt": statements}:
+            return f"meter {_word(name)} {{ {_element(key, statements)} }}"
+        case "flow", {"op": "add", "flowtable": name}:
+            return f"flow add {_word(name)}"
+        case "synproxy", _:
+            return f"synproxy {_unsupported(kind, body)}"
+    return f"{_unsupported(kind, body)} set"  # like an assignment, it may have an effect
+
+
+def _element(key: Any, statements: Any) -> str:
+    timeout = key["elem"].get("timeout") if isinstance(key, dict) and "elem" in key else None
+    options = [f"timeout {int(timeout)}s"] if timeout else []
+    return " ".join([_expression(key), *options, *map(_statement, _as_list(statements))])
+
+
+def _unsupported(kind: str, body: Any) -> str:
+    """The digest keeps ``compare`` from taking two different parts for the same."""
+    digest = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()[:12]
+    return f"unsupported {_quote(f'{kind} {digest}')}"
 
 
 def _nat(kind: str, fields: dict[str, str]) -> str:
@@ -114,7 +167,7 @@ def _expression(node: Any, quoted: bool = False) -> str:
             elements = (" : ".join(_expression(part, quoted) for part in _as_list(item)) for item in _as_list(body))
             return f"{{ {', '.join(elements)} }}"
         case "elem", {"val": value}:
-            return _expression(value, quoted)
+            return _expression(value, quoted) + ("" if body.keys() <= PLAIN_ELEMENT_KEYS else " limit")
         case "concat" | "range", list():
             return (" . " if kind == "concat" else "-").join(map(_expression, body))
         case "prefix", {"addr": address, "len": int(length)}:
@@ -144,12 +197,18 @@ def _packet_field(kind: str, body: Any) -> str:
             return str(key)
         case "meta" | "ct" | "socket" | "rt", {"key": str(key)}:
             return " ".join(_word(word) for word in (kind, body.get("dir"), body.get("family"), *key.split()) if word)
+        case "ipsec", {"dir": direction, "key": key}:
+            position = f" spnum {int(body['spnum'])}" if body.get("spnum") else ""
+            family = f" {_word(body['family'])}" if "family" in body else ""
+            return f"ipsec {_word(direction)}{position}{family} {_word(key)}"
+        case "jhash", {"expr": key}:
+            return f"jhash {_expression(key)} {_unsupported(kind, body)}"
         case "fib", {"result": result, "flags": flags}:
             return f"fib {' . '.join(map(_word, _as_list(flags)))} {_word(result)}"
         case "numgen", {"mode": mode, "mod": int(modulus)}:
             offset = f" offset {int(body['offset'])}" if body.get("offset") else ""
             return f"numgen {_word(mode)} mod {modulus}{offset}"
-    return f"unsupported {_quote(kind)}"
+    return _unsupported(kind, body)
 
 
 def _as_list(node: Any) -> list[Any]:

@@ -11,10 +11,12 @@ from meshnet.rules.extensions.protocol import TCP
 from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
 from meshnet.rules.extensions.track import Track
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
-from meshnet.rules.extensions.verdicts import Continue, Jump
+from meshnet.rules.extensions.verdicts import Continue, Drop, Jump
 from meshnet.rules.iptables.iptables_rule import group_options, parse_rule, parse_rules
+from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.parsing import Option, RuleSyntaxError
 from meshnet.rules.ruleset import without_comment
+from meshnet.rules.unread import UnreadTarget
 
 
 def grouped(text):
@@ -81,7 +83,7 @@ def test_empty_rule():
         ("-", "an option such as"),
         ("-s", "missing value for -s"),
         ("-c 1", "missing value for -c"),
-        ("-m x --comment", "missing value for --comment"),
+        ("-m comment --comment", "missing value for --comment"),
         ("-s a !", "after '!'"),
         ("! -j X", "-j cannot be negated"),
         ("-j ! X", "-j cannot be negated"),
@@ -157,3 +159,49 @@ def test_comment_is_separate_from_the_matches(text, comment, display_text):
     assert (rule.comment, rule.display_text) == (comment, display_text)
     assert rule.matches == parse_rule(display_text, 4).matches
     assert without_comment(display_text) == display_text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--proto esp --src 10.0.0.9 --dport 1 --uid 5",
+        "--name -j",
+        "--name -f --other -4",
+        "--name !",
+        "! --name ! --text -m --offset -1 -x",
+        "word --flag",
+        "--set-counters --comment",
+    ],
+)
+@pytest.mark.parametrize("target", ["-j DROP", "-g other"])
+def test_unknown_match_keeps_its_options_to_itself(options, target):
+    before, after = "-s 10.0.0.1 -p tcp -m tcp --dport 80", f"-m owner --uid-owner 7 {target}"
+    plain, rule = parse_rule(f"{before} {after}", 4), parse_rule(f"{before} -m future {options} {after}", 4)
+    assert rule.matches == (*plain.matches[:3], UnknownMatch(("-m", "future", *options.split())), plain.matches[3])
+    assert rule.target == plain.target
+
+
+def test_values_that_look_like_a_second_target_hide_only_the_rest_of_the_rule():
+    rule = parse_rule("-p tcp -m future --run -j ACCEPT -j DROP", 4)
+    assert rule.matches == (TCP,)
+    assert isinstance(rule.target, UnreadTarget)
+
+
+@pytest.mark.parametrize(
+    ("short", "full"),
+    [
+        ("--proto udp --dport=53", "-p udp -m udp --dport 53"),
+        ("-m policy --dir in --proto esp -p udp", "-p udp -m policy --dir in --pol ipsec --proto esp"),
+        ("-p tcp -m multiport --dport 1,2", "-p tcp -m multiport --dports 1,2"),
+        ("-m owner --uid 5 --sourc 10.0.0.1", "-s 10.0.0.1 -m owner --uid-owner 5"),
+        ("-m recent --rcheck", "-m recent --rcheck --name DEFAULT --mask 255.255.255.255 --rsource"),
+    ],
+)
+def test_abbreviations_and_defaults(short, full):
+    assert parse_rule(short, 4).matches == parse_rule(full, 4).matches
+
+
+def test_live_rule_that_cannot_be_read_spares_the_others():
+    text = "*filter\n-A INPUT -m recent --set --name a -j b -j DROP\n-A OUTPUT -j FUTURE\n-A FORWARD -j DROP\nCOMMIT\n"
+    targets = [type(rule.target) for rule in parse_iptables(text, 4, is_live=True).rules()]
+    assert targets == [UnreadTarget, UnknownTarget, Drop]

@@ -1,5 +1,6 @@
 """What is decided, undecided and equal in other programs' rules. tests/netns/test_language.py asks the kernel."""
 
+import json
 import random
 from fractions import Fraction
 
@@ -9,7 +10,9 @@ from meshnet.model.errors import RulesError, RuleSyntaxError
 from meshnet.rules.iptables import iptables_rule
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.nftables.nft_ruleset import parse_nftables
+from meshnet.rules.pasted.reader import read_pasted
 from meshnet.simulate.choices import outcomes
+from meshnet.simulate.client_lists import QUIET_HOST
 from meshnet.simulate.compare import Side, compare
 from meshnet.simulate.walk import Pod
 from tests.netns import test_language as kernel_cases
@@ -52,7 +55,16 @@ def compared(left, right):
         ("tcp dport vmap { 22:accept, 80: drop }", "dropped"),
         ("tcp dport { 22, # 80,\n 23 } drop", "delivered"),
         ("tcp dport @missing drop", "undecided"),
-        ("update @recent { ip saddr }; ip saddr @recent drop", "undecided"),
+        ("update @recent { ip saddr }; ip saddr @recent drop", "dropped"),
+        ("ip saddr @recent drop; update @recent { ip saddr }", "delivered"),
+        ("update @recent { ip saddr & 255.0.0.0 }; ip saddr @recent drop", "undecided"),
+        ("update @recent { ip saddr limit rate over 9 bytes/second } drop", "undecided"),
+        ("ip ttl 1 add @recent { ip saddr } counter; ip saddr @recent drop", "undecided"),
+        ("add @recent { socket mark } drop", "undecided"),
+        ("udp dport set 5", "delivered"),
+        ("meta mark set jhash ip6 saddr . udp dport mod 2", "delivered"),
+        ("ip ttl set 1 ip6 saddr ::1 drop", "undecided"),
+        ("flow add @f drop", "undecided"),
         ("jhash ip saddr mod 2 vmap { 0 : drop }", "undecided"),
         ("numgen random mod 1 vmap { 0 : drop }", "dropped"),
         ("numgen random mod 2 vmap { 0 : drop }", "undecided"),
@@ -131,10 +143,10 @@ def test_correlated_or_countless_choices_are_undecided(mode, count):
 
 
 def test_idle_host_states_its_assumption():
-    simulated = pod(table("filter", "-A INPUT -m recent --set", "-A INPUT -m recent --update --hitcount 6 -j DROP"))
+    simulated = pod(table("filter", "-A INPUT -m limit --limit 6/min -j DROP"))
     (outcome,) = outcomes(lambda: simulated.walk(inbound_flow()), idle=True)
-    assert outcome.result.end == "delivered"
-    assert outcome.assumptions == ("'-m recent --update --hitcount 6' does not match",)
+    assert outcome.result.end == "dropped"
+    assert outcome.assumptions == ("'-m limit --limit 6/min' matches",)
 
 
 @pytest.mark.parametrize(
@@ -157,6 +169,50 @@ def test_idle_host_states_its_assumption():
 )
 def test_compare(left, right, equal):
     assert compared(rules(left), rules(right)).equal == equal
+
+
+@pytest.mark.parametrize(
+    ("name", "left", "right"),
+    [
+        ("filter", "-p udp -m policy --dir in --pol ipsec --proto esp -j DROP", ""),
+        ("filter", "-m policy --dir in --proto esp -j DROP", "-m policy --dir in --proto ah -j DROP"),
+        ("filter", "-m recent --set", "-m recent --set --name other"),
+        ("filter", "-p tcp -j REJECT", "-p tcp -j REJECT --reject-with tcp-reset"),
+        ("filter", '-m future --a "1 --b" -j DROP', "-m future --a 1 --b -j DROP"),
+        ("mangle", "-m length --length 5 -j DSCP --set-dscp 1", "-m length --length 6 -j DSCP --set-dscp 1"),
+        ("nat", "-p tcp -j SNAT --to :1000-2000", "-p tcp -j SNAT --to :1000-3000"),
+        ("nat", "-j MASQUERADE", "-j MASQUERADE --random-fully"),
+        ("nat", "-p tcp --dport 71:72 -j DNAT --to :60-69/70", "-p tcp --dport 71:72 -j DNAT --to :61"),
+    ],
+)
+def test_different_rules_are_never_the_same(name, left, right):
+    hook = "POSTROUTING" if "SNAT" in left or "MASQ" in left else "OUTPUT"
+    first, second = (parse_iptables(table(name, f"-A {hook} {rule}"), 4) for rule in (left, right))
+    different, same = compared(first, second), compared(first, first)
+    assert different.difference or different.undecided
+    assert same.equal and not same.undecided
+
+
+@pytest.mark.parametrize(("port", "expected"), [(80, "undecided"), (22, "delivered")])
+def test_json_without_the_device_of_a_chain(port, expected):
+    chain_ = {"family": "netdev", "table": "t", "name": "c", "type": "filter", "hook": "ingress", "prio": 0}
+    match = {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": port}
+    rule = {"family": "netdev", "table": "t", "chain": "c", "expr": [{"match": match}, {"drop": None}]}
+
+    def read(**more):
+        entries = [{"table": {"family": "netdev", "name": "t"}}, {"chain": chain_ | more}, {"rule": rule}]
+        return end(read_pasted(json.dumps({"nftables": entries}), "rules").rules[0])
+
+    assert read() == expected
+    assert read(policy="drop") == "undecided"
+    assert read(policy="drop", dev=["eth0", "eth1"]) == "dropped"
+    assert read(policy="drop", dev="eth1") == "delivered"
+
+
+def test_later_packets_of_a_connection_are_not_from_a_new_client():
+    simulated = pod(table("filter", "-A INPUT -m recent --rcheck -j DROP"))
+    assert simulated.walk(inbound_flow()).assumptions == (QUIET_HOST,)
+    assert simulated.walk(inbound_flow(state="ESTABLISHED")).end == "undecided"
 
 
 def test_compare_does_not_trust_names():

@@ -117,7 +117,6 @@ def test_shifted_port_range(ports, port, expected):
         "REDIRECT --to-ports 90-80",
         "REDIRECT --to-ports 80:90",
         "REDIRECT --to 80 --to-ports 90",
-        "REDIRECT --to-ports 80 --random 7",
         f"DNAT --to-destination {POD}:",
         f"DNAT --to-destination [{POD}]:80",
         f"SNAT --to-source {POD}:80-90/70",
