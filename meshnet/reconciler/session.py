@@ -129,6 +129,11 @@ class Session:
         require_readable([*self.kernel.unlisted_tables, *problems])
         return self._collect_notices(changes)
 
+    def lacks_only_clash_rules(self, spec: Spec) -> bool:
+        """Return whether the namespace has exactly the spec's other rules, as 0.2.0 wrote them."""
+        plan = self._build_plan(spec, replace(self._facts_for(spec), has_clash_modules=False))
+        return spec.profile != "istio" and not pending_changes(self.kernel, plan).differences
+
     def preview(self, spec: Spec) -> ChangeSet:
         """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""
         return self._collect_notices(pending_changes(self.kernel, self.compile(spec)))

@@ -37,6 +37,8 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     Older versions wrote no rule for Istio's validation container. Only a pod that ``is_starting`` still needs it.
     Raises UnknownStateError if that can't be decided. The caller must limit time and memory.
     """
+    if session.lacks_only_clash_rules(spec):
+        return False  # true of every pod after an upgrade, so it must not take a simulation
     try:
         rules = read_rules()
     except RulesError as error:
