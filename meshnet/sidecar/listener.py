@@ -25,7 +25,6 @@ class Listener:
     direction: Direction
     port: int
     socket: socket.socket
-    is_transparent: bool = False
 
 
 def open_listeners(settings: Settings) -> list[Listener]:
@@ -48,7 +47,7 @@ def open_listeners(settings: Settings) -> list[Listener]:
                 host = LOOPBACK[family] if direction == "outbound" and settings.outbound_on_loopback else ""
                 transparent = settings.transparent if direction == "inbound" else settings.transparent_outbound
                 sock = create_listener(family, port, host, transparent=transparent, mss=mss_by_direction.get(direction))
-                listeners.append(Listener(direction, port, sock, transparent))
+                listeners.append(Listener(direction, port, sock))
     except OSError as error:
         close_all(listeners)
         raise OSError(error.errno, f"cannot listen on IPv{family} port {port}: {error.strerror}") from error

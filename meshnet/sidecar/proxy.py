@@ -164,14 +164,14 @@ class Proxy:
         """
         local = endpoint_from_sockaddr(client_socket.getsockname())
         inbound = listener.direction == "inbound"
-        # A gateway's ``local`` is the server's address, and a server may use the same port numbers as the proxy.
-        is_server = not inbound and self.settings.outbound_mode == "tproxy" and not local.is_loopback
-        destination: Endpoint | None = local
-        # Only REDIRECT changes the port. After TPROXY, conntrack might answer for another connection.
-        if (local.port in self._listener_ports and not is_server) or not listener.is_transparent:
-            destination = choose_destination(
-                original_destination(client_socket), local, listener.port, self._listener_ports, inbound=inbound
-            )
+        if not inbound and self.settings.outbound_mode == "tproxy" and not local.is_loopback:
+            destination: Endpoint | None = local  # a server may use the same port numbers as the proxy
+        else:
+            # Under TPROXY too, because NAT changes the destination port of a connection that would clash.
+            original = original_destination(client_socket)
+            if original == client:  # the entry of a connection in the opposite direction
+                original = None
+            destination = choose_destination(original, local, listener.port, self._listener_ports, inbound=inbound)
         connection = Connection(listener.direction, client, destination or local, client_socket)
         # Refuse connections to the proxy's own ports (``destination`` is None), and from other hosts to localhost.
         if destination is None or (inbound and destination.is_loopback and not client.is_loopback):

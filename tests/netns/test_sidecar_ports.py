@@ -9,8 +9,10 @@ from meshnet.kernel import links
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.upstream import SOURCE_PORTS
 from meshnet.testbed.process import start_sidecar
+from tests.netns import sites
 from tests.netns.proxied import CLIENT, OUTSIDE, POD, rules, wait_for_stats
 from tests.netns.proxied import pod as pod
+from tests.netns.sites import site as site
 
 pytestmark = pytest.mark.parametrize("family", [4, 6])
 
@@ -98,3 +100,21 @@ def test_outbound_connections_go_on_when_the_ephemeral_ports_run_out(pod, stack,
         exchange(client, server)
         ports.append(server.getpeername()[1])
     assert [port in SOURCE_PORTS for port in ports] == [False] * 4 + [True] * 4
+
+
+@pytest.mark.parametrize("mode", ["tproxy", "redirect"])
+def test_a_client_may_use_the_port_of_a_closed_upstream_connection(site, mode, family):
+    """Under TPROXY, the compiler's rules then change the destination port, and only conntrack knows the original."""
+    site.apply(f"inbound: {{mode: {mode}}}")
+    listener = site.socket(site.host, sites.ANY[family], 80, socket.SOCK_STREAM)
+    listener.listen()
+    proxy, port = site.start(), 0
+    for _ in range(3):
+        client = site.socket(site.client, sites.CLIENT[family], port, socket.SOCK_STREAM)
+        client.connect((sites.HOST[family], 80))
+        with client, listener.accept()[0] as server:
+            exchange(client, server)
+            port = server.getpeername()[1]
+            client.close()
+            assert server.recv(1) == b""
+        assert wait_for_stats(proxy.child)["open"] == 0
