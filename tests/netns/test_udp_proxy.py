@@ -108,7 +108,7 @@ def wait_for(proxy, counter, count):
     deadline = time.monotonic() + 10
     while (stats := proxy.child.stats())[counter] != count:
         assert time.monotonic() < deadline, stats
-        time.sleep(0.1)
+        time.sleep(0.02)
     return stats
 
 
@@ -329,17 +329,6 @@ def test_a_flood_of_flows_displaces_only_its_own(site, setup):
     assert exchange(client, server) == source
     stats = proxy.child.stats()
     assert (stats["udp_open"], stats["udp_evicted"]) == (8, 43)
-
-
-@setups([f"{name}-{mode}" for name in ("gateway-source", "in-all-ports") for mode in MODES], quick=())
-def test_a_client_can_take_the_port_that_the_proxy_uses_in_its_name(site, setup):
-    proxy = setup.start(site)
-    client, server = setup.sockets(site, 4, 443)
-    second = site.socket(site.client, *exchange(client, server))
-    second.connect(client.getpeername())
-    second.send(b"lost")
-    wait_for(proxy, "udp_loops_refused", 1)
-    assert exchange(second, server) != exchange(client, server)
 
 
 @setups(["out-tproxy", "out-redirect"], quick=("out-tproxy",))

@@ -6,6 +6,7 @@ import errno
 import os
 import socket
 import struct
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -72,8 +73,12 @@ class Conntrack:
             _endpoint(hosts[ct.IP_DESTINATION[family]], ports[ct.PROTO_DESTINATION], scope),
         )
 
-    def delete(self, source: Endpoint, destination: Endpoint) -> None:
-        self._request(ct.DELETE, source, destination, zone=0)
+    def zone_of(self, source: Endpoint, destination: Endpoint, zones: Iterable[int]) -> int | None:
+        """Return the first of ``zones`` that tracks a flow with these addresses."""
+        return next((zone for zone in zones if self._request(ct.GET, source, destination, zone)), None)
+
+    def delete(self, source: Endpoint, destination: Endpoint, zone: int = 0) -> None:
+        self._request(ct.DELETE, source, destination, zone)
 
     def _request(self, message_type: int, source: Endpoint, destination: Endpoint, zone: int) -> bytes:
         hosts = attribute(ct.IP_SOURCE[source.family], source.packed)

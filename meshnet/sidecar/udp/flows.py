@@ -46,6 +46,9 @@ class Flow:
     last_used: float
     upstream: socket.socket | None = None
     upstream_flow: tuple[Endpoint, Endpoint] | None = None
+    upstream_zone: int | None = None  # in conntrack, once a datagram has been sent
+    first_digest: int | None = None  # the hash of the first datagram
+    ancestors: tuple[Flow, ...] = ()  # earlier flows that may have sent that datagram, each to the next
     send: Send = discard
     receive: Send = discard
     reply: Send = discard

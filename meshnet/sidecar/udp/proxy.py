@@ -6,18 +6,19 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from meshnet.kernel.netns import missing_capabilities
 from meshnet.model.cidr import Family
-from meshnet.model.names import ZONE_INBOUND_UDP
+from meshnet.model.names import ZONE_INBOUND_UDP, ZONE_SIDECAR, ZONE_UPSTREAM
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.ledger import Direction, Ledger
+from meshnet.sidecar.limited_log import LimitedLog
 from meshnet.sidecar.listener import LOOPBACK, set_transparent
 from meshnet.sidecar.local_addresses import is_local
 from meshnet.sidecar.origin import Endpoint
 from meshnet.sidecar.proxy import DRAIN_POLL_SECONDS, DRAIN_QUIET_SECONDS
-from meshnet.sidecar.record import ConnectionRecord
+from meshnet.sidecar.record import ConnectionRecord, error_text
 from meshnet.sidecar.udp import sockets
 from meshnet.sidecar.udp.conntrack import Conntrack, Original, Timeouts, read_timeouts
 from meshnet.sidecar.udp.flows import Flow
@@ -27,6 +28,9 @@ from meshnet.sidecar.udp.upstream import choose_path, open_upstream, unconnected
 Report = Callable[[ConnectionRecord], None] | None
 
 EARLY_DATAGRAMS = 8
+MAX_REPEATS = 8
+"""A datagram that returns through a router this often is in a loop. A client would have to guess that many ports."""
+
 COUNTERS = (
     "accepted_inbound",
     "accepted_outbound",
@@ -46,6 +50,8 @@ class UdpProxy:
     def __init__(self, settings: Settings, stack: contextlib.ExitStack, report: Report = None) -> None:
         self.settings = settings
         self.ledger = Ledger()
+        self.log = LimitedLog()
+        self.by_upstream: dict[tuple[Endpoint, Endpoint], Flow] = {}
         self._relays: dict[InterceptedRelay, list[socket.socket]] = {}
         self.raw: dict[Family, socket.socket] = {}
         self.conntrack: Conntrack | None = None
@@ -98,9 +104,9 @@ class UdpProxy:
             while any(time.monotonic() - flow.last_used < DRAIN_QUIET_SECONDS for flow in flows):
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
 
-    def close_by_upstream(self, upstream_flow: tuple[Endpoint, Endpoint]) -> None:
+    def close_looping(self, flows: Sequence[Flow]) -> None:
         for relay in self._relays:
-            for flow in [flow for flow in relay.table.by_key.values() if flow.upstream_flow == upstream_flow]:
+            for flow in filter(relay.is_open, flows):
                 flow.error = "its upstream addresses came back to the proxy"
                 relay.close(flow)
 
@@ -117,6 +123,9 @@ class InterceptedRelay(DatagramRelay):
         self._is_inbound = direction == "inbound"
         self.is_tproxy = (settings.udp_mode if self._is_inbound else settings.outbound_mode) == "tproxy"
         self._zones = (ZONE_INBOUND_UDP, 0) if self._is_inbound else (0,)
+        has_sidecar_zone = settings.outbound_udp_port is not None and settings.outbound_mode == "redirect"
+        self._upstream_zones = (ZONE_UPSTREAM, ZONE_SIDECAR, 0) if has_sidecar_zone else (ZONE_UPSTREAM, 0)
+        self._shares_zone = False  # with the clients, as under the rules of 0.2.0 or without a kernel module
         self._application_ports = dict(settings.udp_listeners)
         self._own_ports = settings.udp_listener_ports
         self.admits_flows = True
@@ -125,11 +134,13 @@ class InterceptedRelay(DatagramRelay):
         return read_timeouts()
 
     def find_original(self, sender: Endpoint, local: Endpoint) -> Original | None:
-        if self.is_tproxy:
+        if self._conntrack is None:  # with REDIRECT, each listener then serves one port
+            port = local.port if self.is_tproxy else self._application_ports[local.port]
+            return Original(sender, local._replace(port=port))
+        entry = self._find_entry(self._conntrack, sender, local)
+        if self.is_tproxy and (entry is None or entry.destination != local):
             return Original(sender, local)
-        if self._conntrack is None:  # each listener serves one port
-            return Original(sender, local._replace(port=self._application_ports[local.port]))
-        return self._find_entry(self._conntrack, sender, local)
+        return entry  # even with TPROXY, NAT changes a client's port if an upstream flow has the same replies
 
     def is_tracked(self, flow: Flow) -> bool:
         if not self.is_tproxy or self._conntrack is None:
@@ -140,12 +151,13 @@ class InterceptedRelay(DatagramRelay):
     def _find_entry(self, conntrack: Conntrack, sender: Endpoint, local: Endpoint) -> Original | None:
         return next(filter(None, (conntrack.find(local, sender, zone) for zone in self._zones)), None)
 
-    def admit(self, flow: Flow) -> bool:
+    def admit(self, flow: Flow, data: memoryview) -> bool:
+        flow.first_digest = hash(bytes(data))
+        earlier = self._proxy.by_upstream.get((flow.client, flow.destination))
         if reason := self._forbidden_addresses(flow):
             self.ledger.direct_refused += 1
-        elif self.ledger.is_loop(self.direction, (flow.client, flow.destination)):
-            # Or the client has picked the very port that the proxy uses in its name. Giving that up solves both.
-            self._proxy.close_by_upstream((flow.client, flow.destination))
+        elif earlier is not None and self._is_loop(flow, earlier):
+            self._proxy.close_looping(flow.ancestors or (earlier,))
             self.ledger.loops_refused += 1
             reason = "redirect loop"
         elif not self.admits_flows:
@@ -153,8 +165,37 @@ class InterceptedRelay(DatagramRelay):
         else:
             return True
         flow.refusal_reason = reason
+        self._proxy.log.warn(reason, f"dropped a datagram from {flow.client} to {flow.destination}: {reason}")
         self.report(flow)
         return False
+
+    def _is_loop(self, flow: Flow, earlier: Flow) -> bool:
+        """Return whether a new flow with the upstream addresses of ``earlier`` is that flow, and not a client's.
+
+        If the rules track both as one, their answers can't be told apart either. Giving up ``earlier`` solves that too.
+        """
+        if (earlier.direction, flow.direction) == ("outbound", "inbound"):  # the pod's flow to itself
+            return False
+        if self._conntrack is None or is_local(flow.client.host):  # no client can have a local socket's port
+            return True
+        other_zones = [zone for zone in self._zones if zone != earlier.upstream_zone]
+        if self._conntrack.zone_of(flow.client, flow.destination, other_zones) is None:
+            return True
+        # An entry of its own shows that it came from another host, but a router may have sent it back.
+        if flow.first_digest == earlier.first_digest and not earlier.replies:
+            flow.ancestors = (*earlier.ancestors, earlier)
+        return len(flow.ancestors) >= MAX_REPEATS
+
+    def evict(self, flow: Flow) -> None:
+        limit = f"the limit of {self._settings.max_flows} {self.direction} UDP flows (--max-flows)"
+        self._proxy.log.warn(f"evicted {self.direction}", f"closed the flow from {flow.client} at {limit}")
+        super().evict(flow)
+
+    def fail(self, flow: Flow, error: OSError) -> None:
+        if not isinstance(error, ConnectionRefusedError):  # a closed port is not the proxy's problem
+            text = f"lost a datagram between {flow.client} and {flow.destination}: {error_text(error)}"
+            self._proxy.log.warn("lost", text)
+        super().fail(flow, error)
 
     def _forbidden_addresses(self, flow: Flow) -> str:
         client, destination = flow.client, flow.destination
@@ -176,20 +217,35 @@ class InterceptedRelay(DatagramRelay):
         conntrack = None if has_own_zone else self._conntrack
 
         def is_free(source: Endpoint) -> bool:
-            """Another flow's conntrack entry would decide where these datagrams go."""
-            is_tracked = conntrack is not None and conntrack.find(source, path.target) is not None
-            return not is_tracked and not self.ledger.in_use((source, path.target))
+            """Another flow's conntrack entry would decide where these datagrams go, or make NAT change their port."""
+            if self.ledger.in_use((source, path.target)):
+                return False
+            return conntrack is None or not (conntrack.find(source, path.target) or conntrack.find(path.target, source))
 
-        upstream, source = open_upstream(self._settings, path, is_free)
+        may_clash = path.is_transparent and self._shares_zone
+        upstream, source = open_upstream(self._settings, path, is_free, may_clash=may_clash)
         flow.upstream_flow = (source, path.target)
+        self._proxy.by_upstream[flow.upstream_flow] = flow
         self.ledger.add_upstream(self.direction, flow.upstream_flow)
         self.attach(flow, upstream)
+        if path.is_transparent and self._is_inbound:
+            # An application can now share the port. On a gateway, other users could take the flow's answers that way.
+            upstream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if not path.is_connected:
             flow.send, flow.receive = unconnected_calls(upstream, path)
         if self.is_tproxy:
             flow.reply = sockets.sender_from_raw(self._proxy.raw[flow.local.family], flow.local, flow.sender)
 
     def send_reviewed(self, flow: Flow, data: memoryview) -> int:
+        size = self._send_or_answer(flow, data)
+        if flow.upstream_zone is None and flow.upstream_flow is not None and self._conntrack is not None:
+            source, target = flow.upstream_flow
+            flow.upstream_zone = self._conntrack.zone_of(source, target, self._upstream_zones)
+            if source.host == flow.client.host and target == flow.destination and not is_local(source.host):
+                self._shares_zone = flow.upstream_zone == 0 == self._conntrack.zone_of(flow.client, target, self._zones)
+        return size
+
+    def _send_or_answer(self, flow: Flow, data: memoryview) -> int:
         """Deliver an answer to the application's own datagram from the port that the application expects.
 
         The application sent it from an intercepted port, past the proxy. A socket can't be bound to the peer's port if
@@ -208,10 +264,12 @@ class InterceptedRelay(DatagramRelay):
         return flow.send(data)
 
     def close(self, flow: Flow) -> None:
-        if self._conntrack is not None and flow.upstream_flow is not None:
-            # The client may use this port next. With the entry left, its datagrams would pass for the proxy's.
-            try:
-                self._conntrack.delete(*flow.upstream_flow)
-            except OSError as error:
-                self.fail(flow, error)
+        if flow.upstream_flow is not None:
+            del self._proxy.by_upstream[flow.upstream_flow]
+            if self._conntrack is not None and flow.upstream_zone is not None:
+                # The client may use this port next. In a shared zone, its datagrams would pass for the proxy's.
+                try:
+                    self._conntrack.delete(*flow.upstream_flow, flow.upstream_zone)
+                except OSError as error:
+                    self.fail(flow, error)
         super().close(flow)

@@ -113,7 +113,7 @@ class DatagramRelay(abc.ABC):
         if self._report is not None:
             self._report(flow.to_record())
 
-    def admit(self, _flow: Flow, /) -> bool:
+    def admit(self, _flow: Flow, _data: memoryview, /) -> bool:
         """Return whether to open a flow. A refused one must not take another's place in the table."""
         return True
 
@@ -121,6 +121,10 @@ class DatagramRelay(abc.ABC):
         """Note a lost datagram. The flow stays, because the next one may get through."""
         flow.error = error_text(error)
         self.ledger.record_failure(f"{flow.client} -> {flow.destination}: {flow.error}")
+
+    def evict(self, flow: Flow) -> None:
+        self.ledger.evicted += 1
+        self.close(flow)
 
     def _expire(self, flow: Flow) -> None:
         self.ledger.expired += 1
@@ -166,7 +170,7 @@ class DatagramRelay(abc.ABC):
             if flow is not None and now - flow.last_used >= RECHECK_SECONDS and not self._is_alive(flow, now):
                 self._expire(flow)
                 flow = None
-            flow = flow or self._create(listener, key, now)
+            flow = flow or self._create(listener, key, data, now)
             if flow is None:
                 return
             if flow.replies and not flow.is_established:
@@ -183,18 +187,17 @@ class DatagramRelay(abc.ABC):
     def _is_alive(self, flow: Flow, now: float) -> bool:
         return not flow.has_expired(now, self._timeouts) and self.is_tracked(flow)
 
-    def _create(self, listener: socket.socket, key: tuple[Any, bytes], now: float) -> Flow | None:
+    def _create(self, listener: socket.socket, key: tuple[Any, bytes], data: memoryview, now: float) -> Flow | None:
         sender, local = endpoint_from_sockaddr(key[0]), parse_destination(key[1])
         original = self.find_original(sender, local)
         if original is None:
             return None
         flow = Flow(self.direction, key, sender, local, original.source, original.destination, now, now)
         self.ledger.accepted[self.direction] += 1
-        if not self.admit(flow):
+        if not self.admit(flow, data):
             return None
         if evicted := self.table.flow_to_evict():
-            self.ledger.evicted += 1
-            self.close(evicted)
+            self.evict(evicted)
         flow.reply = sender_from_listener(listener, local, sender)
         self.table.add(flow)
         self.ledger.add(original)

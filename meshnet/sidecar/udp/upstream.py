@@ -18,6 +18,11 @@ from meshnet.sidecar.upstream import MAX_BIND_ATTEMPTS, SOURCE_PORTS
 
 EPHEMERAL_ATTEMPTS = 3
 
+BELOW_CLIENTS = ((SOURCE_PORTS, MAX_BIND_ATTEMPTS),)
+ABOVE_SERVERS = ((range(61000, 65536), 8), (range(32768, 61000), MAX_BIND_ATTEMPTS), *BELOW_CLIENTS)
+"""Ranges of source ports, each with its number of attempts. A UDP socket on any address keeps an application from
+binding its port on all addresses, so use those above the ephemeral range first, and a server's last."""
+
 
 class Path(NamedTuple):
     """Where to send a flow, and from where. An empty source address and port 0 leave the choice open."""
@@ -44,38 +49,51 @@ def choose_path(settings: Settings, flow: Flow) -> Path:
 
 
 def open_upstream(
-    settings: Settings, path: Path, is_free: Callable[[Endpoint], bool]
+    settings: Settings, path: Path, is_free: Callable[[Endpoint], bool], *, may_clash: bool
 ) -> tuple[socket.socket, Endpoint]:
-    """Return a socket and its source, which ``is_free`` has accepted. Raises OSError."""
-    for port in _candidate_ports(settings, path):
+    """Return a socket and its source, which ``is_free`` has accepted. Raises OSError.
+
+    ``may_clash`` says that the rules can't separate this flow from a client's flow with the same port.
+    """
+    ports = _candidate_ports(settings, path, may_clash=may_clash)
+    while True:
         sock = create_socket(path.target.family, settings.outbound_mark)
         try:
             if path.is_transparent:
                 set_transparent(sock)
-            source = path.source
-            sock.bind((source.host, port, 0, source.scope) if source.scope else (source.host, port))
+            _bind(sock, path.source, ports)
             if path.is_connected:
                 sock.connect(path.target.sockaddr)
             source = endpoint_from_sockaddr(sock.getsockname())
             if is_free(source):
                 return sock, source
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE and not (error.errno == errno.EACCES and port == path.source.port != 0):
-                sock.close()
-                raise
+        except OSError:
+            sock.close()
+            raise
         sock.close()
+
+
+def _bind(sock: socket.socket, source: Endpoint, ports: Iterator[int]) -> None:
+    for port in ports:
+        try:
+            sock.bind((source.host, port, 0, source.scope) if source.scope else (source.host, port))
+            return
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE and not (error.errno == errno.EACCES and port == source.port != 0):
+                raise
     raise OSError("no free source port")
 
 
-def _candidate_ports(settings: Settings, path: Path) -> Iterator[int]:
+def _candidate_ports(settings: Settings, path: Path, *, may_clash: bool) -> Iterator[int]:
     if path.source.port:
         yield path.source.port
-    if not path.is_transparent:  # a client's address must avoid the ports that the client will pick next
+    if not path.is_transparent:
         yield from (0,) * EPHEMERAL_ATTEMPTS
-    for _ in range(MAX_BIND_ATTEMPTS):
-        port = secrets.choice(SOURCE_PORTS)
-        if not any(ports.covers(port) for ports in settings.udp_ports):  # the application may want to bind those
-            yield port
+    for choices, attempts in BELOW_CLIENTS if may_clash else ABOVE_SERVERS:
+        for _ in range(attempts):
+            port = secrets.choice(choices)
+            if not any(ports.covers(port) for ports in settings.udp_ports):  # the application may want to bind those
+                yield port
 
 
 def unconnected_calls(sock: socket.socket, path: Path) -> tuple[Send, Send]:
