@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup setup-demo setup-lab demo lab fuzz test test-slow test-long test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
+.PHONY: setup setup-demo setup-lab demo lab fuzz test test-slow test-long test-load test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
 
 # Install the test dependencies. setup-demo and setup-lab install smaller subsets.
 setup:
@@ -35,6 +35,10 @@ test-slow: setup
 # Run the parameter combinations that `make test` leaves out, and use more random examples.
 test-long: setup
 	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "long or hypothesis" --hypothesis-profile long tests
+
+# 100,000 connections and datagram flows through a NAT and each proxy; `make test-load LOAD=--help` lists the options.
+test-load: setup
+	$(PYTHON) -m tests.load $(LOAD)
 
 # The README's commands on new, minimal Debian 12 and 13 systems; `make test-fresh FRESH=--help` lists the options.
 test-fresh:

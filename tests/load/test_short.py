@@ -1,0 +1,27 @@
+"""The short form of ``make test-load``. It counts lost connections and measures no time."""
+
+import functools
+
+import pytest
+
+from tests.load.setups import CONTROL, SETUPS, losses, run
+from tests.netns.sites import BACKENDS
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+COUNT = 500
+TIMEOUT_SECONDS = 60
+
+
+@functools.cache
+def control(family):
+    return run(CONTROL, family, None, COUNT, TIMEOUT_SECONDS)
+
+
+@pytest.mark.parametrize("name", SETUPS)
+@pytest.mark.parametrize("family", [4, 6])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_nothing_is_lost_that_a_direct_connection_delivers(name, family, backend):
+    outcome = run(SETUPS[name], family, backend, COUNT, TIMEOUT_SECONDS)
+    assert not losses(outcome, control(family)), outcome.proxy_log
+    assert outcome.sent == COUNT
