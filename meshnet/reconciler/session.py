@@ -23,6 +23,7 @@ from meshnet.model.facts import Facts
 from meshnet.model.plan import ChangeSet, Plan, Receipt
 from meshnet.model.routing import protect_from_networkd
 from meshnet.model.spec import Spec
+from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler.apply import apply, pending_changes
 from meshnet.reconciler.host import KernelAccess
@@ -173,7 +174,7 @@ class Session:
 
             if not refuses_clash_rules(self.kernel, compile_spec(spec, facts), self.backend):
                 raise
-            reason = " ".join(error.lines())
+            reason = printable(" ".join((error.detail or error.message).split()), MAX_DISPLAY_LENGTH)
         changes = apply(self.kernel, self._build_plan(spec, replace(facts, has_clash_modules=False)), rewrite=rewrite)
         self._add_notices(WarningNotice(f"{CLASH_WARNING}: {reason}"))
         return changes
