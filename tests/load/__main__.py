@@ -47,7 +47,10 @@ def main():
     options = parse_arguments()
     names = [name for name in SETUPS if any(fnmatch.fnmatch(name, pattern) for pattern in options.patterns)]
     families = options.family or (4, 6)
-    cases = list(itertools.product(names, families, options.backend or BACKENDS))
+    combinations = itertools.product(names, families, options.backend or BACKENDS)
+    cases = [(name, family, backend) for name, family, backend in combinations if family in SETUPS[name].families]
+    if not cases:
+        sys.exit(f"{' and '.join(names)} can't serve IPv{families[0]}")
     load = (math.ceil(options.count / len(cases)), options.timeout)
     sent = lost = 0
     with ProcessPoolExecutor(options.jobs) as pool:

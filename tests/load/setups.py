@@ -42,6 +42,7 @@ class Setup(NamedTuple):
     backend: dict = HOST
     has_udp: bool = True
     sysctls: tuple = ()
+    families: tuple = (4, 6)
 
 
 def embedded(site, family, setup):
@@ -129,15 +130,14 @@ SETUPS = {
     "sidecar-envoy-redirect": sidecar(envoy, "redirect", LISTED_UDP),
     **{f"front-{start.__name__}-loopback": front_proxy(start, LOOPBACK) for start in (nginx, haproxy)},
     **{f"front-{start.__name__}-remote": front_proxy(start, SERVER) for start in (nginx, haproxy)},
-    **{
-        f"gateway-{start.__name__}-{mode}": gateway(start, mode)
-        for start in (embedded, envoy, haproxy)
-        for mode in MODES
-    },
+    **{f"gateway-{start.__name__}-{mode}": gateway(start, mode) for start in (embedded, envoy) for mode in MODES},
+    "gateway-haproxy-tproxy": gateway(haproxy, "tproxy"),
     **{
         f"gateway-{start.__name__}-port": gateway(start, "tproxy", "originalPort: true")
         for start in (embedded, haproxy)
     },
+    # HAProxy 2.6 doesn't ask for the original destination of a redirected IPv6 connection.
+    "gateway-haproxy-redirect": gateway(haproxy, "redirect")._replace(families=(4,)),
     "gateway-nginx-redirect": gateway(nginx, "redirect"),
 }
 

@@ -10,7 +10,15 @@ from tests.netns.sites import BACKENDS
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 COUNT = 500
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS = 30
+
+
+def cases():
+    """The setups take turns with the families. ``make test-long`` runs the other one."""
+    for number, (name, setup) in enumerate(SETUPS.items()):
+        default_family = setup.families[number % len(setup.families)]
+        for family in setup.families:
+            yield pytest.param(name, family, marks=() if family == default_family else pytest.mark.long)
 
 
 @functools.cache
@@ -18,8 +26,7 @@ def control(family):
     return run(CONTROL, family, None, COUNT, TIMEOUT_SECONDS)
 
 
-@pytest.mark.parametrize("name", SETUPS)
-@pytest.mark.parametrize("family", [4, 6])
+@pytest.mark.parametrize(("name", "family"), list(cases()))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_nothing_is_lost_that_a_direct_connection_delivers(name, family, backend):
     outcome = run(SETUPS[name], family, backend, COUNT, TIMEOUT_SECONDS)
