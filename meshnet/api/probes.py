@@ -187,8 +187,13 @@ def trace(
     for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
         predicted, listener = branch.result.trace, branch.result.listener
         path = describe_trace(predicted, loaded_rules)
+        is_refused = predicted.end == "delivered" and not listener
         expected, real = align(
-            tracing.predicted_rules(predicted), kernel_matches, rules, has_two_sources=has_two_sources
+            tracing.predicted_rules(predicted),
+            kernel_matches,
+            rules,
+            has_two_sources=has_two_sources,
+            is_refused=is_refused,
         )
         results.append(
             TraceResult(
@@ -199,7 +204,7 @@ def trace(
                 real,
                 loaded_rules.notes,
                 listener=f"{listener.process or 'an unknown process'} on {listener}" if listener else "",
-                refused_port=predicted.port if predicted.end == "delivered" and not listener else 0,
+                refused_port=predicted.port if is_refused else 0,
                 accepted=answers[0] if answers and listener else None,
             )
         )

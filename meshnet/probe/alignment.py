@@ -8,13 +8,16 @@ from dataclasses import replace
 
 from meshnet.probe.trace import MatchedRule, find_target
 from meshnet.rules.extensions.reject import Reject
+from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.verdicts import Drop, Jump, Return
 from meshnet.rules.ruleset import RuleSet, Table
 
 Path = tuple[MatchedRule, ...]
 
 
-def align(predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool) -> tuple[Path, Path]:
+def align(
+    predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool, is_refused: bool = False
+) -> tuple[Path, Path]:
     """Return (predicted, real). With ``has_two_sources``, nftables and iptables-legacy reported separately."""
     optional = {position for table in rules.tables for position in _optional_positions(table)}
     tied = _tied_tables(rules)
@@ -22,6 +25,9 @@ def align(predicted: Path, real: Path, rules: RuleSet, *, has_two_sources: bool)
         # The other tied chains ran only if they came first.
         optional |= {rule.position for rule in (*predicted, *real) if rule.table in tied - {predicted[-1].table}}
     optional |= set(_preempted_by_nat(predicted, real, rules))
+    if is_refused and real and isinstance(find_target(rules, real[-1]), Tproxy):
+        # Without a listener, the packet ends there. The prediction assumes one, and says separately that it is missing.
+        optional |= {rule.position for rule in predicted[len(real) :]}
     predicted, real = (
         tuple(replace(rule, optional=rule.position in optional) for rule in path) for path in (predicted, real)
     )

@@ -260,7 +260,12 @@ NFT_PATHS = {
         "inet meshnet nat_pre 2",
         "inet meshnet nat_inbound 3",
     ],
-    "out": ["inet meshnet mangle_output 1", "inet meshnet nat_output 1", "inet meshnet nat_out 9"],
+    "out": [
+        "inet meshnet raw_output 1",
+        "inet meshnet mangle_output 1",
+        "inet meshnet nat_output 1",
+        "inet meshnet nat_out 9",
+    ],
 }
 
 
