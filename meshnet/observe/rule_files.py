@@ -19,6 +19,7 @@ from meshnet.observe.namespace import to_snapshot
 from meshnet.observe.saved.file import is_snapshot, parse_snapshot
 from meshnet.reconciler.session import BackendOption as Backend
 from meshnet.rules.pasted.reader import is_saved_rules
+from meshnet.rules.ruleset import RuleSet
 from meshnet.spec.load import load_text
 from meshnet.spec.tree import MAX_SIZE_MIB
 
@@ -60,13 +61,17 @@ def load_saved_rules(ipv4_file: File | None, ipv6_file: File | None) -> LoadedRu
     """Load and merge an iptables-save file and an ip6tables-save file. Either may be None."""
     reject_double_stdin(ipv4_file, ipv6_file)
     files: tuple[tuple[Family, File | None], ...] = ((4, ipv4_file), (6, ipv6_file))
+    texts = {family: read_text(file, "rule set", errors="replace") for family, file in files if file is not None}
+    has_text = any(text.strip() for text, _ in texts.values())
     rule_sources = []
-    for family, file in files:
-        if file is not None:
-            text, name = read_text(file, "rule set", errors="replace")
-            if is_snapshot(text):
-                if None not in (ipv4_file, ipv6_file):
-                    raise UsageError(f"{name} is a snapshot, which holds both families", hint="omit the other file")
-                return to_snapshot(parse_snapshot(text, name))
+    for family, (text, name) in texts.items():
+        if is_snapshot(text):
+            if len(texts) > 1:
+                raise UsageError(f"{name} is a snapshot, which holds both families", hint="omit the other file")
+            return to_snapshot(parse_snapshot(text, name))
+        if has_text and not text.strip():  # a host often has tables of only one family
+            note = f"{name} is empty, so IPv{family} is assumed to have no rules"
+            rule_sources.append(LoadedRules(name, (RuleSet(family),), notes=(note,)))
+        else:
             rule_sources.append(rules_from_text(text, name, family))
     return merge_loaded_rules(rule_sources)

@@ -58,6 +58,19 @@ def clean_lines(text: str) -> Iterator[Line]:
             yield number, line
 
 
+def original_lines(text: str) -> dict[int, str]:
+    """Return the lines with their indentation and all else that a shell would see, by number."""
+    lines = (line.removesuffix("\r") for line in ESCAPE_SEQUENCE.sub("", text).removesuffix("\x1a").split("\n"))
+    return dict(enumerate(lines if text.isascii() else map(_plain_typography, lines), 1))
+
+
+def _plain_typography(line: str) -> str:
+    line = line.translate(TYPOGRAPHY)
+    if '"' in line:
+        return line
+    return LONG_DASH.sub(lambda m: "-" * min(len(m[1]), 2) + m[1], line.translate(CURLY_QUOTES))
+
+
 def _unknown_prefix(text: str) -> re.Pattern[str] | None:
     first_line = find_first_line(text)
     if first_line is None or _strip_decoration("".join(first_line)) == _strip_decoration(first_line[1]):
@@ -69,9 +82,7 @@ def _unknown_prefix(text: str) -> re.Pattern[str] | None:
 
 def _strip_decoration(line: str) -> str:
     if not line.isascii():
-        line = line.translate(TYPOGRAPHY)
-        if '"' not in line:
-            line = LONG_DASH.sub(lambda m: "-" * min(len(m[1]), 2) + m[1], line.translate(CURLY_QUOTES))
+        line = _plain_typography(line)
     if "<" in line:
         line = HTML_TAG.sub("", line)
     if "&quot;" in line:

@@ -1,0 +1,1 @@
+"""Work out which commands a shell script would run, and with which arguments. Nothing is ever run."""

@@ -1,0 +1,1 @@
+"""What iptables, nft and ipset commands do to tables that start empty."""
