@@ -22,10 +22,21 @@ def predict(spec: Spec, flow: Flow) -> Prediction:
     ):
         # External packets with a loopback address are dropped, by the kernel or by a rule.
         return Prediction("dropped", "inbound.connectTo")
+    if _leaks_passthrough(spec, flow):
+        return Prediction("dropped", f"passthrough.ipv{flow.family}")
     for index, name in enumerate(spec.interfaces.exclude):
         if _interface_matches(name, flow.interface):
             return Prediction("direct", f"interfaces.exclude[{index}]")
     return _predict_incoming(spec, flow) if flow.direction == "in" else _predict_outgoing(spec, flow)
+
+
+def _leaks_passthrough(spec: Spec, flow: Flow) -> bool:
+    """Return whether a passthrough address that could be another host's appears on an interface other than ``lo``."""
+    address = spec.passthrough.for_family(flow.family)
+    if LOOPBACK[flow.family].covers(address) or address == Passthrough().ipv6 or flow.interface == "lo":
+        return False
+    addresses = (flow.source, flow.destination) if flow.direction == "in" else (flow.source,)
+    return (spec.inbound.active or spec.inbound.udp_active) and address.network in addresses
 
 
 def _predict_incoming(spec: Spec, flow: Flow) -> Prediction:

@@ -13,6 +13,7 @@ from meshnet.compiler.meaning import predict
 from meshnet.model.cidr import LOOPBACK, Cidr, Family, parse_cidr
 from meshnet.model.flow import Flow, Prediction
 from meshnet.model.ports import Transport
+from meshnet.model.routing import LocalAddress
 from meshnet.model.spec import InterfaceNetwork, Spec
 from meshnet.model.value import replace
 from meshnet.probe.layout import NetworkLayout, PodLink
@@ -128,10 +129,15 @@ class FlowGenerator:
             yield f"inbound: excluded port {port}", self._inbound_flow(port)
         if inbound.tunnel_port is not None:
             yield f"inbound: tunnel port {inbound.tunnel_port}", self._inbound_flow(inbound.tunnel_port)
-        if inbound.connect_to == "loopback":
+        # Without originalSource there are no rules for localhost, and REDIRECT comes before the kernel's own check.
+        if inbound.connect_to == "loopback" and inbound.original_source:
             intercepted = self._inbound_flow(self._intercepted_port())
             yield "inbound: to localhost", replace(intercepted, destination=self._loopback_address())
             yield "inbound: from localhost", replace(intercepted, source=self._loopback_address())
+        passthrough = self.spec.passthrough.for_family(self.family)
+        if inbound.active and self.spec.profile != "istio" and LocalAddress(passthrough).is_routable:
+            flow = self._inbound_flow(self._intercepted_port())
+            yield "inbound: to the passthrough address", replace(flow, destination=passthrough.network)
         for cidr, address in self._sample_addresses(inbound.excluded_cidrs):
             flow = replace(self._inbound_flow(self._intercepted_port()), source=address)
             yield f"inbound: excluded source {cidr}", flow

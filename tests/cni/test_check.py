@@ -187,3 +187,17 @@ def test_locked_namespace_returns_try_later(config: ConfigFactory, pod: Namespac
     with NamespaceLock(pod), pytest.raises(PluginError) as caught:
         call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     assert (caught.value.code, netns_path(pod) in caught.value.reply["msg"]) == (11, True), caught.value.reply
+
+
+@pytest.mark.slow
+def test_check_accepts_an_ipv6_passthrough_address_as_0_2_0_loaded_it(config, pod):
+    interception = {
+        "profile": "meshnet",
+        "inbound": {"mode": "tproxy", "originalSource": False, "excludeSources": ["fd00:9::/64"]},
+        "passthrough": {"ipv6": "fd00:6::6"},
+        "families": ["ipv6"],
+    }
+    settings = config(interception=interception, backend="iptables-nft")
+    call("ADD", "meshnet-cni", settings, "one", netns_path(pod))
+    run(pod, "sh", "-c", "ip6tables-nft-save | grep -v 'guard.*-passthrough' | ip6tables-nft-restore")
+    call("CHECK", "meshnet-cni", settings, "one", netns_path(pod))

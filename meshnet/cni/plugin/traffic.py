@@ -29,6 +29,10 @@ from meshnet.spec.check import find_conflicts
 from meshnet.spec.dialects.istio import with_meshnet_profile
 
 VALIDATION_RULE = f"{COMMENT_PREFIX}nat.out.validation."
+PASSTHROUGH_GUARDS = tuple(
+    f"{COMMENT_PREFIX}mangle.{name}-passthrough" for name in ("in.guard.from", "in.guard.to", "out.guard.from")
+)
+"""0.2.0 allowed any IPv6 passthrough address, and had none of these rules."""
 
 
 def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool = False) -> bool:
@@ -114,7 +118,9 @@ def _compare_family(reference: LoadedRules, rules: RuleSet, routing: RoutingStat
     network = replace(network, policy_rules=tuple(filterfalse(_is_for_localhost_replies, network.policy_rules)))
     expected = reference.ruleset(rules.family)
     if not is_starting:
-        expected, rules = _without_validation(expected), _without_validation(rules)
+        expected, rules = _without(expected, VALIDATION_RULE), _without(rules, VALIDATION_RULE)
+    if rules.family == 6 and not any(rule.comment.startswith(PASSTHROUGH_GUARDS) for rule in rules.rules()):
+        expected = _without(expected, PASSTHROUGH_GUARDS)
     return compare_interception(Side(expected, network), Side(rules, with_pod_routing(network, routing)))
 
 
@@ -123,9 +129,9 @@ def _is_for_localhost_replies(rule: PolicyRule) -> bool:
     return replace(rule, message=b"") == expected
 
 
-def _without_validation(rule_set: RuleSet) -> RuleSet:
+def _without(rule_set: RuleSet, comment_prefix: str | tuple[str, ...]) -> RuleSet:
     def strip(chain: Chain) -> Chain:
-        return replace(chain, rules=tuple(rule for rule in chain.rules if not rule.comment.startswith(VALIDATION_RULE)))
+        return replace(chain, rules=tuple(rule for rule in chain.rules if not rule.comment.startswith(comment_prefix)))
 
     tables = (replace(table, chains=tuple(map(strip, table.chains))) for table in rule_set.tables)
     return replace(rule_set, tables=tuple(tables))
