@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 ECHO_PORT, SINK_PORT = 8080, 8081
-ROUNDS, SECONDS = 5, 1.0
+ROUNDS, SECONDS = 5, 0.5
 FRONT_PORT_OFFSET = 1000
 PROXIES = {"embedded": "Embedded", "envoy": "Envoy", "nginx": "nginx", "haproxy": "HAProxy"}
 STALLED_TRANSFERS = 400
