@@ -67,14 +67,16 @@ def parse_query(message: bytes) -> Query | None:
     """Parse a query. Return None if the message must be ignored because it is a response or is too short."""
     if len(message) < HEADER.size:
         return None
-    query_id, flags, question_count, *_ = HEADER.unpack_from(message)
+    query_id, flags, question_count, answer_count, authority_count, additional_count = HEADER.unpack_from(message)
     if flags & RESPONSE:
         return None
     if flags & OPCODE_MASK:  # not a standard query
         return Query(query_id, flags, NOT_IMPLEMENTED)
     labels, name_end = _parse_labels(message)
     question_end = name_end + QUESTION_FIELDS.size
-    if question_count != 1 or question_end > len(message):
+    if (question_count, answer_count) != (1, 0) or question_end > len(message):
+        return Query(query_id, flags, FORMAT_ERROR)
+    if (authority_count or additional_count) and len(message) < question_end + len(OPT_RECORD):  # the shortest record
         return Query(query_id, flags, FORMAT_ERROR)
     record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
     text = b".".join(labels).decode("ascii", "replace")
@@ -85,7 +87,7 @@ def parse_query(message: bytes) -> Query | None:
         question=message[HEADER.size : question_end],
         name=None if has_dot_in_label else normalise_host_name(text),
         record_type=record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
-        has_edns=message.startswith(OPT_RECORD_PREFIX, question_end),
+        has_edns=additional_count > 0 and message.startswith(OPT_RECORD_PREFIX, question_end),
     )
 
 

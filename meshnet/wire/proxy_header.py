@@ -1,6 +1,6 @@
 """Parse the PROXY protocol header, which a load balancer sends first to report the client's address.
 
-Version 1 is a line of text. Version 2 is binary and may have extra fields (TLVs), which are skipped.
+Version 1 is a line of text. Version 2 is binary and may have extra fields (TLVs), whose values are skipped.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ MAX_FAMILY_CODE, MAX_TRANSPORT_CODE = 3, 2
 V2_FIELDS = struct.Struct("!BBH")
 """The fields after the signature: version and command, family and transport, payload size."""
 
-PORT_BYTES = 2
+TLV_HEADER = struct.Struct("!BH")
+ADDRESS_BLOCK_BYTES = {1: 12, 2: 36, 3: 216}  # for IPv4, IPv6 and unix sockets
 TCP_PROTOCOLS: dict[int, tuple[Family, int]] = {0x11: (4, 4), 0x21: (6, 16)}
 """(family, address size) for TCP over IPv4 and IPv6. Other protocols, such as unix sockets, give no client address."""
 
@@ -74,12 +75,17 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
                 (family, client), (target_family, _) = map(parse_address, hosts)
             except InvalidValue as error:
                 raise _malformed_error() from error
-            client_port = parse_decimal(source_port)
-            families_match = family == target_family == (4 if protocol == "TCP4" else 6)
-            highest_port = max(client_port or 0, parse_decimal(target_port) or 0)
-            if families_match and client_port is not None and highest_port <= MAX_PORT:
+            if family == target_family == (4 if protocol == "TCP4" else 6):
+                client_port, _ = map(_parse_v1_port, (source_port, target_port))
                 return ProxyHeader(length, (family, client, client_port))
     raise _malformed_error()
+
+
+def _parse_v1_port(text: str) -> int:
+    port = parse_decimal(text)
+    if port is None or port > MAX_PORT:
+        raise _malformed_error()
+    return port
 
 
 def _parse_v2(data: bytes) -> ProxyHeader | None:
@@ -95,15 +101,25 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
         raise _malformed_error()
     if len(data) < length:
         return None
-    if command == COMMAND_LOCAL or protocol not in TCP_PROTOCOLS:
+    if command == COMMAND_LOCAL or not family_code:  # the receiver must ignore the payload
+        return ProxyHeader(length)
+    _check_v2_fields(data[payload_start:length], ADDRESS_BLOCK_BYTES[family_code])
+    if protocol not in TCP_PROTOCOLS:
         return ProxyHeader(length)
     family, address_size = TCP_PROTOCOLS[protocol]
     # The payload starts with the source address, destination address, source port and destination port.
-    if payload_size < 2 * (address_size + PORT_BYTES):
-        raise _malformed_error()
     source_address = int.from_bytes(data[payload_start : payload_start + address_size], "big")
     (source_port,) = struct.unpack_from("!H", data, payload_start + 2 * address_size)
     return ProxyHeader(length, client=(family, source_address, source_port))
+
+
+def _check_v2_fields(payload: bytes, position: int) -> None:
+    """Raise NotAllowed unless the payload holds the addresses, which end at ``position``, and only whole TLVs."""
+    while position + TLV_HEADER.size <= len(payload):
+        _, size = TLV_HEADER.unpack_from(payload, position)
+        position += TLV_HEADER.size + size
+    if position > len(payload) or any(payload[position:]):  # some senders pad with zeros
+        raise _malformed_error()
 
 
 def _malformed_error() -> NotAllowed:

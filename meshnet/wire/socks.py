@@ -10,7 +10,7 @@ from meshnet.wire.hostname import join_host_port
 
 VERSION, CONNECT, RESERVED, SUCCESS = 5, 1, 0, 0
 PASSWORD_AUTH_VERSION = b"\1"
-PORT_BYTES = 2
+PORT_BYTES, MAX_FIELD_BYTES = 2, 255
 AUTH_NONE, AUTH_PASSWORD = 0, 2
 IPV4, DOMAIN_NAME, IPV6 = 1, 3, 4
 
@@ -43,7 +43,9 @@ def handshake(host: str, port: int, user: str, password: str) -> Generator[tuple
         raise ConnectionRefusedError("the proxy requires authentication: add user:password@ to the --proxy URL")
     request = bytes((VERSION, CONNECT, RESERVED)) + _encode_address(host) + port.to_bytes(PORT_BYTES, "big")
     version, reply, _, address_type = yield request, 4
-    if version != VERSION or reply != SUCCESS:
+    if version != VERSION or (reply == SUCCESS and address_type not in (IPV4, DOMAIN_NAME, IPV6)):
+        raise ConnectionError("the proxy's reply to CONNECT is not SOCKS5")  # its end would be unknown
+    if reply != SUCCESS:
         reason = REPLY_ERRORS.get(reply, f"unknown error {reply}")
         raise ConnectionRefusedError(f"cannot connect to {join_host_port(host, port)}: {reason}")
     # Skip the rest of the reply: the proxy's bound address and port.
@@ -65,4 +67,6 @@ def _encode_address(host: str) -> bytes:
 
 def _length_prefixed(text: str) -> bytes:
     content = text.encode()
+    if len(content) > MAX_FIELD_BYTES:
+        raise ConnectionError(f"SOCKS5 allows only {MAX_FIELD_BYTES} bytes in a host name, user name or password")
     return bytes((len(content),)) + content

@@ -124,3 +124,10 @@ def test_ptr_record() -> None:
     assert ptr_record("a.example") == b"\1a\7example\0"
     parsed = parse_query(build_query(ptr_record("0.1.18.198.in-addr.arpa"), PTR))
     assert parsed and parsed.name and parse_reverse_name(parsed.name) == "198.18.1.0"
+
+
+@pytest.mark.parametrize("offset", [7, 9, 11])
+def test_query_that_lacks_the_records_it_announces(offset) -> None:
+    message = bytearray(struct.pack("!6H", 7, 0, 1, 0, 0, 0) + ptr_record("example.org") + struct.pack("!2H", A, 1))
+    message[offset] = 1
+    assert parse_query(bytes(message)).error_rcode == FORMAT_ERROR

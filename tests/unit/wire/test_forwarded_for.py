@@ -37,7 +37,15 @@ def test_incomplete_headers_need_more_data() -> None:
 
 @pytest.mark.parametrize(
     "data",
-    [request("X-Forwarded-For: 192.0.2.1,", " 192.0.2.2"), request("A: " + "a" * MAX_HEAD_BYTES)[:MAX_HEAD_BYTES]],
+    [
+        request("X-Forwarded-For: 192.0.2.1,", " 192.0.2.2"),
+        request("X-Forwarded-For: 192.0.2.1", "X-Forwarded-For : 192.0.2.2"),
+        request("X-Forwarded-For: 192.0.2.1", "A: b\nX-Forwarded-For: 192.0.2.2"),
+        request("no colon"),
+        request("A: " + "a" * MAX_HEAD_BYTES)[:MAX_HEAD_BYTES],
+        request("A: " + "a" * MAX_HEAD_BYTES),
+    ],
+    ids=len,
 )
 def test_folded_or_oversized_headers_are_rejected(data: bytes) -> None:
     with pytest.raises(NotAllowed):
@@ -54,7 +62,22 @@ def test_an_ipv6_entry(entry: str) -> None:
     assert parse_entry(entry) == parse_address("2001:db8::1")
 
 
-@pytest.mark.parametrize("entry", ["unknown", "_hidden", "192.0.2.1.2", "[", "010.0.0.1"])
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "unknown",
+        "_hidden",
+        "192.0.2.1.2",
+        "[",
+        "010.0.0.1",
+        "192.0.2.1:",
+        "192.0.2.1:http",
+        "192.0.2.1:65536",
+        "[::1",
+        "[::1]x",
+        "[192.0.2.1]",
+    ],
+)
 def test_entry_without_an_address_is_rejected(entry: str) -> None:
     with pytest.raises(NotAllowed, match="malformed X-Forwarded-For"):
         parse_entry(entry)

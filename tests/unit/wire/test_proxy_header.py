@@ -64,6 +64,7 @@ def test_partial_header_needs_more_data(header: bytes) -> None:
         b"PROXY TCP4 203.0.113.9 2001:db8::1 4000 80\r\n",
         b"PROXY TCP4 203.0.113.9 10.0.0.1 70000 80\r\n",
         b"PROXY TCP4 203.0.113.9 10.0.0.1 -1 80\r\n",
+        *(b"PROXY TCP4 203.0.113.9 10.0.0.1 4000 %s\r\n" % port for port in (b"", b"http", b"080", b"+80", b"65536")),
         b"PROXY TCP4  203.0.113.9 10.0.0.1 4000 80\r\n",
         b"PROXY TCP4 203.0.113.9\xff 10.0.0.1 4000 80\r\n",
         b"PROXY UDP4 203.0.113.9 10.0.0.1 4000 80\r\n",
@@ -73,6 +74,9 @@ def test_partial_header_needs_more_data(header: bytes) -> None:
         v2_header(0x21, 0x41, V4),
         v2_header(0x21, 0x11, V4[:-1]),
         v2_header(0x21, 0x21, V4),
+        v2_header(0x21, 0x12, V4[:-1]),
+        v2_header(0x21, 0x11, V4 + b"\x03\x00\x05abcd"),
+        v2_header(0x21, 0x11, V4 + b"\x03"),
         V2_SIGNATURE + struct.pack("!BBH", 0x21, 0x11, MAX_V2_BYTES),
     ],
 )
