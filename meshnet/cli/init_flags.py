@@ -63,6 +63,9 @@ BACKEND_BY_BINARY: dict[str, BackendOption] = {
 PROFILE_VARIABLE = "MESHNET_PROFILE"
 """Istio can add environment variables to its init container, but not flags."""
 
+SERVICE_LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
+"""For a Service called envoy, Kubernetes sets ENVOY_PORT to a URL. No other service link has the name of an option."""
+
 SECONDS_PER_UNIT = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
 
 
@@ -147,6 +150,8 @@ def _value_from_environment(option: Option, environment: Mapping[str, str]) -> O
     REDIRECT_DNS. An empty variable means an empty list for a list option, and is otherwise ignored.
     """
     texts = [environment[name] for name in (option.variable, *option.extra_variables) if name in environment]
+    if option.variable.endswith("_PORT"):
+        texts = [text for text in texts if not text.startswith(SERVICE_LINK_SCHEMES)]
     candidates = [text for text in texts if text or option.value_type == "list"]
     return OptionValue(candidates[-1], option.label) if candidates else None
 

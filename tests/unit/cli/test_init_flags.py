@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from meshnet.cli.init_flags import MESHNET_OPTIONS, OPTIONS, help_lines, parse_duration, parse_settings
 from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.spec.dialects.istio_options import BEHAVIOUR_OPTIONS, RULE_OPTIONS
+from meshnet.spec.dialects.istio_options import ALL_OPTIONS, BEHAVIOUR_OPTIONS, RULE_OPTIONS
 
 if TYPE_CHECKING:
     from meshnet.spec.dialects.istio_options import Option
@@ -234,3 +234,14 @@ def test_parsing_raises_only_spec_errors(args: list[str], variables: dict[str, s
     else:
         assert set(settings.options) <= {option.name for option in OPTIONS}
         assert {settings.flag(option.name) for option in OPTIONS if option.value_type == "bool"} <= {True, False}
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "udp", "sctp"])
+def test_service_links_are_not_options(scheme):
+    """Kubernetes sets these variables for a Service whose name is any prefix of an option's name."""
+    services = {option.variable.rsplit("_", count)[0] for option in ALL_OPTIONS for count in range(6)}
+    url = f"{scheme}://10.96.0.7:80"
+    links = {"SERVICE_HOST": "10.96.0.7", "SERVICE_PORT": "80", "PORT": url, f"PORT_80_{scheme.upper()}": url}
+    environment = {f"{service}_{suffix}": text for service in services for suffix, text in links.items()}
+    assert parse_settings([], environment).options == {}
+    assert parse_settings([], environment | {"ENVOY_PORT": "15002"}).text("envoy-port") == "15002"
