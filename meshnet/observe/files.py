@@ -16,7 +16,8 @@ from meshnet.spec.load import load_text, validate
 File = str | PathLike[str]
 BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
 MAX_FILE_BYTES = 64 * 1024 * 1024
-SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20}  # by file type; the YAML readers have their own limit
+SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20, "manifest": 16 << 20}
+"""By file type. The readers of specs have their own limit."""
 
 
 def read_text(file: File, file_type: str, *, errors: str = "strict") -> tuple[str, str]:

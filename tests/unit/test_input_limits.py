@@ -38,6 +38,8 @@ MERGES = "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]
             id="products",
             marks=pytest.mark.long,
         ),
+        ("inject --remove", "kind: List\n# ", "a", 16 << 20, "", "larger than 16 MiB"),
+        pytest.param("inject --remove", f"kind: List\n{MERGES}---\n" * 2, "", 0, "", "2000000 values", id="manifest"),
         ("doctor", "*nat\n# ", "a", 1 << 20, "\nCOMMIT\n", "longer than 1 MiB"),
         ("explain --scenario", "{", " ", 4 << 20, "}", "larger than 4 MiB"),
     ],

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshnet.kube.inject.yaml_edit import edit_documents
-from meshnet.kube.inject.yaml_tree import HINT, parse_documents
+from meshnet.kube.inject.yaml_tree import HINT, TooManyValues, parse_documents
 from meshnet.model.errors import UsageError
 
 SPACE = re.compile(r"\s*")
@@ -33,6 +33,8 @@ class Manifest:
         text = self._edit_json(documents) if self._values else edit_documents(self.text, self._roots, documents)
         try:
             edited = Manifest(text, self.name)
+        except TooManyValues:
+            raise
         except UsageError:
             edited = self
         if edited.documents != documents:

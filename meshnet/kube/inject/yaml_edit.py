@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -79,7 +80,7 @@ class _Editor:
 
     def _update_list(self, node: Node, data: list[Any]) -> None:
         added = data[: max(0, len(data) - len(node.children))]
-        remaining = data[len(added) :]
+        remaining = deque(data[len(added) :])
         is_shrinking = len(data) < len(node.children)
         previous_end = 0
         for child in node.children:
@@ -87,10 +88,10 @@ class _Editor:
             if added:
                 self._insert(node, previous_end, start, added)
                 added = []
-            if is_shrinking and remaining[:1] != [child.data]:
+            if is_shrinking and not (remaining and remaining[0] == child.data):
                 self._delete(node, start, child)
             else:
-                self.update(child, remaining.pop(0))
+                self.update(child, remaining.popleft())
             previous_end = child.end
 
     def _insert(self, parent: Node, previous_end: int, start: int, entries: Any) -> None:

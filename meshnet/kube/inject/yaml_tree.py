@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from ruamel.yaml import YAML, events
-from ruamel.yaml.error import YAMLError
+import yaml
+from yaml import events
 
 from meshnet.model.errors import UsageError
 from meshnet.model.text import printable
 
 MAX_DEPTH, MAX_VALUES = 100, 2_000_000
+LOADER = getattr(
+    yaml, "CSafeLoader", yaml.SafeLoader
+)  # libyaml is 20 times faster, and kubectl's parser is a port of it
 CONSTANTS = {"true": True, "false": False} | dict.fromkeys(("", "~", "null", "Null", "NULL"))
 DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,18}")
 COLON = re.compile(r"\s*:")
 HINT = "pass a Kubernetes manifest in YAML or JSON; render Helm or Kustomize sources first"
+
+
+class TooManyValues(UsageError):
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"{name} is too large: the limit is {MAX_VALUES} values, with aliases expanded and after injection",
+            "split it into several files, or pass only the workloads",
+        )
 
 
 class Unquoted(str):
@@ -47,18 +59,20 @@ def is_merge_key(key: Node) -> bool:
 
 def parse_documents(text: str, name: str) -> list[Node]:
     """Return the root of each document. Raises UsageError if the text is not YAML."""
-    stream = YAML(typ="safe", pure=True).parse(text)
+    collects_garbage = gc.isenabled()
+    gc.disable()  # the nodes form no cycles, and scanning them again and again doubles the time
     try:
-        return [
-            _Builder(stream, text).build(next(stream), depth=0)
-            for event in stream
-            if isinstance(event, events.DocumentStartEvent)
-        ]
-    except (YAMLError, ValueError, OverflowError, AssertionError) as error:  # ruamel asserts the %YAML version
+        stream = yaml.parse(text, LOADER)
+        builder = _Builder(stream, text, name)
+        return [builder.document() for event in stream if isinstance(event, events.DocumentStartEvent)]
+    except (yaml.YAMLError, ValueError, OverflowError) as error:
         mark = getattr(error, "problem_mark", None)
         place = f"{name}:{mark.line + 1}" if mark else name
         problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
         raise UsageError(f"{place}: invalid YAML: {printable(problem, 200)}", HINT) from None
+    finally:
+        if collects_garbage:
+            gc.enable()
 
 
 class _InvalidNode(ValueError):
@@ -68,22 +82,35 @@ class _InvalidNode(ValueError):
 
 
 class _Builder:
-    def __init__(self, stream: Iterator[Any], text: str) -> None:
-        self._stream, self._text = stream, text
+    def __init__(self, stream: Iterator[Any], text: str, name: str) -> None:
+        self._stream, self._text, self._name = stream, text, name
         self._anchors: dict[str, Node] = {}
+        self._value_count = 0  # in all documents, with aliases expanded
 
-    def build(self, event: Any, depth: int) -> Node:
+    def document(self) -> Node:
+        self._anchors.clear()
+        return self._build(next(self._stream), depth=0)
+
+    def _build(self, event: Any, depth: int) -> Node:
         node = Node(event.start_mark.index, event.end_mark.index)
+        count_before = self._value_count
+        self._value_count += 1
+        if count_before >= MAX_VALUES:
+            raise TooManyValues(self._name)
         if isinstance(event, events.AliasEvent):
-            node.alias_of = self._anchors.get(event.anchor)
+            node.alias_of = self._anchors.get(str(event.anchor))
             if node.alias_of is None:
                 raise _InvalidNode(f"the alias *{event.anchor} is undefined or contains itself", event)
             node.data, node.size = node.alias_of.data, node.alias_of.size
+            self._value_count += node.size - 1
+            if self._value_count > MAX_VALUES:
+                raise TooManyValues(self._name)
             return node
         if isinstance(event, events.ScalarEvent):
             node.data = _scalar(event)
         else:
             self._fill(node, event, depth)
+            node.size = self._value_count - count_before
         if event.anchor:
             self._anchors[event.anchor] = node
         return node
@@ -91,31 +118,30 @@ class _Builder:
     def _fill(self, node: Node, start: Any, depth: int) -> None:
         if depth > MAX_DEPTH:
             raise _InvalidNode(f"nested more than {MAX_DEPTH} levels deep", start)
-        while not isinstance(event := next(self._stream), events.CollectionEndEvent):
-            node.children.append(self.build(event, depth + 1))
+        for event in self._stream:
+            if isinstance(event, events.CollectionEndEvent):
+                break
+            node.children.append(self._build(event, depth + 1))
         is_list = isinstance(start, events.SequenceStartEvent)
         for key, value in [] if is_list else node.pairs:
-            if value.start == value.end:  # ruamel places an empty value at the next token
+            if value.start == value.end:  # the parser may place an empty value at the next token
                 colon = COLON.match(self._text, key.end)
                 value.start = value.end = colon.end() if colon else key.end
         node.is_flow = bool(start.flow_style)
         node.end = event.end_mark.index if node.is_flow else node.children[-1].end
-        node.size += sum(child.size for child in node.children)
-        if node.size > MAX_VALUES:
-            raise _InvalidNode(f"more than {MAX_VALUES} values, with aliases expanded", start)
         node.data = [child.data for child in node.children] if is_list else _mapping(node, start)
 
 
 def _scalar(event: Any) -> Any:
     text = event.value
-    tag = str(event.tag).rpartition(":")[2]
+    tag = event.tag and event.tag.rpartition(":")[2]
     if tag == "str" or (event.style and tag not in ("null", "bool", "int", "float")):
         return str(text)
     return CONSTANTS[text] if text in CONSTANTS else int(text) if DECIMAL.fullmatch(text) else Unquoted(text)
 
 
 def _mapping(node: Node, start: Any) -> dict[Any, Any]:
-    inherited: dict[Any, Any] = {}
+    sources = []
     own = {}
     for key, value in node.pairs:
         if isinstance(key.data, dict | list):
@@ -126,5 +152,6 @@ def _mapping(node: Node, start: Any) -> dict[Any, Any]:
         for source in value.data if isinstance(value.data, list) else [value.data]:
             if not isinstance(source, dict):
                 raise _InvalidNode("<< needs a mapping", start)
-            inherited = source | inherited
-    return {key: data for key, data in inherited.items() if key not in own} | own
+            sources.append(source)
+    inherited = {key: data for source in reversed(sources) for key, data in source.items()}  # the first source wins
+    return {key: data for key, data in inherited.items() if key not in own} | own if sources else own
