@@ -26,6 +26,14 @@ COLOUR = re.compile(r"\x1b\[[\d;]*[mK]|\ufeff")
 SYSCTL = re.compile(r"(net\.\S+) ?= ?(\d)$")
 IGNORED = re.compile(r"link/|valid_lft |altname |alias |cache\b|net\.|sysctl: |```|[#$]|.{0,80}[#$]( |$)")
 IP_PROTOCOLS = {"icmp": 1, "tcp": 6, "udp": 17, "ipv6-icmp": 58, "sctp": 132}
+ROUTE_OPTIONS = frozenset(
+    (
+        "via", "dev", "table", "proto", "scope", "src", "metric", "pref", "expires", "error", "nhid", "realm", "realms",
+        "mtu", "advmss", "window", "rtt", "rttvar", "ssthresh", "cwnd", "initcwnd", "initrwnd", "hoplimit", "features",
+        "quickack", "congctl", "rto_min", "reordering", "fastopen_no_cookie",
+    )
+)  # fmt: skip
+ROUTE_FLAGS = ("inet", "inet6", "lock", "onlink", "linkdown", "notify", "offload", "trap", "rt_offload", "rt_trap")
 RANGE_SELECTORS = {"uidrange": "uids", "sport": "source_ports", "dport": "ports"}
 
 
@@ -94,7 +102,7 @@ class _SavedNetwork:
             Cidr(family, 0, 0) if destination == "default" else _parse_cidr(destination),
             self._table(options.get("table", "main")),
             protocol=0,
-            kind="undecided" if options.keys() & {"from", "tos", "encap"} else kind,
+            kind=kind if _is_simulated(kind, words[1 + (words[0] == kind) :]) else "undecided",
             device=options.get("dev", ""),
             gateway=gateway,
             metric=parse_number(options.get("metric", "0")),
@@ -185,6 +193,13 @@ class _SavedNetwork:
             assume_default_rules=False,
             assume_subnet_routes=False,
         )
+
+
+def _is_simulated(kind: str, words: list[str]) -> bool:
+    """Return whether a route has only known options. One with several next hops, or cut short, has no device."""
+    rest = (word for word in words if word not in ROUTE_FLAGS)
+    are_known = all(word in ROUTE_OPTIONS and next(rest, "") for word in rest)
+    return are_known and (kind != "unicast" or "dev" in words)
 
 
 def _parse_address(text: str) -> Address:

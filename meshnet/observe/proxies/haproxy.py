@@ -11,6 +11,7 @@ from meshnet.diagnosis.envoy import MAX_LISTENERS, MAX_UPSTREAMS, EnvoyListener
 from meshnet.observe.proxies.config import ConfigFiles, option_values, parse_port, read_argv
 
 SECTIONS = ("global", "defaults", "listen", "frontend", "backend", "peers", "ring", "log-forward")
+NOT_TCP = ("/", "unix@", "abns@", "udp", "quic", "dgram+")
 
 
 @dataclass(slots=True)
@@ -65,7 +66,7 @@ def _parse_sections(text: str) -> dict[tuple[str, str], _Section]:
         elif keyword in ("default_backend", "use_backend"):
             section.backends.append(first)
         elif keyword == "bind":
-            ports = (address.rpartition(":")[2] for address in first.split(","))
+            ports = (address.rpartition(":")[2] for address in first.split(",") if not address.startswith(NOT_TCP))
             section.ports += [int(port) for port in ports if parse_port(port) is not None]
         elif keyword == "server" and len(words) > 1:
             section.servers.append((words[1], keeps_address if "source" in options else None))

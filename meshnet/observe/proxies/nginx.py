@@ -80,6 +80,8 @@ def _parse(text: str, parent: _Block, include: Callable[[str], Iterator[str]], d
         elif word[0] != "#":
             words.append(word.strip("\"'"))
         words = [] if word in ("{", "}", ";") else words
+    if words or len(stack) != 1:
+        raise ValueError("its blocks or includes are nested wrongly")
 
 
 def _listeners(module: _Block) -> Iterator[EnvoyListener]:
@@ -93,7 +95,7 @@ def _listeners(module: _Block) -> Iterator[EnvoyListener]:
         endpoints = (parse_endpoint(one, port) for host, port in targets for one in groups.get(host, [host]))
         upstreams = tuple(dict.fromkeys(filter(None, islice(endpoints, MAX_UPSTREAMS))))
         for listen in server.named("listen") or [_Block(["listen", "80"])]:
-            port = parse_port(listen.words[:2][-1].rpartition(":")[2])
+            port = _listen_port(listen.words[:2][-1])
             if targets and port:
                 yield EnvoyListener(
                     "",
@@ -106,9 +108,20 @@ def _listeners(module: _Block) -> Iterator[EnvoyListener]:
                 )
 
 
+def _listen_port(text: str) -> int | None:
+    """An address without a port means port 80."""
+    if text.startswith("unix:"):
+        return None
+    endpoint = parse_endpoint(text, 80)
+    return endpoint[1] if endpoint else parse_port(text.rpartition(":")[2])
+
+
 def _keeps_address(block: _Block, inherited: bool) -> bool:
     binds = block.named("proxy_bind")
-    return binds[-1].words[2:] == ["transparent"] if binds else inherited
+    if not binds:
+        return inherited
+    words = binds[-1].words
+    return words[2:] == ["transparent"] and "$" in words[1]  # a fixed address is not the client's
 
 
 def _transparent_targets(block: _Block, inherited: bool) -> Iterator[tuple[str, int]]:

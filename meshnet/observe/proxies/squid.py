@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
 
@@ -19,7 +20,8 @@ def read_listeners(pid: int) -> list[EnvoyListener]:
 def _directives(files: ConfigFiles, path: PurePosixPath, depth: int) -> Iterator[list[str]]:
     if depth > MAX_DEPTH:
         raise ValueError("its includes are nested too deeply")
-    for words in filter(None, (line.partition("#")[0].split() for line in files.read(path).splitlines())):
+    lines = re.sub(r"(?m)^[ \t]*#.*", "", files.read(path)).replace("\r\n", "\n").replace("\\\n", "").splitlines()
+    for words in filter(None, (line.partition("#")[0].split() for line in lines)):
         if words[0] != "include":
             yield words
             continue
@@ -30,7 +32,11 @@ def _directives(files: ConfigFiles, path: PurePosixPath, depth: int) -> Iterator
 
 def parse_squid_listeners(directives: Iterable[list[str]]) -> list[EnvoyListener]:
     ports, spoofing = [], []
+    open_conditions = 0
     for keyword, *words in directives:
+        open_conditions += (keyword == "if") - (keyword == "endif")
+        if open_conditions and ("tproxy" in words or keyword == "spoof_client_ip"):
+            raise ValueError("it has conditional blocks")
         if keyword in ("http_port", "https_port") and "tproxy" in words[1:]:
             ports.append(parse_port(words[0].rpartition(":")[2]))
         elif keyword == "spoof_client_ip":

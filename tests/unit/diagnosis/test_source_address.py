@@ -124,6 +124,20 @@ def test_unknown_route_is_undecided(tmp_path, rule):
     assert explain_on(tmp_path, text, direction="out", uid=8).result == "direct"
 
 
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("via 10.0.0.1 dev ens3 proto bird metric 32 mtu lock 1400 onlink", "direct"),
+        ("proto static\n\tnexthop via 10.0.0.1 dev ens3 weight 1\n\tnexthop via 10.0.0.3 dev ens3", "undecided"),
+        ("dsfield 0x10 dev ens3", "undecided"),
+        ("dev ens3 table", "undecided"),
+    ],
+)
+def test_route_options_are_not_skipped(tmp_path, options, expected):
+    result = explain_on(tmp_path, f"{HOST}198.51.100.0/24 {options}\n", direction="out", dst="198.51.100.1")
+    assert result.result == expected
+
+
 @pytest.mark.parametrize("text", ["", "inet 10.0.0.1/24", HOST + HOST, HOST + "10.0.0.0/99 dev x", HOST + "what"])
 def test_bad_network_file(tmp_path, text):
     with pytest.raises(meshnet.UsageError):

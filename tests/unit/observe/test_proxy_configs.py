@@ -33,7 +33,7 @@ def test_nginx():
     ]
 
 
-@pytest.mark.parametrize("text", ["} http {", "a {" * 100, "include self;"])
+@pytest.mark.parametrize("text", ["} http {", "a {" * 100, "include self;", "http { server {", "http { } user a"])
 def test_nginx_nesting_is_limited(text):
     with pytest.raises(ValueError, match="nested"):
         parse_nginx_listeners(text, lambda _: [text])
@@ -58,3 +58,18 @@ def test_files(tmp_path):
     assert [files.read(path) for path in files.matching(tmp_path / "*.conf")] == ["a.conf", "b.conf"]
     with pytest.raises(OSError, match="not a regular file"):
         files.read(tmp_path / "pipe")
+
+
+@pytest.mark.parametrize(
+    ("listen", "bind", "ports"),
+    [("127.0.0.1", "$remote_addr", [80]), ("unix:/run/a:81", "$remote_addr", []), ("82", "10.0.0.9", [])],
+)
+def test_nginx_addresses(listen, bind, ports):
+    text = f"http {{ server {{ listen {listen}; proxy_bind {bind} transparent; proxy_pass http://10.0.0.7; }} }}"
+    assert [one.port for one in parse_nginx_listeners(text, iter)] == ports
+
+
+def test_squid_port_under_a_condition_is_not_guessed():
+    lines = ["if ${process_number} = 2", "http_port 3129 tproxy", "endif"]
+    with pytest.raises(ValueError, match="conditional"):
+        parse_squid_listeners(line.split() for line in lines)
