@@ -90,6 +90,7 @@ def extension(line):
     return re.search(r"-[mj] \S+", line)[0]
 
 
+@pytest.mark.long
 def test_compare_tells_all_rules_apart(namespace):
     """Rules that only log are left out. Each rule is compared with no rule, and with those of the same extension."""
     dumps = {"": "*mangle\nCOMMIT\n"}

@@ -43,7 +43,7 @@ tcp dport @listed drop; add @listed { tcp sport }
 reject with tcp reset
 reject with icmpv6 no-route
 ip dscp set cs1 drop
-ip6 ecn set ce drop
+ip6 dscp set cs1 drop
 tcp option maxseg size set 1200 drop
 meta ipsec exists drop
 meta secpath missing drop

@@ -11,7 +11,6 @@ from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.tcp_flags import flags_from_option
-from meshnet.rules.extensions.unknown import UnknownMatch
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import (
     IptablesContext,
@@ -113,8 +112,6 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
                 yield Port("source", (parse_port_range(option.value),), option.negated)
             case "--dport" | "--destination-port":
                 yield Port("destination", (parse_port_range(option.value),), option.negated)
-            case "--tcp-option" | "--chunk-types" | "--dccp-types" | "--dccp-option":
-                yield UnknownMatch(option.tokens())
             case _:
                 yield flags_from_option(option)
 

@@ -11,6 +11,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.text import split_tokens
 from meshnet.rules import registry as registry  # importing it registers the extension parsers
 from meshnet.rules.extensions.log import PASSIVE_TARGETS, passive_target
+from meshnet.rules.extensions.ports import PROTOCOLS_WITH_PORTS
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
 from meshnet.rules.iptables.clauses import Clause as Clause
@@ -145,12 +146,15 @@ def _parse_matches(clause: Clause, family: Family) -> list[Match]:
         return []
     if clause.flag == "-p" and clause.name.lower() not in PROTOCOL_MATCHES:
         raise RuleSyntaxError(f"expected a match (-m) before {clause.options[0].name}")
-    parser = IPTABLES_MATCHES.get(PROTOCOL_MATCHES.get(clause.name.lower(), clause.name))
+    name = PROTOCOL_MATCHES.get(clause.name.lower(), clause.name)
+    parser = IPTABLES_MATCHES.get(name)
     if parser is not None:
         try:
             return list(parser(clause.options, family))
         except UnknownSyntax:
             pass
+    if name in PROTOCOLS_WITH_PORTS and len(clause.options) > 1:  # the ports still apply beside, say, --tcp-option
+        return [match for option in clause.options for match in _parse_matches(Clause("-m", name, [option]), family)]
     return [UnknownMatch(("-m", *clause.tokens()))]
 
 

@@ -17,6 +17,7 @@ from meshnet.rules.extensions.unknown import UnknownTarget
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.iptables.iptables_rule import parse_rules
 from meshnet.rules.iptables.listing import GAP, HIDDEN_INTERFACES, is_listing, to_save_format
+from meshnet.rules.iptables.saved import split_lines
 from meshnet.rules.iptables.vocabulary import ADD_ON_TARGETS
 from meshnet.rules.parsing import RuleSyntaxError
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
@@ -50,6 +51,8 @@ def parse_iptables(text: str, family: Family, name: str = "rules", *, is_live: b
     parser = IptablesParser(family, name, is_live=is_live)
     if is_listing(text):
         parser.feed(to_save_format(text, name), is_listing=True)
+    elif is_live:
+        parser.feed(enumerate(split_lines(text), 1))  # a quoted comment may span several lines
     else:
         # Not splitlines(), which would also split at a form feed or U+2028 in a rule's comment.
         parser.feed(enumerate(text.removesuffix("\n").split("\n"), 1))

@@ -81,7 +81,7 @@ def _parse_tables(text: str) -> Iterator[SavedTable]:
     policies: dict[str, str] = {}
     rules: list[SavedRule] = []
     stray_lines: list[str] = []  # lines since the last chain or rule
-    for line in _split_lines(text):
+    for line in split_lines(text):
         if (rule := _parse_rule(line)) is not None:
             _extend_last_rule(rules, stray_lines)
             rules.append(rule)
@@ -121,7 +121,7 @@ def _extend_last_rule(rules: list[SavedRule], lines: list[str]) -> None:
         rules[-1] = SavedRule(last.chain, "\n".join((last.text, *lines)), last.packets, is_multiline=True)
 
 
-def _split_lines(text: str) -> Iterator[str]:
+def split_lines(text: str) -> Iterator[str]:
     """Split the text into lines, ignoring line breaks inside quoted comments.
 
     Only a newline ends a line. Form feeds and U+2028, which str.splitlines() splits at, are ordinary characters.

@@ -61,6 +61,9 @@ EDIT = re.compile(
 )
 """Statements that change something that isn't simulated."""
 
+MAY_FAIL = ("flow ", "ip6 ecn set ")
+"""Statements that may end their rule: a flow is offloaded only once, and some kernels refuse to write that field."""
+
 NAMED_OBJECT = re.compile(r'(?:limit|quota) name "[^"]*" ')
 RATE = re.compile(
     r"(?:limit rate (?:over )?\d+ ?\w* ?/ ?\w+(?: burst \d+ \w+)?|ct count (?:over )?\d+"
@@ -278,12 +281,12 @@ class _Parser:
 
     def _phrase_items(self, pattern: re.Pattern[str], words: tuple[str, ...]) -> Items | None:
         tokens, text = self.tokens, " ".join(words)
+        may_end_rule = [UnknownMatch(words)] if tokens.remaining and text.startswith(MAY_FAIL) else []
         if pattern is PASSIVE:
-            # The kernel ends the rule unless it has just offloaded the flow.
-            ends_rule = words[0] == "flow" and tokens.remaining
-            return [PassiveTarget(text), *([UnknownMatch(words)] if ends_rule else [])]
+            return [*may_end_rule, PassiveTarget(text)]
         if pattern is EDIT:
-            return [*implied_by_statement(list(words), words.index("set"), tokens), PassiveTarget(text, edit=text)]
+            implied = implied_by_statement(words, words.index("set"), tokens)
+            return [*implied, *may_end_rule, PassiveTarget(text, edit=text)]
         if pattern is NAMED_OBJECT:
             return [HiddenMatch(words[0], f"meshnet doesn't simulate {text}")]
         if pattern is RATE:

@@ -205,3 +205,14 @@ def test_live_rule_that_cannot_be_read_spares_the_others():
     text = "*filter\n-A INPUT -m recent --set --name a -j b -j DROP\n-A OUTPUT -j FUTURE\n-A FORWARD -j DROP\nCOMMIT\n"
     targets = [type(rule.target) for rule in parse_iptables(text, 4, is_live=True).rules()]
     assert targets == [UnreadTarget, UnknownTarget, Drop]
+
+
+def test_live_comment_with_a_line_break():
+    text = '*filter\n[0:0] -A INPUT -m comment --comment "one\n-A INPUT -j ACCEPT" -j DROP\nCOMMIT\n'
+    (rule,) = parse_iptables(text, 4, is_live=True).rules()
+    assert (rule.comment, rule.target) == ("one\n-A INPUT -j ACCEPT", Drop())
+
+
+def test_ports_apply_beside_an_unknown_option_of_their_match():
+    matches = parse_rule("-p tcp -m tcp --dport 80 --tcp-option 8", 4).matches
+    assert matches == (TCP, Port("destination", ((80, 80),)), UnknownMatch(("-m", "tcp", "--tcp-option", "8")))

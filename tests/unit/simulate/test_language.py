@@ -65,6 +65,7 @@ def compared(left, right):
         ("meta mark set jhash ip6 saddr . udp dport mod 2", "delivered"),
         ("ip ttl set 1 ip6 saddr ::1 drop", "undecided"),
         ("flow add @f drop", "undecided"),
+        ("flow add @f counter; ip6 ecn set ce drop", "delivered"),
         ("jhash ip saddr mod 2 vmap { 0 : drop }", "undecided"),
         ("numgen random mod 1 vmap { 0 : drop }", "dropped"),
         ("numgen random mod 2 vmap { 0 : drop }", "undecided"),
