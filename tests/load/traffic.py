@@ -46,17 +46,18 @@ class Conversation:
     def __init__(self, traffic, number):
         self.traffic, self.number = traffic, number
         self.random = random.Random(number)
+        self.source_port = 0
         self.host = self.random.choice(traffic.hosts)
         (self.kind,) = self.random.choices(list(MIX), list(MIX.values()))
         if self.kind in DATAGRAM_KINDS and not traffic.has_udp:
             self.kind = Conversation.short
 
-    def connect(self, kind=socket.SOCK_STREAM, source_port=0):
+    def connect(self, kind=socket.SOCK_STREAM):
         sock = socket.socket(socket.AF_INET6 if ":" in self.host else socket.AF_INET, kind)
         try:
             sock.settimeout(self.traffic.timeout)
-            if source_port:
-                take_port(sock, source_port)
+            if self.source_port:
+                take_port(sock, self.source_port)
             sock.connect((self.host, PORT))
         except OSError:
             sock.close()
@@ -135,15 +136,17 @@ class Conversation:
 
     def port_of_open_connection(self, kind=socket.SOCK_STREAM):
         """Sooner or later a NAT picks the port that the proxy uses. Don't wait for that."""
-        with self.connect(kind) as first, self.connect(kind, self.exchange(first)) as second:
-            for sock in (second, first, second):
-                self.exchange(sock)
+        with self.connect(kind) as first:
+            self.source_port = self.exchange(first)
+            with self.connect(kind) as second:
+                for sock in (second, first, second):
+                    self.exchange(sock)
 
     def port_of_closed_connection(self):
         endings = (self.client_closes_first, self.server_closes_first, self.client_resets, self.server_resets)
-        with self.connect(source_port=self.random.choice(endings)()) as sock:
-            self.exchange(sock)
-            self.exchange(sock)
+        self.source_port = self.random.choice(endings)()
+        for ending in self.random.choices(endings, k=4):  # each leaves other sockets and conntrack states behind
+            ending()
 
     def datagrams(self):
         with self.connect(socket.SOCK_DGRAM) as sock:
