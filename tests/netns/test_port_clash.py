@@ -1,8 +1,6 @@
 """A client and the proxy that borrows its address pick the same source port, and both connections work."""
 
-import select
 import threading
-import time
 
 import pytest
 
@@ -72,20 +70,27 @@ def test_tproxy_without_a_clash_needs_no_nat(site, is_bound, port, family):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
-def test_repeated_syn_after_a_clash(site):
-    """A full backlog drops the first SYN, after NAT has given it a port that nothing listens on."""
-    proxy = start(site, "sidecar-tproxy", 4, backlog=0)
+@both_families
+def test_one_port_clashes_twice_with_a_closed_connection(site, family):
+    """The first time leaves the proxy a socket in TIME-WAIT, on the very port that NAT picks the second time."""
+    proxy = start(site, "sidecar-tproxy", family)
     proxy.upstream(2000).close("proxy closes")
-    proxy.client_socket(3000).connect((proxy.address, PORT))
-    assert select.select([proxy.listener], [], [], 8)[0]
-    client = proxy.client_socket(2000)
-    client.setblocking(False)
-    client.connect_ex((proxy.address, PORT))
-    time.sleep(0.2)
-    proxy.listener.accept()[0].close()
-    client.settimeout(8)
-    with proxy.listener.accept()[0] as accepted:
-        assert Link(client, accepted).works()
+    proxy.client(2000).close("server closes")
+    assert proxy.client(2000).works()
+
+
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@both_families
+@pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
+def test_port_is_used_again_after_a_clash_and_a_reset(site, is_open, family):
+    """Conntrack keeps the entry of a connection that the server reset, and with it the changed port."""
+    proxy = start(site, "sidecar-tproxy", family)
+    upstream = proxy.upstream(2000)
+    if not is_open:
+        upstream.close("proxy closes")
+    first = proxy.client(2000)
+    Link(first.far, first.near).close("reset")
+    assert proxy.client(2000).works()
 
 
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)

@@ -57,8 +57,9 @@ UNPROBED_RULES = {
     "mangle.in.tproxy.mid-stream",
     # This matches connections that were redirected before a switch to TPROXY.
     "mangle.in.tproxy.translated",
-    # This matches a client that connects again from the port of its own closed connection.
+    # These match a client that connects again from the port of its own closed connection.
     "mangle.in.clash.proxy",
+    "mangle.in.clash.unanswered",
     # This matches when no proxy listens, but the test listeners always do.
     "mangle.in.tproxy.capture.no-listener",
     # These match packets without a socket owner, and every probe has one.

@@ -95,8 +95,12 @@ def _add_tproxy_exemptions(draft: Draft) -> None:
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.reply", reply, Return(), "inbound.mode")
     # Skip connections that were opened in REDIRECT mode, so that they survive a switch to TPROXY mode.
     translated: list[Match] = [TCP, in_state("DNAT")]
-    if port_clash.has_socket_clash(draft):  # after a clash, only TPROXY can find the listener for a repeated SYN
-        translated.append(in_state("NEW", negated=True))
+    if port_clash.has_socket_clash(draft):
+        # After a clash, only TPROXY finds the listener for a SYN that reuses the entry of a reset connection. An
+        # unanswered SYN must miss it instead, to reach and end the TIME-WAIT socket that is in its way.
+        unanswered = [*translated, in_state("NEW")]
+        draft.add(("mangle", PREROUTING_CHAIN), "in.clash.unanswered", unanswered, Return(), "inbound.mode")
+        translated.insert(1, NOT_INITIAL_SYN)
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
 
 

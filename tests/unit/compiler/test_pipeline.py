@@ -121,6 +121,7 @@ def test_rule_order_in_mangle_with_tproxy():
         "in.guest.tap0-done",
         "in.tproxy.loopback",
         "in.tproxy.reply",
+        "in.clash.unanswered",
         "in.tproxy.translated",
         "in.tproxy.enter",
     ]
