@@ -103,7 +103,7 @@ class Commands:
                 self._execute(block)
         except RuleSyntaxError as error:
             mentions_change = any(CHANGE.search(text) or RULE_OPTION.search(text) for _, text in self._fetched)
-            if mentions_change or self._firewall.change_count != changes:
+            if mentions_change or self._run.is_exhausted or self._firewall.change_count != changes:
                 raise
             self._obstacle = self._obstacle or (self._run.line, str(error))
         if self._firewall.change_count != changes:
@@ -167,7 +167,7 @@ class Commands:
             # Give back the lines that an apostrophe or an "if" in prose has swallowed.
             self._lines += reversed(self._fetched[1:])
             del self._fetched[1:]
-            if is_certain or CHANGE.search(text):
+            if is_certain or self._run.is_exhausted or CHANGE.search(text):
                 raise
             self._skipped_opener = None if ENGLISH.search(text) else (number, str(error))
             return None
@@ -182,7 +182,7 @@ class Commands:
         while self._lines:
             is_continued = self._fetched[-1][1].endswith("\\")
             self._fetched.append(self._lines.pop())
-            self._run.spend()
+            self._run.spend(2)
             number, line = self._fetched[-1]
             if is_verbatim and number == self._fetched[-2][0]:
                 continue  # the line looked like a log record with several lines

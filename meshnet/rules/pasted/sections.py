@@ -88,11 +88,13 @@ class Sections:
     def located_errors(self) -> Iterator[None]:
         try:
             yield
-        except RuleSyntaxError as error:
+        except (RuleSyntaxError, RecursionError) as error:  # the limits on calls and on nested words multiply
             hint = HINT
             if self.commands.is_involved or (self.has_nft and not self._lines):
                 hint = SCRIPT_HINT.format(load="bash FILE" if self.commands.is_involved else "nft -f FILE")
             message = str(error).replace("\0", "").replace("\1", "")
+            if isinstance(error, RecursionError):
+                message = "the commands are nested too deeply"
             raise RulesError(f"{self._name}:{self.run.line}: {message}", hint) from None
 
     def _next(self) -> str:

@@ -283,15 +283,16 @@ class Control(ABC):
     def _repeat_unknown(self, action: Action, doubt: str) -> int:
         """Follow a body that runs any number of times, until it makes no further variable unknown."""
         while True:
-            before = self._progress()[:-1]
+            before = self._progress()[:2]
             status = self._maybe(action, doubt)
-            if self._progress()[:-1] == before:
+            if self._progress()[:2] == before:
                 return _merge({status, Status.OK})
 
     def _progress(self) -> tuple[object, ...]:
         state = self.state
         self.run.spend(len(state.variables) // 50)
-        return dict(state.variables), state.arguments, self._change_count(), len(self.streams.stdin or ())
+        counts = self._change_count(), self.run.read_count, len(self.streams.stdin or ())
+        return dict(state.variables), state.arguments, counts
 
     def _in_process(self, action: Action, state: State | None = None, streams: Streams | None = None) -> int:
         """Follow a subshell, or another shell with the given state."""

@@ -103,7 +103,7 @@ class Expander:
 
     def _separate(self, values: tuple[str, ...], is_quoted: bool, splits: bool) -> Iterator[Piece]:
         for index, text in enumerate(values):
-            self._run.count_expansion(len(text) + 1)
+            self._run.count_expansion(len(text) + 8)
             if index:
                 yield None
             if is_quoted or not splits or not is_known(text):

@@ -91,6 +91,7 @@ class Interpreter(Control):
         name = assignment.name
         if assignment.is_array:
             old = self.state.variables.get(name, (unknown(f"${name}"),)) if assignment.appends else ()
+            self.run.spend(len(old) // 20)
             return *old, *self._expander.fields(assignment.words, lists_files=True)
         text = self._expander.text(assignment.words[0]).replace(MAY_SPLIT, "")
         first, *rest = self.state.variables.get(name, (unknown(f"${name}"),)) or ("",)

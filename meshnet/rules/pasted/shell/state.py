@@ -93,13 +93,18 @@ class Run:
         self.line = 0
         self.files: dict[str, list[Line]] = {}
         self.unused_files: dict[str, int] = {}  # the line that wrote each file that nothing has read since
+        self.read_count = 0
         self.notes: dict[str, int] = {}
         self._steps_left = MAX_STEPS + STEPS_PER_LINE * line_count
         self._expanded_length = 0
 
+    @property
+    def is_exhausted(self) -> bool:
+        return self._steps_left < 0
+
     def spend(self, steps: int = 1) -> None:
         self._steps_left -= steps
-        if self._steps_left < 0:
+        if self.is_exhausted:
             raise RuleSyntaxError("the script takes too many steps")
 
     def count_expansion(self, length: int) -> None:
@@ -117,6 +122,7 @@ class Run:
         """Return what the script has written to a file. The content of any other file is unknown."""
         path = posixpath.normpath(path)
         self.unused_files.pop(path, None)
+        self.read_count += path in self.files
         lines = [] if path == "/dev/null" else self.files.get(path, [(self.line, unknown(f"the file {path}"))])
         self.count_expansion(sum(len(text) + 8 for _, text in lines))
         return split_lines(lines)

@@ -92,7 +92,7 @@ def split_restore_options(arguments: list[str]) -> RestoreOptions:
         word = words.pop()
         if word.startswith(("--table=", "--wait=", "--wait-interval=")):
             words += reversed(word.split("=", 1))
-        elif re.fullmatch(r"-[cvnt].++|-T.++", word):
+        elif re.fullmatch(r"-[cvnt].{1,8}|-T.++", word):
             words += [word[2:] if word[1] == "T" else f"-{word[2:]}", word[:2]]
         elif word in ("-T", "--table") and words:
             table = words.pop()

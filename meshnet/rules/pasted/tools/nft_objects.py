@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from bisect import bisect_left, insort
 from collections.abc import Iterator
-from functools import lru_cache
 from itertools import pairwise
 
 from meshnet.model.errors import RuleSyntaxError
@@ -57,6 +57,7 @@ class Block:
         self.parent: Block = parent or self
         self.properties: dict[str, str] = {}
         self.entries: list[Entry] = []
+        self.checked: tuple[list[Entry], int, list[tuple[int, int]]] = [], 0, []  # elements, count, sorted ranges
         self.children: dict[str, Block] = {}
         self.next_handle: int | None = 1  # a table numbers all its objects in the order of their creation
 
@@ -99,6 +100,7 @@ class Objects:
         self.ruleset = Block("ruleset", "", 0, None)
         self.is_pasted = True
         self.flushed_families: set[str] = set()  # by the current transaction
+        self.changes_flags = self.fails_at_commit = False  # the same
         self.foreign_tables: set[str] = set()  # those of iptables-nft
         self._run = run
         self._saved: dict[Block, tuple[dict[str, str], list[Entry], dict[str, Block]]] = {}
@@ -107,6 +109,7 @@ class Objects:
 
     def begin(self) -> None:
         self._saved, self._new, self._unchecked, self.flushed_families = {}, set(), [], set()
+        self.changes_flags = self.fails_at_commit = False
 
     def roll_back(self) -> None:
         for block, saved in self._saved.items():
@@ -125,7 +128,7 @@ class Objects:
             if must_be_new:
                 raise CommandFailed(f"{kind} {name} already exists")
             if kind == "table":  # adding a table again resets its flags, and so wakes it
-                self._edit(block).properties.pop("flags", None)
+                self.changes_flags |= bool(self._edit(block).properties.pop("flags", None))
             return block
         bare_name = name.rpartition(" ")[2]
         if not self.is_pasted and (bare_name in KEYWORDS or not re.fullmatch(r"[A-Za-z_.][\w./-]*+", bare_name)):
@@ -139,6 +142,7 @@ class Objects:
     def set_property(self, block: Block, key: str, statement: str) -> None:
         if block.kind == "table" and key not in ("flags", "comment"):
             block.next_handle = None
+        self.changes_flags |= (block.kind, key) == ("table", "flags") and block not in self._new
         is_fixed = key == "type" or (key == "flags" and block.kind != "table")
         is_redeclared = is_fixed and not self.is_pasted and block not in self._new
         if is_redeclared and _normalise(block.properties.get(key, "")) != _normalise(statement):
@@ -260,6 +264,7 @@ class Objects:
             for statement in statements:
                 needed_type, hooks = STATEMENT_HOOKS[statement]
                 if hook not in hooks or needed_type not in ("", base_type):
+                    self.fails_at_commit = True
                     raise CommandFailed(f"{statement} doesn't work in a {base_type} chain at the {hook} hook")
 
     def _restricted_statements(self, table: Block, text: str) -> set[str]:
@@ -290,18 +295,23 @@ class Objects:
     def _check_set(self, block: Block) -> None:
         if "type" not in block.properties and "typeof" not in block.properties:
             raise CommandFailed(f"{block.kind} {block.name} has no type")
-        self._run.spend(len(block.entries) // 100)
-        keys = {_key(entry.text) for entry in block.entries}
-        if "interval" not in block.properties.get("flags", ""):
-            if any(re.search(r"[0-9:]/[0-9]|^[0-9.]++ ?- ?[0-9]", key) for key in keys):
-                raise CommandFailed(f"{block.kind} {block.name} needs the flag interval for a range")
-        elif "auto-merge" not in block.properties:
-            ranges = sorted(filter(None, map(_range, keys)))
-            if any(first[1] >= second[0] for first, second in pairwise(ranges)):
-                raise RuleSyntaxError(f"elements of {block.name} overlap, which only some versions of nft accept")
+        if block.checked[0] is not block.entries:  # only additions keep the list
+            block.checked = block.entries, 0, []
+        entries, count, ranges = block.checked
+        block.checked = entries, len(entries), ranges
+        self._run.spend((len(entries) - count) // 4)
+        for key in (_key(entry.text) for entry in entries[count:]):
+            if "interval" not in block.properties.get("flags", ""):
+                if re.search(r"[0-9:]/[0-9]|^[0-9.]++ ?- ?[0-9]", key):
+                    raise CommandFailed(f"{block.kind} {block.name} needs the flag interval for a range")
+            elif "auto-merge" not in block.properties and (new := _range(key)):
+                insort(ranges, new)
+                index = bisect_left(ranges, new)
+                neighbours = pairwise(ranges[max(0, index - 1) : index + 2])
+                if any(first != second and first[1] >= second[0] for first, second in neighbours):
+                    raise RuleSyntaxError(f"elements of {block.name} overlap, which only some versions of nft accept")
 
 
-@lru_cache(maxsize=1 << 16)
 def _range(key: str) -> tuple[int, int] | None:
     first, _, last = key.partition("-")
     try:

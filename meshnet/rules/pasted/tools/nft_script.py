@@ -20,6 +20,8 @@ DEFINE = re.compile(r"(?:re)?define +(\w+) *= *(.*)")
 NESTED_SET = re.compile(r"(?<=[{,]) *+\{([^{}]*+)\}(?= *[,}])")
 SCRIPT_SYNTAX = re.compile(r"\n(?:add|create|insert|replace|rename|delete|destroy|flush|(?:re|un)?define|include) ")
 VERBLESS = re.compile(r"\n(?:rule|element|(?:chain|set|map) [^\s{]++ ++[^\s{])")
+REMOVAL = re.compile(r"\b(?:flush|delete|destroy|replace) ")
+FLAGS_ONLY = re.compile(r"(?:add )?table \S++(?: ++[^\s{]++)?(?: ++\{(?: flags \w++)? \})?")
 OTHER_OBJECTS = ("counter", "quota", "limit", "ct", "flowtable", "secmark", "synproxy")
 CHAIN_PROPERTIES = ("type", "policy", "comment", "flags")
 
@@ -94,9 +96,14 @@ class NftScript:
         self.objects.begin()
         try:
             self._follow(lines)
-        except CommandFailed:
+        except CommandFailed as error:
+            may_be_undone = any(number >= self._run.line and REMOVAL.search(text) for number, text in lines)
+            if self.objects.fails_at_commit and may_be_undone:
+                raise RuleSyntaxError(str(error)) from None
             self.objects.roll_back()
             raise
+        if self.objects.changes_flags and not FLAGS_ONLY.fullmatch(" ".join(text for _, text in _statements(lines))):
+            raise RuleSyntaxError("the kernel may reject a change to a table's flags together with other changes")
         if is_test:
             self.objects.roll_back()
 
