@@ -9,6 +9,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.host import IpSet
 from meshnet.model.value import replace, value
+from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.iptables.listing import CHAIN_HEADER
 from meshnet.rules.iptables.parse import UNKNOWN_LINE_MESSAGE, save_remedy
 from meshnet.rules.nftables.nft_ruleset import to_rule_sets
@@ -74,6 +75,8 @@ def read_pasted(text: str, name: str, family: Family | None = None) -> PastedRul
         tables = {table.name: table for table in by_family.get(hidden_family, RuleSet(hidden_family)).tables}
         tables |= {table: unread_table(table, entry) for table in names}
         by_family[hidden_family] = RuleSet(hidden_family, tuple(tables.values()))
+    if firewall.change_count and (number := _first_unknown_rule(rule_sets)):
+        notes.append(f"{name}:{number}: meshnet doesn't understand all of this rule, and assumes that it loads")
     is_listing = any(section.kind in ("-S", "-L") for section in firewall.dumps.sections)
     if is_listing and not any(rule_set.table("nat") for rule_set in rule_sets):
         notes.append(f"{name} has no nat table, so redirects are missing; use the output of iptables -t nat -S")
@@ -111,6 +114,13 @@ def _read_sections(text: str, name: str, family: Family | None) -> Sections:
     if sections.firewall.dumps.legacy_warnings or sections.gap_line:
         return sections
     raise RulesError(f"{name} has no rules", EMPTY_HINT)
+
+
+def _first_unknown_rule(rule_sets: tuple[RuleSet, ...]) -> int:
+    """Return its line, or 0. If the tool rejects the rule, it may skip others too."""
+    rules = (rule for rule_set in rule_sets for rule in rule_set.rules())
+    parts = ((rule.line, part) for rule in rules for part in (*rule.matches, rule.target))
+    return min((line for line, part in parts if isinstance(part, UnknownMatch | UnknownTarget)), default=0)
 
 
 def _nft_name(family: Family, table: str) -> str:

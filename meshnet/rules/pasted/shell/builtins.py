@@ -221,7 +221,9 @@ def _shopt(call: Call) -> int:
 
 def _cd(call: Call) -> int:
     call.run.forget_files(path for path in call.run.files if not path.startswith("/"))
-    return Status.OK if call.arguments in (["/"], ["/tmp"]) else Status.PROBABLY_OK  # noqa: S108
+    if not is_known(*call.arguments):  # typically the script's own directory
+        return Status.PROBABLY_OK
+    return Status.OK if call.arguments in (["/"], ["/etc"], ["/tmp"]) else Status.UNKNOWN  # noqa: S108
 
 
 BUILTINS: dict[str, Callable[[Call], int]] = {

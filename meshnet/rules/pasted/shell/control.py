@@ -27,6 +27,7 @@ from meshnet.rules.pasted.shell.state import (
     Status,
     Streams,
     is_known,
+    merge_statuses,
     split_lines,
     succeeded,
     to_status,
@@ -161,7 +162,7 @@ class Control(ABC):
         for action in actions:
             self.state.status = before
             statuses.add(self._maybe(action, f"the condition in line {line}", is_unlikely=action is unlikely))
-        return _merge(statuses)
+        return merge_statuses(statuses)
 
     @contextmanager
     def _scope(self, *kinds: Leave) -> Iterator[None]:
@@ -191,7 +192,7 @@ class Control(ABC):
                 is_unlikely = status == Status.PROBABLY_OK and operator == "||"
                 outcome = self._maybe(action, f"the condition in line {command.line}", is_unlikely=is_unlikely)
                 is_likely = status == Status.PROBABLY_OK and (is_unlikely or outcome in (Status.OK, status))
-                merged = _merge({outcome, Status.OK if operator == "||" else Status.FAILED})
+                merged = merge_statuses({outcome, Status.OK if operator == "||" else Status.FAILED})
                 status = Status.PROBABLY_OK if is_likely and merged != Status.OK else merged
                 self.state.status = status
             elif result == (operator == "&&"):
@@ -286,7 +287,7 @@ class Control(ABC):
             before = self._progress()[:2]
             status = self._maybe(action, doubt)
             if self._progress()[:2] == before:
-                return _merge({status, Status.OK})
+                return merge_statuses({status, Status.OK})
 
     def _progress(self) -> tuple[object, ...]:
         state = self.state
@@ -370,28 +371,23 @@ class Control(ABC):
     def _redirected(self, command: tree.Redirected) -> int:
         outer, changes = self.streams, self._change_count()
         streams = Streams(outer.stdin, dict(outer.outputs))
-        paths = [redirect(entry, streams, self._expander, self.state, self.run) for entry in command.redirections]
+        opened = merge_statuses(
+            {redirect(entry, streams, self._expander, self.state, self.run) for entry in command.redirections}
+        )
         self.streams = streams
         try:
-            status = self.execute(command.body)
+            if opened == Status.UNKNOWN:
+                self._maybe(
+                    partial(self.execute, command.body), f"whether the file in line {command.line} can be opened"
+                )
+            status = opened if opened == Status.UNKNOWN else self.execute(command.body)
         finally:
             self.streams = outer
-        if any(paths):
-            if self._change_count() != changes:
-                self.run.line = command.line
-                raise RuleSyntaxError("the command runs only if its file can be opened; remove the redirection")
-            if status == Status.OK:
-                status = Status.PROBABLY_OK
-                if not self.state.is_tested:
-                    self._check_failure(status)
-        return status
-
-
-def _merge(statuses: set[int | None]) -> int:
-    """Return the status after one of several branches. None stands for a branch that doesn't get here."""
-    remaining = {status for status in statuses if status is not None}
-    if len(remaining) == 1:
-        return remaining.pop()
-    if remaining and all(succeeded(status) is False for status in remaining):
-        return Status.FAILED
-    return Status.PROBABLY_OK if remaining == {Status.OK, Status.PROBABLY_OK} else Status.UNKNOWN
+        if opened == Status.OK:
+            return status
+        self.run.line = command.line
+        if self._change_count() != changes:
+            raise RuleSyntaxError("the command runs only if its file can be opened; remove the redirection")
+        if not self.state.is_tested:
+            self._check_failure(opened)
+        return opened if status == Status.OK else status

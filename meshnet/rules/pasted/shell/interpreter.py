@@ -50,6 +50,7 @@ class Interpreter(Control):
         self.is_at_prompt = False
         self.has_called_loader = False
         self._tools = tools
+        self._executables: set[str] = set()
         self._saved_changes = -1  # how many changes a firewall service has saved
 
     def _change_count(self) -> int:
@@ -189,6 +190,9 @@ class Interpreter(Control):
         state = replace(self.state, location=location) if location != self.state.location else self.state
         call = Call(arguments, state, self.streams, self.run)
         if TOOL.fullmatch(name) or name == "update-alternatives":
+            search_path = "".join(state.variables.get("PATH") or ("sbin",))
+            if "/" not in words[0] and is_known(search_path) and "sbin" not in search_path:
+                raise RuleSyntaxError(f"PATH has no sbin directory, so the shell may not find {name}")
             return self._tools.call(name, call)
         if name in SHELLS or ("/" in name and posixpath.normpath(name) in self.run.files):
             return self._shell(name, call, keeps_variables)
@@ -211,6 +215,8 @@ class Interpreter(Control):
         if name in SHELLS:
             lines = self._shell_input(state, call)
         else:
+            if posixpath.normpath(name) not in self._executables and not self.is_at_prompt:
+                raise RuleSyntaxError(f"{name[:80]} may not be executable")
             lines, state.arguments = self._script_file(name), tuple(call.arguments)
             start_script(state, lines[0][1] if lines else "")
         if any(MAY_SPLIT in word for word in state.arguments or ()):
@@ -252,6 +258,10 @@ class Interpreter(Control):
     def _other(self, name: str, call: Call) -> int:
         kind = programs.classify(name, call.arguments)
         self._check_program(name, kind, call)
+        if name == "chmod" and call.arguments and re.fullmatch(r"[ua]?\+x|0?[57][0-7]{2}", call.arguments[0]):
+            self._executables |= set(map(posixpath.normpath, call.arguments[1:]))
+        if name == "kill" and any(unknown("$$") in word or word == "0" for word in call.arguments):
+            raise RuleSyntaxError("the command may end the script")
         if name not in KEEP_FILES:
             self.run.forget_files(call.arguments if is_known(*call.arguments) else self.run.files)
         if call.streams.stdin and kind is not Kind.RELIABLE and name not in ("ip", "sysctl", "modprobe"):

@@ -98,7 +98,7 @@ class Parser(Scanner):
             is_continued = not is_verbatim and (len(line) - len(line.rstrip("\\"))) % 2 == 1
             lines.append((number, line))
         else:
-            raise RuleSyntaxError(f"the here-document has no closing line {delimiter[:40]}")
+            raise RuleSyntaxError(f"the here-document has no closing line {delimiter[:40]} without blanks around it")
         if is_verbatim:
             redirection.body.extend((number, (Text(line, True),)) for number, line in lines)
             return

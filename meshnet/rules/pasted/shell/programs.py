@@ -60,6 +60,13 @@ FIREWALL_VERBS = {
     Kind.SAVER: {"save"},
     Kind.QUERY: {"status", "is-active", "is-enabled"},
 }
+FAILING_FORMS = {
+    **dict.fromkeys(("rm", "mkdir", "cat"), re.compile(r"[^-].*")),
+    **dict.fromkeys(("ifconfig", "id"), re.compile(r"\S++")),
+    "sleep": re.compile(r"(?![0-9.\0\x01]|infinity).*"),
+}
+"""Arguments with which a program often fails, such as rm without -f."""
+RUNNING_FORMS = {"awk": re.compile(r'system *\(|\| *"'), "sed": re.compile(r"[/;]e\b(?!/)")}
 IP_CHANGES = frozenset(("add", "replace", "set", "append", "change", "flush"))
 
 
@@ -154,9 +161,9 @@ def classify(name: str, arguments: list[str]) -> Kind | None:
         settings = words - {"-w", "-q", "-qw"}
         if settings and all(COMMON_SETTING.fullmatch(word.partition("=")[0]) for word in settings):
             return Kind.RELIABLE
-    if name in ("cat", "ifconfig", "id") and len(arguments) == 1:
+    if name in FAILING_FORMS and FAILING_FORMS[name].fullmatch(text):
         return Kind.QUERY
-    if name in ("awk", "sed") and re.search(r"system *\(|\| *\"|[/;]e\b(?!/)", text):
+    if name in RUNNING_FORMS and RUNNING_FORMS[name].search(text):
         return Kind.RUNNER
     if name.rpartition("/")[2] in PROXIES:
         return Kind.SETUP

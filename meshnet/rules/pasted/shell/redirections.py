@@ -8,15 +8,16 @@ from collections import deque
 from meshnet.model.errors import RuleSyntaxError
 from meshnet.rules.pasted.shell.expansion import Expander
 from meshnet.rules.pasted.shell.programs import COMMON_SETTING
-from meshnet.rules.pasted.shell.state import Run, State, Streams, is_known, split_lines
+from meshnet.rules.pasted.shell.state import Run, State, Status, Streams, is_known, split_lines
 from meshnet.rules.pasted.shell.tree import Redirection
 
 COMMON_DIRECTORIES = ("", ".", "/dev", "/tmp", "/var/tmp", "/var/log", "/run", "/var/run", "/etc", "/root")  # noqa: S108
+SYSTEM_DIRECTORIES = ("/proc/sys/", "/sys/", "/etc/", "/var/", "/run/", "/usr/", "/lib/")
 DEVICES = {"/dev/stdout": "1", "/dev/stderr": "2", "/dev/null": "-"}
 
 
-def redirect(redirection: Redirection, streams: Streams, expander: Expander, state: State, run: Run) -> str:
-    """Change ``streams``. Return the path of a file that the shell may fail to open, or ""."""
+def redirect(redirection: Redirection, streams: Streams, expander: Expander, state: State, run: Run) -> Status:
+    """Change ``streams``, and return whether the shell can open the file."""
     descriptor, operator = redirection.descriptor, redirection.operator
     if operator.startswith("<"):
         return _redirect_input(redirection, streams, expander, run)
@@ -35,13 +36,15 @@ def redirect(redirection: Redirection, streams: Streams, expander: Expander, sta
         run.note("the directory of this log file is assumed to exist")
         is_writable = True
     is_setting = COMMON_SETTING.fullmatch(target.removeprefix("/proc/sys/"))
-    return "" if is_copy or is_writable or is_setting else target or "''"
+    if is_copy or is_writable or is_setting:
+        return Status.OK
+    return Status.PROBABLY_OK if target.startswith(SYSTEM_DIRECTORIES) or not is_known(target) else Status.UNKNOWN
 
 
-def _redirect_input(redirection: Redirection, streams: Streams, expander: Expander, run: Run) -> str:
+def _redirect_input(redirection: Redirection, streams: Streams, expander: Expander, run: Run) -> Status:
     if redirection.descriptor != "0" or redirection.operator == "<&":
         raise RuleSyntaxError(f"unsupported redirection: {redirection.descriptor}{redirection.operator}")
-    path = ""
+    path = None
     if redirection.operator == "<":
         path = expander.text(redirection.target)
         lines = run.read_file(path)
@@ -51,4 +54,4 @@ def _redirect_input(redirection: Redirection, streams: Streams, expander: Expand
         lines = split_lines((number, expander.text(word) + "\n") for number, word in redirection.body)
     run.spend(len(lines) + sum(len(text) for _, text in lines) // 200)
     streams.stdin = deque(lines)
-    return "" if path == "/dev/null" or posixpath.normpath(path) in run.files else path
+    return Status.OK if path in ("/dev/null", None) or posixpath.normpath(path or "") in run.files else Status.UNKNOWN

@@ -39,6 +39,16 @@ def to_status(is_true: bool | None) -> Status:
     return Status.UNKNOWN if is_true is None else Status.OK if is_true else Status.FALSE
 
 
+def merge_statuses(statuses: set[int | None]) -> int:
+    """Return the status after one of several branches. None stands for a branch that doesn't get here."""
+    remaining = {status for status in statuses if status is not None}
+    if len(remaining) == 1:
+        return remaining.pop()
+    if remaining and all(succeeded(status) is False for status in remaining):
+        return Status.FAILED
+    return Status.PROBABLY_OK if remaining == {Status.OK, Status.PROBABLY_OK} else Status.UNKNOWN
+
+
 def unknown(description: str) -> str:
     return f"{MARK}{description.replace(MARK, '')[:80]}{MARK}"
 

@@ -53,6 +53,12 @@ NEED_OPTIONS = frozenset((
 ))  # fmt: skip
 PORT_OPTION = re.compile(r"--(?:[sd]ports?|(?:source|destination|to|on)-ports?|ports)")
 MULTIPORT_OPTIONS = options_of("-m", "multiport") or {}
+VALID_VALUES = {
+    "--reject-with": re.compile(
+        r"(?:icmp6?-)?(?:net|host|port|proto|adm|addr|no-route|policy|reject)[a-z-]*|tcp-re?se?t"
+    ),
+    "--log-level": re.compile(r"[0-7]|emerg|panic|alert|crit|err(?:or)?|warn(?:ing)?|notice|info|debug", re.IGNORECASE),
+}
 ENDPOINT_WITH_PORT = re.compile(r"(?:[0-9.-]*+|\[.*\]):[0-9]")
 EXACTLY_PARSED = ("tcp", "udp", "icmp", "icmp6", "state", "conntrack", "mark", "connmark", "owner")
 MAX_INTERFACE_LENGTH, MAX_PORTS = 15, 15
@@ -102,8 +108,12 @@ def _check_option(option: Option) -> None:
         raise RuleSyntaxError(f"invalid interface name after {option.name}")
     if "" in option.values and option.name != "--comment":
         raise RuleSyntaxError(f"missing value for {option.name}")
+    if option.name in VALID_VALUES and not VALID_VALUES[option.name].fullmatch(text):
+        raise RuleSyntaxError(f"invalid value for {option.name}: {text[:80]}")
     if PORT_OPTION.fullmatch(option.name):
         ports = re.split("[,:]", text)
+        if any(int(first) > int(last) for first, last in re.findall(r"\b([0-9]{1,5}):([0-9]{1,5})\b", text)):
+            raise RuleSyntaxError(f"invalid range in {text[:80]}: the first port is larger than the last")
         is_list = "," in text and option.name not in MULTIPORT_OPTIONS
         is_too_large = any(port.isdecimal() and (len(port) > 5 or int(port) > 65535) for port in ports)
         if len(option.values) != 1 or is_list or is_too_large or len(ports) > MAX_PORTS:

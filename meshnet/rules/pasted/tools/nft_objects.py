@@ -26,6 +26,7 @@ KEYWORDS = frozenset((
     "icmp", "set", "map", "table", "chain", "rule", "mark", "meta", "ct", "snat", "dnat", "redirect", "masquerade",
     "tproxy", "queue", "type", "hook", "policy", "priority", "comment", "fwd", "dup", "socket", "bridge", "handle",
 ))  # fmt: skip
+TYPE_HOOKS = {"nat": ("prerouting", "input", "output", "postrouting"), "route": ("output",)}
 STATEMENT_HOOKS = {
     "dnat": ("nat", ("prerouting", "output")),
     "redirect": ("nat", ("prerouting", "output")),
@@ -242,8 +243,8 @@ class Objects:
             if rule:
                 self._run.line = rule.line
                 self._check_rule(block, rule.text)
-            elif block.kind == "chain" and "policy" in block.properties and "type" not in block.properties:
-                raise CommandFailed(f"chain {block.name} has no hook, so it can't have a policy")
+            elif block.kind == "chain":
+                _check_chain(block)
             elif block.kind in ("set", "map"):
                 self._check_set(block)
 
@@ -251,6 +252,8 @@ class Objects:
         table, syntax = chain.parent, QUOTED.sub('""', text)
         if BARE_TEXT.search(syntax):
             raise RuleSyntaxError("nft needs double quotes around this text, and the shell has removed them")
+        if re.search(r'\bcomment "" ++[^,:}]', syntax):
+            raise RuleSyntaxError("nft takes a comment only at the end of a rule")
         other_family = OTHER_FAMILY.get(table.name.partition(" ")[0])
         if other_family and other_family.search(syntax):
             raise CommandFailed(f"table {table.name} doesn't see this address family")
@@ -310,6 +313,16 @@ class Objects:
                 neighbours = pairwise(ranges[max(0, index - 1) : index + 2])
                 if any(first != second and first[1] >= second[0] for first, second in neighbours):
                     raise RuleSyntaxError(f"elements of {block.name} overlap, which only some versions of nft accept")
+
+
+def _check_chain(chain: Block) -> None:
+    hook = HOOK.match(" ".join(chain.properties.get("type", "").split()))
+    if chain.properties.get("policy", "policy accept").split()[1:] not in (["accept"], ["drop"]):
+        raise RuleSyntaxError("invalid chain policy (expected accept or drop)")
+    if "policy" in chain.properties and not hook:
+        raise CommandFailed(f"chain {chain.name} has no hook, so it can't have a policy")
+    if hook and hook[2] not in TYPE_HOOKS.get(hook[1], (hook[2],)):
+        raise CommandFailed(f"a {hook[1]} chain doesn't work at the {hook[2]} hook")
 
 
 def _range(key: str) -> tuple[int, int] | None:

@@ -9,7 +9,7 @@ from meshnet.model.errors import RulesError, RuleSyntaxError
 from meshnet.rules.nftables.parse import FAMILIES, ListedTable, parse_tables
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.shell.state import CommandFailed, Run
-from meshnet.rules.pasted.tools.nft_objects import Block, Objects, shared_table_error
+from meshnet.rules.pasted.tools.nft_objects import QUOTED, Block, Objects, shared_table_error
 
 VARIABLE = re.compile(r"\$(\w*+)")
 PIECE = re.compile(r'"[^"]*"|#.*|[{};]|[^"#{};]+|"')
@@ -22,6 +22,7 @@ SCRIPT_SYNTAX = re.compile(r"\n(?:add|create|insert|replace|rename|delete|destro
 VERBLESS = re.compile(r"\n(?:rule|element|(?:chain|set|map) [^\s{]++ ++[^\s{])")
 REMOVAL = re.compile(r"\b(?:flush|delete|destroy|replace) ")
 FLAGS_ONLY = re.compile(r"(?:add )?table \S++(?: ++[^\s{]++)?(?: ++\{(?: flags \w++)? \})?")
+UNTERMINATED = re.compile(r"\b(?:hook \w++ priority [^;{}]{1,40}+|policy (?:accept|drop) *+)\}")
 OTHER_OBJECTS = ("counter", "quota", "limit", "ct", "flowtable", "secmark", "synproxy")
 CHAIN_PROPERTIES = ("type", "policy", "comment", "flags")
 
@@ -94,6 +95,12 @@ class NftScript:
         """Follow one call of nft. Raises CommandFailed, having changed nothing, if nft would reject it."""
         self.objects.is_pasted, self._variables = False, {}
         self.objects.begin()
+        statements = [text for _, text in _statements(lines)]
+        if statements[1:] and any(text.startswith("rename ") for text in statements):
+            raise RuleSyntaxError("cannot work out a rename together with other changes, which still see the old name")
+        for self._run.line, text in lines:
+            if UNTERMINATED.search(QUOTED.sub("", text).partition("#")[0]):
+                raise RuleSyntaxError("nft needs a semicolon after a chain's priority or policy")
         try:
             self._follow(lines)
         except CommandFailed as error:
@@ -102,7 +109,7 @@ class NftScript:
                 raise RuleSyntaxError(str(error)) from None
             self.objects.roll_back()
             raise
-        if self.objects.changes_flags and not FLAGS_ONLY.fullmatch(" ".join(text for _, text in _statements(lines))):
+        if self.objects.changes_flags and not FLAGS_ONLY.fullmatch(" ".join(statements)):
             raise RuleSyntaxError("the kernel may reject a change to a table's flags together with other changes")
         if is_test:
             self.objects.roll_back()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, pairwise
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import RuleSyntaxError
@@ -189,7 +189,11 @@ class Xtables:
     def _parse(self, words: list[str], table: Builder, chain: str) -> list[Rule]:
         if "-4" in words or "-6" in words:
             raise RuleSyntaxError(f"the command is for IPv{self.family} only")
-        text = " ".join(map(quote, words))
+        everything = "0.0.0.0/0" if self.family == 4 else "::/0"
+        text = " ".join(
+            everything if word == "0/0" and option in ("-s", "-d") else quote(word)
+            for option, word in pairwise(["", *words])
+        )
         rules = parse_rules(text, self.family, self._run.line)
         self._run.spend(len(rules) + len(words) // 4)
         check_rule(text, table.name, chain)
