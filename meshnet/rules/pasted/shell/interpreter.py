@@ -203,7 +203,9 @@ class Interpreter(Control):
 
     def _write(self, output: list[Line]) -> None:
         self.run.spend(len(output) // 8)
-        self.streams.write([(self.run.line, unknown("the output of a branch"))] if self.state.doubt else output)
+        if self.state.doubt:
+            output = [(self.run.line, unknown(f"output that depends on {self.state.doubt}") + unknown("it"))]
+        self.streams.write(output)
 
     def _shell(self, name: str, call: Call, keeps_variables: bool) -> int:
         outer = call.state

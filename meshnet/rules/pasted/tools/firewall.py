@@ -154,7 +154,6 @@ class Firewall:
         if chunks is None and not call.state.shell:  # what was typed follows in the text
             self.listings.append((tool, call.arguments))
             return Status.PROBABLY_OK
-        call.state.require_certain()
         lines = _known_lines(chunks, self._run)
         with self._change(call):
             require_known(*call.arguments)
