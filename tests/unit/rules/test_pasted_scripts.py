@@ -132,6 +132,7 @@ def test_scripts_that_end_without_the_drop(text):
         (f"{NFT}nft 'chain inet t c {{ policy drop }}'", 5, "semicolon"),
         (f"set -e; : </missing; {ACCEPT}", 3, "whether the script ends"),
         (f"{NFT}nft 'rename chain inet t c d; add chain inet t c'", 5, "the old name"),
+        (f"{NFT}nft 'list chain inet t c; flush ruleset'", 5, "a separate command"),
         ("f() { f; }; f", 3, "nested too deeply"),
         ("echo " + "$(" * 500, 3, "nested more than"),
     ],

@@ -23,6 +23,7 @@ VERBLESS = re.compile(r"\n(?:rule|element|(?:chain|set|map) [^\s{]++ ++[^\s{])")
 REMOVAL = re.compile(r"\b(?:flush|delete|destroy|replace) ")
 FLAGS_ONLY = re.compile(r"(?:add )?table \S++(?: ++[^\s{]++)?(?: ++\{(?: flags \w++)? \})?")
 UNTERMINATED = re.compile(r"\b(?:hook \w++ priority [^;{}]{1,40}+|policy (?:accept|drop) *+)\}")
+NAMED_LISTING = re.compile(r"list ++(?:table|chain|set|map) ")
 OTHER_OBJECTS = ("counter", "quota", "limit", "ct", "flowtable", "secmark", "synproxy")
 CHAIN_PROPERTIES = ("type", "policy", "comment", "flags")
 
@@ -98,6 +99,8 @@ class NftScript:
         statements = [text for _, text in _statements(lines)]
         if statements[1:] and any(text.startswith("rename ") for text in statements):
             raise RuleSyntaxError("cannot work out a rename together with other changes, which still see the old name")
+        if statements[1:] and any(NAMED_LISTING.match(text) for text in statements):
+            raise RuleSyntaxError("nft may fail to list an object while it changes others; use a separate command")
         for self._run.line, text in lines:
             if UNTERMINATED.search(QUOTED.sub("", text).partition("#")[0]):
                 raise RuleSyntaxError("nft needs a semicolon after a chain's priority or policy")
