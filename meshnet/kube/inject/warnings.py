@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from meshnet.kube.inject.containers import Additions
 from meshnet.kube.membership import SIDECARS
@@ -10,6 +10,8 @@ from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at,
 from meshnet.model.text import printable
 
 PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
+
+LabelIndex = dict[tuple[str, str], list[tuple[str, Object]]]
 
 
 def reason_to_skip(pod: Object) -> str:
@@ -46,14 +48,25 @@ def pod_warnings(pod: Object, additions: Additions) -> Iterator[str]:
             )
 
 
-def service_warnings(service: Object, pods: list[tuple[str, Object]], additions: Additions) -> Iterator[str]:
-    """``pods`` are the injected templates with their namespaces. An unnamed namespace may turn out to be any."""
+def index_by_label(pods: Iterable[tuple[str, Object]]) -> LabelIndex:
+    """Return the namespaces and labels of pod templates, by each (key, value) that they have."""
+    index: LabelIndex = {}
+    for namespace, pod in pods:
+        labels = mapping_at(pod, "metadata", "labels")
+        for key, value in labels.items():
+            index.setdefault((key, str(value)), []).append((namespace, labels))
+    return index
+
+
+def service_warnings(service: Object, pods: LabelIndex, additions: Additions) -> Iterator[str]:
+    """``pods`` are the injected templates. An unnamed namespace may turn out to be any."""
     spec, namespace = mapping_at(service, "spec"), text_at(service, "metadata", "namespace")
     selector, inbound = mapping_at(spec, "selector"), additions.spec.inbound
     is_external = spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs")
-    is_selected = selector and any(
-        all(value_at(pod, "metadata", "labels", key) == value for key, value in selector.items())
-        for pod_namespace, pod in pods
+    candidates = min((pods.get((key, str(value)), []) for key, value in selector.items()), key=len, default=[])
+    is_selected = any(
+        all(labels.get(key) == value for key, value in selector.items())
+        for pod_namespace, labels in candidates
         if namespace == pod_namespace or not (namespace and pod_namespace)
     )
     if not is_external or not is_selected or spec.get("externalTrafficPolicy") == "Local":

@@ -9,7 +9,7 @@ from typing import Any
 
 from meshnet.kube.inject.containers import Additions
 from meshnet.kube.inject.manifest import Manifest
-from meshnet.kube.inject.warnings import pod_warnings, reason_to_skip, service_warnings
+from meshnet.kube.inject.warnings import index_by_label, pod_warnings, reason_to_skip, service_warnings
 from meshnet.kube.objects import INJECTED_ANNOTATION, Object, all_containers, mapping_at, objects_at, text_at, value_at
 from meshnet.model.errors import UsageError
 from meshnet.model.text import printable
@@ -194,8 +194,9 @@ def _warnings(objects: list[tuple[str, Object]], additions: Additions) -> Iterat
             problems = list(pod_warnings(pod, additions))
             injected.append((text_at(document, "metadata", "namespace"), pod))
         yield from (f"{_label(kind, document)}: {problem}" for problem in problems)
+    pods = index_by_label(injected)
     for kind, document in objects:
         if kind == "Service":
-            yield from (f"{_label(kind, document)}: {text}" for text in service_warnings(document, injected, additions))
+            yield from (f"{_label(kind, document)}: {text}" for text in service_warnings(document, pods, additions))
     if not injected:
         yield "no workload was injected"
