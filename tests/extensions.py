@@ -11,7 +11,7 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.rules.extensions.addresses import Address, destination, source
 from meshnet.rules.extensions.addrtype import AddressType
 from meshnet.rules.extensions.connmark import HasConnectionMark, RestoreMark, SaveMark, SetConnectionMark
-from meshnet.rules.extensions.conntrack import Conntrack, in_direction, in_state
+from meshnet.rules.extensions.conntrack import Conntrack, NotAssured, in_direction, in_state
 from meshnet.rules.extensions.fragment import Fragment
 from meshnet.rules.extensions.hashlimit import HashLimit
 from meshnet.rules.extensions.icmp import IcmpType
@@ -80,6 +80,7 @@ MATCHES = [
         "-m conntrack ! --ctstate INVALID,NEW",
         "ct state & (invalid | new) == 0",
     ),
+    (NotAssured(), "-m conntrack ! --ctstatus ASSURED", "ct status & assured == 0"),
     (in_state("DNAT"), "-m conntrack --ctstate DNAT", ""),
     (Conntrack(frozenset(("DNAT",)), tracked_only=True), "", "ct status dnat"),
     (Conntrack(frozenset(("DNAT",)), negated=True, tracked_only=True), "", "ct status & dnat == 0"),

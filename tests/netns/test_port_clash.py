@@ -1,6 +1,8 @@
 """A client and the proxy that borrows its address pick the same source port, and both connections work."""
 
+import select
 import threading
+import time
 
 import pytest
 
@@ -77,6 +79,24 @@ def test_one_port_clashes_twice_with_a_closed_connection(site, family):
     proxy.upstream(2000).close("proxy closes")
     proxy.client(2000).close("server closes")
     assert proxy.client(2000).works()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", BACKENDS, indirect=True)
+@both_families
+def test_full_backlog_drops_the_first_syn_after_a_clash(site, family):
+    proxy = start(site, "sidecar-tproxy", family, backlog=0)
+    proxy.upstream(2000).close("proxy closes")
+    proxy.client_socket(3000).connect((proxy.address, PORT))
+    assert select.select([proxy.listener], [], [], 8)[0]
+    client = proxy.client_socket(2000)
+    client.setblocking(False)
+    client.connect_ex((proxy.address, PORT))
+    time.sleep(0.2)
+    proxy.listener.accept()[0].close()
+    client.settimeout(8)
+    with proxy.listener.accept()[0] as accepted:
+        assert Link(client, accepted).works()
 
 
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)

@@ -60,6 +60,8 @@ UNPROBED_RULES = {
     # These match a client that connects again from the port of its own closed connection.
     "mangle.in.clash.proxy",
     "mangle.in.clash.unanswered",
+    "mangle.out.clash.reset",
+    "mangle.out.clash.refusal",
     # This matches when no proxy listens, but the test listeners always do.
     "mangle.in.tproxy.capture.no-listener",
     # These match packets without a socket owner, and every probe has one.

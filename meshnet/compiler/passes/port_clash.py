@@ -13,6 +13,7 @@ from meshnet.compiler.draft import (
     POSTROUTING_CHAIN,
     PREROUTING_CHAIN,
     REPLY_CHAIN,
+    RESET_CHAIN,
     UPSTREAM_CHAIN,
     Draft,
 )
@@ -21,19 +22,23 @@ from meshnet.model.hooks import TableName
 from meshnet.model.names import UPSTREAM_PORTS, ZONE_UPSTREAM
 from meshnet.model.ports import PortRange, Transport
 from meshnet.model.spec import Spec
+from meshnet.rules.extensions.conntrack import NotAssured, in_state
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.rules.extensions.mark import has_mark, set_mark
 from meshnet.rules.extensions.nat import KeepDestination, Translate, redirect_to
 from meshnet.rules.extensions.ports import source_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.rules.extensions.sockets import HasSocket
-from meshnet.rules.extensions.tcp_flags import INITIAL_SYN
+from meshnet.rules.extensions.tcp_flags import INITIAL_SYN, TCP_FLAGS, TcpFlags
 from meshnet.rules.extensions.track import Track, zone
-from meshnet.rules.extensions.verdicts import Accept, Jump, Return
+from meshnet.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.rules.match import Match
 
 INBOUND_FIELD, GATEWAY_FIELD = "inbound.originalSource", "outbound.originalSource"
 NOT_FROM_LOOPBACK_INTERFACE = Interface("in", ("lo",), negated=True)
+RESET = TcpFlags(TCP_FLAGS["RST"], TCP_FLAGS["RST"])
+CHANGED_PORTS = PortRange(1, 4)
+"""NAT takes the first free port. It needs more than one only if a client uses one source port for several of ours."""
 
 
 def assign_zones(draft: Draft) -> None:
@@ -108,14 +113,14 @@ def skip_tproxy(draft: Draft, port_matches: tuple[Match, ...]) -> None:
     """Mark a SYN that matches one of the application's sockets for REDIRECT, because TPROXY would drop it."""
     if not has_socket_clash(draft):
         return
-    # The socket match also finds a listener on one address. The port range leaves most of its clients with TPROXY.
-    may_clash = source_ports((PortRange(*UPSTREAM_PORTS),))
-    taken = [NOT_FROM_LOOPBACK_INTERFACE, TCP, may_clash, *port_matches, INITIAL_SYN, HasSocket(is_full=True)]
+    taken = [NOT_FROM_LOOPBACK_INTERFACE, TCP, *port_matches, INITIAL_SYN, HasSocket(is_full=True)]
     draft.add(("mangle", INBOUND_CHAIN), "in.clash.enter", taken, Jump(CLASH_CHAIN), INBOUND_FIELD)
     chain: tuple[TableName, str] = ("mangle", CLASH_CHAIN)
     draft.add(chain, "in.clash.proxy", [HasSocket(transparent=True)], Return(), INBOUND_FIELD)
-    draft.add(chain, "in.clash.mark", MATCH_ALL, set_mark(draft.spec.marks.outbound_mark), INBOUND_FIELD)
-    draft.add(chain, "in.clash.accept", MATCH_ALL, Accept(), INBOUND_FIELD)
+    # The socket match also finds a listener on one address. The port range leaves most of its clients with TPROXY.
+    may_clash: list[Match] = [TCP, source_ports((PortRange(*UPSTREAM_PORTS),))]
+    draft.add(chain, "in.clash.mark", may_clash, set_mark(draft.spec.marks.outbound_mark), INBOUND_FIELD)
+    draft.add(chain, "in.clash.accept", may_clash, Accept(), INBOUND_FIELD)
 
 
 def change_destination(draft: Draft) -> None:
@@ -130,6 +135,11 @@ def change_destination(draft: Draft) -> None:
     # The kernel keeps the port unless another connection has the same replies, as a closed one does for two minutes.
     selected: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
     draft.add(chain, "in.clash.closed", selected, KeepDestination(), INBOUND_FIELD)
+    # Nothing listens on that port, which a repeated SYN reaches without TPROXY. The kernel's reset ends the conntrack
+    # entry. If the client doesn't get it, the next SYN starts afresh.
+    draft.add(("mangle", OUTPUT_CHAIN), "out.clash.reset", [TCP, RESET], Jump(RESET_CHAIN), INBOUND_FIELD)
+    refusal = [TCP, source_ports((CHANGED_PORTS,)), in_state("DNAT"), NotAssured()]
+    draft.add(("mangle", RESET_CHAIN), "out.clash.refusal", refusal, Drop(), INBOUND_FIELD)
     skipped: list[Match] = [TCP, has_mark(spec.marks.outbound_mark)]
     listener = PortRange(spec.inbound.port.first, spec.inbound.port.first)
     draft.add(chain, "in.clash.open", skipped, redirect_to(listener), INBOUND_FIELD)

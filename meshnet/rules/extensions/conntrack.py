@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, iptables_negation
+from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, Unsure, iptables_negation
 from meshnet.rules.nft_tokens import NftTokens, parse_element
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
@@ -123,6 +123,29 @@ class ConnectionField(Match):
         return simulator.custom_test(self.tokens, test=test)
 
 
+@value
+class NotAssured(Match):
+    """Matches the packets of a connection that conntrack hasn't seen working yet: in TCP, until the handshake ends."""
+
+    may_be_undecided = True
+
+    def to_iptables(self, context: IptablesContext) -> list[str]:
+        del context
+        return ["-m conntrack ! --ctstatus ASSURED"]
+
+    def to_nft(self, context: NftContext) -> str:
+        del context
+        return "ct status & assured == 0"
+
+    def build_test(self, simulator: Simulator) -> PacketTest:
+        def test(packet: Packet) -> bool | Unsure:
+            if packet.connection is None or packet.state == "NEW":
+                return packet.connection is not None
+            return Unsure("whether conntrack has assured the connection is unknown")
+
+        return simulator.custom_test(("ctstatus", "not assured"), test=test)
+
+
 def in_state(*states: str, negated: bool = False) -> Conntrack:
     """Return a match for packets in any of these conntrack states."""
     return Conntrack(frozenset(states), negated)
@@ -141,6 +164,8 @@ def _parse_states(option: Option) -> frozenset[str]:
 
 @parses_iptables_match("conntrack", "state")
 def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
+    if [option.tokens() for option in options] == [("!", "--ctstatus", "ASSURED")]:
+        return [NotAssured()]
     fields = []
     states: frozenset[str] = frozenset()
     negated = False
@@ -219,6 +244,8 @@ def state_from_nft(tokens: NftTokens) -> Iterable[Match]:
 @parses_nft_match("ct status")
 def status_from_nft(tokens: NftTokens) -> Iterable[Match]:
     """Parse ``ct status snat`` or ``dnat``, including the negated forms ``! dnat`` and ``& dnat == 0``."""
+    if tokens.consume_all("!", "assured") or tokens.consume_all("&", "assured", "==", "0"):
+        return [NotAssured()]
     negated = tokens.consume("!")
     masked = not negated and tokens.consume("&")
     nat_state = tokens.next().upper()
