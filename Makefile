@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup setup-demo setup-lab demo lab fuzz test test-slow test-long test-load test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
+.PHONY: setup setup-demo setup-lab demo lab fuzz fuzz-scripts test test-slow test-long test-load test-fresh test-run test-cluster test-hosts lint docs site bench bench-datapath bench-proxy cni-binary wheel clean
 
 # Install the test dependencies. setup-demo and setup-lab install smaller subsets.
 setup:
@@ -58,6 +58,10 @@ test-hosts: setup
 
 fuzz: setup
 	$(PYTHON) -m tests.netns.fuzz $(SEED) $(FLOWS)
+
+# Generated firewall scripts, run by the real shell and tools and compared with meshnet's reading.
+fuzz-scripts: setup
+	$(PYTHON) -m tests.netns.scripts $(SEED) 5000
 
 lint: setup
 	$(PYTHON) -m ruff check .

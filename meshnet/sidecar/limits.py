@@ -85,6 +85,8 @@ def fit_limits(settings: Settings, resources: Resources) -> Settings:
     max_flows = settings.max_flows
     if settings.udp_modes:
         budget = affordable if max_flows == DEFAULT_FLOWS else files
+        if max_flows != DEFAULT_FLOWS and settings.max_connections == MAX_CONNECTIONS:
+            tcp_sockets = min(tcp_sockets, MIN_SOCKETS)  # a limit that was asked for comes before a default
         udp_sockets = max(budget // UDP_SHARE, budget - tcp_sockets)
         max_flows = max(1, min(max_flows, udp_sockets // len(settings.udp_modes)))
 

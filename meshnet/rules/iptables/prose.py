@@ -142,6 +142,7 @@ MATCH_PATTERNS: list[Conversion] = [
         r"(! )?ctstate (\S+)(?: ctdir (\S+))?",
         lambda m: f"-m conntrack {_negation(m[1])}--ctstate {m[2]}{f' --ctdir {m[3]}' if m[3] else ''}",
     ),
+    (r"! ctstatus ASSURED(?![,\w])", lambda _: "-m conntrack ! --ctstatus ASSURED"),
     (r"ctdir (\S+)", lambda m: f"-m conntrack --ctdir {m[1]}"),
     (r"(! )?state ([A-Z,]+)", lambda m: f"-m state {_negation(m[1])}--state {m[2]}"),
     (r"\bsocket((?: --[\w-]+)*)", lambda m: f"-m socket{m[1]}"),

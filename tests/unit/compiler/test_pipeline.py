@@ -109,6 +109,7 @@ def test_rule_order_in_mangle_with_tproxy():
         "out.original-source.done",
         "out.original-source.restore",
         "out.own-pod.enter",
+        "out.clash.reset",
     ]
     excluded = ["self.exclude.ports", "self.exclude.cidrs", "self.exclude.groups"]
     assert ids(compiled, "mangle", "MESHNET_SELF") == [

@@ -19,6 +19,11 @@ def test_one_client_gets_nearly_everything():
     assert 10_000 < fit_limits(Settings(), Resources(1 << 20, 256 * MIB)).max_per_client < 20_000
 
 
+def test_chosen_flow_limit_comes_before_the_default_connection_limit():
+    settings = fit_limits(Settings(**UDP, max_flows=9000), Resources(20_000, 1 << 36))
+    assert settings.max_flows == 9000 and settings.max_connections >= 256
+
+
 def test_memory_lowers_only_default_limits():
     resources = Resources(1 << 20, 64 * MIB)
     default = fit_limits(Settings(**UDP), resources)
