@@ -121,7 +121,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("profile", ["istio", slow("meshnet")])
+@pytest.mark.parametrize("profile", [slow("istio"), slow("meshnet")])
 def test_only_pods_that_treat_traffic_differently_are_evicted(api, pods, profile):
     path = pods.directory / "net.d/10-net.conflist"
     network = json.loads(path.read_text())
@@ -148,6 +148,7 @@ def test_healthy_istio_pod_is_not_rewritten(api, pods, config):
     assert check_code(pod, config(interception=to_document(SPEC))) == 0
 
 
+@pytest.mark.slow
 def test_marker_chain_of_an_older_meshnet_is_harmless(pod, config):
     call("ADD", "meshnet-cni", config(backend="iptables-nft"), "one", netns_path(pod))
     run(pod, *NAT.split(), "-N", "MESHNET_NEW_TABLE")

@@ -71,6 +71,7 @@ def test_cni_state(root_bench, stored):
     assert dump(root_bench, root_bench.pod, "iptables-nft") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_conflist_entry(bench, stored):
     options = bench.node

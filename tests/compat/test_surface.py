@@ -28,7 +28,8 @@ def lost_facts(part, facts):
 
 
 @pytest.mark.parametrize(
-    "part", [pytest.param(part, marks=[pytest.mark.slow] * (part == "kubectl_plugin")) for part in OBSERVERS]
+    "part",
+    [pytest.param(part, marks=[pytest.mark.slow] * (part in ("kubectl_plugin", "compare"))) for part in OBSERVERS],
 )
 def test_nothing_is_lost(bench, part):
     lost = lost_facts(part, OBSERVERS[part](bench))

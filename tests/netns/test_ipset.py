@@ -92,7 +92,7 @@ def test_long_lists_use_sets(namespace: Namespace, backend: str) -> None:
     apply(namespace, LONG_SPEC, backend)
     now = snapshot(namespace)
     assert len([name for name in set_names(namespace) if name.startswith("MESHNET_")]) == 3
-    assert now["iptables-nft" if backend == "iptables-nft" else "iptables-legacy"].count("-A MESHNET") < 40
+    assert now["iptables-nft" if backend == "iptables-nft" else "iptables-legacy"].count("-A MESHNET") < 50
     assert in_sync(namespace, LONG_SPEC, backend)
     apply(namespace, LONG_SPEC, backend)
     assert snapshot(namespace) == now

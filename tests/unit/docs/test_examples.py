@@ -69,7 +69,14 @@ def test_readme_commands_are_collected() -> None:
     assert "README.md" in pages
 
 
-@pytest.mark.parametrize(("page", "line"), commands())
+def is_exhaustive(line):
+    return line.startswith("meshnet compare") or "--thorough" in line
+
+
+@pytest.mark.parametrize(
+    ("page", "line"),
+    [pytest.param(page, line, marks=[pytest.mark.slow] * is_exhaustive(line)) for page, line in commands()],
+)
 def test_documented_command_runs(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     args = shlex.split(line, comments=True)[1:]

@@ -55,7 +55,9 @@ def test_unconfirmed_connection_is_not_in_the_table():
     assert track(table, packet(2, 80, 1, 1000, flags=SYN | ACK)).state == "INVALID"
 
 
-@pytest.mark.parametrize(("zones", "known"), [(None, False), ((2, 2), True), ((3, 3), False), ((2, 0), True)])
+@pytest.mark.parametrize(
+    ("zones", "known"), [(None, False), ((2, 2), True), ((3, 3), False), ((2, 0), False), ((0, 2), True)]
+)
 def test_connection_is_found_only_in_its_zone(zones, known):
     table = Connections()
     open_connection(table, protocol=UDP, zones=(2, 2))
