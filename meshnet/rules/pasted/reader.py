@@ -16,7 +16,7 @@ from meshnet.rules.nftables.nft_ruleset import to_rule_sets
 from meshnet.rules.pasted.commands import RULE_OPTION
 from meshnet.rules.pasted.dumps import HINT
 from meshnet.rules.pasted.lines import clean_lines, original_lines
-from meshnet.rules.pasted.sections import NFT_START, RULE_FRAGMENT, TABLE_HEADER, Sections
+from meshnet.rules.pasted.sections import NFT_START, ROOT_PROMPT, RULE_FRAGMENT, TABLE_HEADER, Sections
 from meshnet.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.rules.unread import Unread, unread_table
 
@@ -25,7 +25,6 @@ KUBERNETES_KIND = re.compile(r"^kind: *(?:ConfigMap|Pod|Deployment|DaemonSet|Sta
 TOOL_MENTION = re.compile(
     r'(?<![\w-])(?:ip6?tables|nft[ \']|ipset )|"nftables" *: *\[|^create \S+ \w+:|\sprot\s+opt\s|\shook \w+ priority\s'
 )
-ROOT_PROMPT = re.compile(r"^# (?=(?:sudo )?(?:ip6?tables|nft|ipset)\b)")
 ROUTING_COMMAND = re.compile(r"\bip (?:-[46] )?(?:rule|route) (?:add|replace) ")
 EMPTY_HINT = (
     "iptables-save prints nothing if its variant has no tables; try iptables-legacy-save, iptables-nft-save and "

@@ -20,6 +20,7 @@ from meshnet.rules.pasted.commands import PROMPT, RULE_OPTION, Commands
 from meshnet.rules.pasted.dumps import HINT, Section, Source
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.nft_json import to_commands
+from meshnet.rules.pasted.prose import CHANGE
 from meshnet.rules.pasted.shell.programs import find_tool
 from meshnet.rules.pasted.shell.state import Run
 from meshnet.rules.pasted.tools.firewall import Firewall
@@ -40,6 +41,8 @@ SHORT_NFT_COMMAND = re.compile(
     r"\b(?:accept|drop|reject|jump|goto|return|[sd]nat|redirect|masquerade|tproxy|set)\b"
 )
 NFT_PROMPT = re.compile(r"# ?(?:\S*/)?(?:nft|sudo|ip|nsenter|kubectl|oc|docker|podman|ssh|chroot) ")
+ROOT_PROMPT = re.compile(r"^# (?=(?:sudo )?(?:ip6?tables|nft|ipset)\b)")
+ROOT_LISTING = re.compile(r"# (?:ip6?tables[\w-]*-save|ip6?tables(?: -t \w+)? -S|nft list ruleset)$")
 JSON_START = re.compile(r'\{\s*"nftables"')
 IPSET_LINE = re.compile(r"create \S+ \w+:|add \S+ \S")
 RULE_FRAGMENT = re.compile(
@@ -72,10 +75,15 @@ class Sections:
         self._listing: Section | None = None
         self._is_nft_output = self._is_filtered = self._is_terse = self._is_partial = False
         self._number = self._last_remark = 0  # the latter is the line of a comment in prose
+        self._is_terminal = False  # whether a prompt came last, and not the content of a file
+        self._root_change_line = 0  # a change after "# " in a terminal, unless a later dump shows the result
         with self.located_errors():
             while self._lines:
                 self._read()
             self.commands.finish()
+            if self._root_change_line and self.has_rules:
+                self.run.line = self._root_change_line
+                raise RuleSyntaxError("cannot tell whether # is a comment or root's prompt; use $ or remove the line")
 
     @property
     def has_rules(self) -> bool:
@@ -188,6 +196,7 @@ class Sections:
             variant = source.variant or ("legacy" if self._source.variant == "legacy" else "unmarked")
             self._source = replace(source, variant="nft" if "nf_tables" in line else variant)
         elif not line.startswith("# Warning"):  # a root prompt looks like a comment
+            self._note_root_prompt(line)
             if RULE_OPTION.search(line) or NFT_START.match(line.lstrip("# ")):
                 self.commented_rule_line = self.commented_rule_line or self._number
             tool, arguments = find_tool(line.split())
@@ -195,6 +204,13 @@ class Sections:
                 self._note_source(tool, arguments, line)
             if line.endswith((":", ".")) or self._last_remark == self._number - 1 > 0:
                 self._last_remark = self._number
+
+    def _note_root_prompt(self, line: str) -> None:
+        if self.commands.is_nft_file or self.commands.shell.state.shell:
+            return
+        self._is_terminal |= bool(ROOT_LISTING.match(line))
+        if self._is_terminal and ROOT_PROMPT.match(line) and CHANGE.search(line):
+            self._root_change_line = self._root_change_line or self._number
 
     def _is_remark(self, line: str) -> bool:
         """Tell a comment that mentions an nft command from the command after root's prompt."""
@@ -231,7 +247,7 @@ class Sections:
 
     def _saved_table(self, line: str) -> None:
         self._require_unfiltered()
-        self._listing = None
+        self._listing, self._root_change_line = None, 0
         lines = [(self._number, line)]
         while self._lines and line != "COMMIT":
             line = self._next()
@@ -244,7 +260,7 @@ class Sections:
     def _add_to_listing(self, kind: str, line: str) -> None:
         self._require_unfiltered()
         if self._listing is None or self._listing.kind != kind:
-            self._listing = Section(kind, self._source, [])
+            self._listing, self._root_change_line = Section(kind, self._source, []), 0
             self.firewall.dumps.sections.append(self._listing)
         self._listing.lines.append((self._number, line))
 
@@ -277,6 +293,7 @@ class Sections:
         if self._is_nft_output and line.startswith("table "):  # a listing replaces what earlier commands built
             if "{" not in line:
                 return
+            self._root_change_line = 0
             if self.has_nft or self.firewall.change_count:
                 self.firewall.nft_lines.append((self._number, f"delete {line.partition('{')[0]}"))
         depth = 0
@@ -296,6 +313,7 @@ class Sections:
         self.run.line, changes = self._number, self.firewall.change_count
         is_prompted = not self.commands.shell.state.shell and PROMPT.match(line)
         if is_prompted:
+            self._is_terminal = not is_prompted["trace"] and "cat" not in line.split()
             self._source, self._listing, self._is_filtered = Source(), None, False
             self._is_terse = self._is_partial = False
         elif RULE_FRAGMENT.match(line) and not self.commands.is_script_line() and not line.startswith("-t "):
