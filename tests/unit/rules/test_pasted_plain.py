@@ -35,3 +35,26 @@ def test_a_command_after_what_may_be_roots_prompt_is_not_skipped(text):
 )
 def test_comments_and_roots_prompt_where_the_rules_are_clear(text):
     assert result(text) == "dropped"
+
+
+@pytest.mark.parametrize("setup", ["modprobe x", "sudo modprobe -q x 2>/dev/null && modprobe y", "sysctl -w net.a.b=1"])
+def test_setup_before_a_firewall_command_is_assumed_to_succeed(setup):
+    text = f"{BASH}{setup} && {DROP}"
+    assert result(text) == "dropped"
+    assert rules_from_text(text, "fw").notes == ("fw:2: the command before && is assumed to succeed",)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"modprobe x && {DROP} || iptables -F",
+        f"modprobe -n x && {DROP}",
+        f"sysctl net.a.b && {DROP}",
+        f"curl example.org && {DROP}",
+        f"modprobe x && exit\n{DROP}",
+        f"p=1; modprobe x && p=80\n{DROP_P}",
+    ],
+)
+def test_a_probe_is_not_assumed_to_succeed(text):
+    with pytest.raises(RulesError, match=r"depends on|is unknown"):
+        result(BASH + text)

@@ -51,6 +51,7 @@ class Interpreter(Control):
         self.has_called_loader = False
         self._tools = tools
         self._executables: set[str] = set()
+        self._guards: list[tree.Command] = []  # the commands before && that lead to a firewall command
         self._saved_changes = -1  # how many changes a firewall service has saved
 
     def _change_count(self) -> int:
@@ -69,6 +70,26 @@ class Interpreter(Control):
         self.run.spend(sum(1 + len(text) // 8 for _, text in lines))
         return self.execute(Parser(iter(lines), is_bash=self.state.is_bash, depth=self._depth // 2).parse_all())
 
+    def _and_or(self, command: tree.AndOr) -> int:
+        """``modprobe x && iptables …`` expects success. With ``||`` or an assignment, it may be a probe instead."""
+        operands = [command.first, *(operand for _, operand in command.rest)]
+        *guards, last = (operand.body if isinstance(operand, tree.Redirected) else operand for operand in operands)
+        is_chain = all(operator == "&&" for operator, _ in command.rest)
+        outer, self._guards = self._guards, guards if is_chain and any(map(_may_be_tool, (*guards[1:], last))) else []
+        try:
+            return super()._and_or(command)
+        finally:
+            self._guards = outer
+
+    def _assume_success(self, command: tree.Simple, words: list[str], status: int) -> int:
+        if status != Status.PROBABLY_OK or not programs.prepares_kernel(words):
+            return status
+        self.run.spend(len(self._guards) // 50)
+        if not any(command is guard for guard in self._guards):
+            return status
+        self.run.note("the command before && is assumed to succeed")
+        return Status.OK
+
     def _simple(self, command: tree.Simple) -> int:
         state = self.state
         self._substitution_status = Status.OK
@@ -83,7 +104,7 @@ class Interpreter(Control):
         exported = state.exported
         state.exported |= saved.keys()
         try:
-            return self._command(words)
+            return self._assume_success(command, words, self._command(words))
         finally:
             state.exported -= saved.keys() - exported
             state.restore(dict.fromkeys(saved) if words[0] in SPECIAL and state.shell != "bash" else saved)
@@ -288,6 +309,12 @@ def start_script(state: State, first_line: str) -> bool:
     state.shell = SHELLS[shebang[1]]
     set_options(state, shebang[2].split())
     return True
+
+
+def _may_be_tool(command: tree.Command) -> bool:
+    words = [tree.literal(word) for word in command.words[:2]] if isinstance(command, tree.Simple) else []
+    names = words[words[:1] == ["sudo"] :]
+    return bool(names) and (not names[0] or bool(TOOL.fullmatch(program_name(names[0]))))
 
 
 def _describe(word: str) -> str:

@@ -148,6 +148,14 @@ def _classify_service(name: str, words: set[str]) -> Kind | None:
     return None if SERVICE_WITH_RULES.search(text) else Kind.SETUP
 
 
+def prepares_kernel(words: list[str]) -> bool:
+    """Return whether a command loads a module or changes a setting, as opposed to asking about one."""
+    name, *arguments = words[words[:1] == ["sudo"] :] or [""]
+    operands = [word for word in arguments if word not in ("-q", "-a", "-v", "-w", "-qw")]
+    form = {"modprobe": r"\w[\w=,-]*+", "sysctl": r"net[./][\w./-]++=.++"}.get(program_name(name))
+    return form is not None and bool(operands) and all(re.fullmatch(form, word) for word in operands)
+
+
 def classify(name: str, arguments: list[str]) -> Kind | None:
     """Return what a program does with these arguments, or None for a program that isn't known."""
     words, text = set(arguments), " ".join(arguments)
