@@ -12,7 +12,7 @@ from meshnet.rules.pasted.prose import CHANGE, ENGLISH, PLAIN_TEXT, first_word, 
 from meshnet.rules.pasted.shell.interpreter import Interpreter, start_script
 from meshnet.rules.pasted.shell.parser import CLOSERS, Parser
 from meshnet.rules.pasted.shell.programs import REMOTE_WRAPPERS, TOOL, TOOL_IN_TEXT, WRAPPERS, find_tool, program_name
-from meshnet.rules.pasted.shell.state import Jump, Leave, Run, State, Status, is_known, split_lines
+from meshnet.rules.pasted.shell.state import Jump, Leave, Run, State, Status, Streams, is_known, split_lines
 from meshnet.rules.pasted.shell.tree import Block
 from meshnet.rules.pasted.tools.firewall import Firewall
 
@@ -32,6 +32,8 @@ LOG_WORDS = re.compile(rf"(?:[Rr]unning|[Ee]xecuting)\b.{{0,100}}?(?=(?:/[\w/]*/
 LIST_MARK = re.compile(r"(?:RUN|[-*]) ++(?![|>-])")
 RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR] |\bnft (?:add|insert) ")
 TOOL_ERROR = re.compile(r"ip6?tables[\w-]*(?: v[\d.]+(?: \(\w+\))?)?: |Error: |Bad argument ")
+BARE_CAT = re.compile(r"""cat *+<<-? *+["'\\]?\w++["']?""")
+DUMP_START = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)$|table .*\{|-[PNA] [A-Z]|Chain \S++ \()")
 RULES_IN_FILE = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)|table \S|add table )")
 
 
@@ -43,6 +45,7 @@ class Commands:
         self.shell = Interpreter(run, firewall)
         self.is_nft_file = False
         self.is_involved = False  # whether the latest error concerns a command
+        self.quoted_dumps: list[Line] = []  # what a bare cat prints outside a script
         self._lines, self._originals, self._firewall, self._run = lines, originals, firewall, run
         self._fetched: list[Line] = []
         self._indentation = ""  # of the #! line
@@ -100,7 +103,8 @@ class Commands:
         try:
             text, is_certain = self._command_text(line, default_tool)
             if text and (block := self._parse(text, is_certain)):
-                self._execute(block)
+                is_quotation = BARE_CAT.fullmatch(text) and not self.shell.state.shell
+                (self._quote if is_quotation else self._execute)(block)
         except RuleSyntaxError as error:
             mentions_change = any(CHANGE.search(text) or RULE_OPTION.search(text) for _, text in self._fetched)
             if mentions_change or self._run.is_exhausted or self._firewall.change_count != changes:
@@ -205,6 +209,17 @@ class Commands:
             else:  # in a terminal, exit may only leave sudo or ssh
                 doubt = f"a condition: whether line {self._run.line} ends the script or only an inner shell"
                 state.possible_jumps.setdefault(Leave.SHELL, doubt)
+
+    def _quote(self, block: Block) -> None:
+        output: list[Line] = []
+        outer, self.shell.streams = self.shell.streams, Streams(outputs={"1": output})
+        try:
+            self._execute(block)
+        finally:
+            self.shell.streams = outer
+        lines = [(number, text.rstrip("\n")) for number, text in split_lines(output)]
+        if any(DUMP_START.match(text) for _, text in lines):
+            self.quoted_dumps += lines
 
     def _raise_obstacle(self) -> None:
         if self._obstacle:

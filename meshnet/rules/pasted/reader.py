@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from meshnet.model.cidr import Family
-from meshnet.model.errors import RulesError
+from meshnet.model.errors import RulesError, RuleSyntaxError
 from meshnet.model.host import IpSet
 from meshnet.model.value import replace, value
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
@@ -17,6 +17,7 @@ from meshnet.rules.pasted.commands import RULE_OPTION
 from meshnet.rules.pasted.dumps import HINT
 from meshnet.rules.pasted.lines import clean_lines, original_lines
 from meshnet.rules.pasted.sections import NFT_START, ROOT_PROMPT, RULE_FRAGMENT, TABLE_HEADER, Sections
+from meshnet.rules.pasted.shell.state import require_known
 from meshnet.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.rules.unread import Unread, unread_table
 
@@ -93,6 +94,8 @@ def _read_sections(text: str, name: str, family: Family | None) -> Sections:
     if not sections.has_rules and not sections.is_file:
         prompted = [(number, ROOT_PROMPT.sub("$ ", line)) for number, line in lines]
         sections = Sections(prompted, originals, name, family) if prompted != lines else sections
+    if sections.commands.quoted_dumps:
+        sections = _read_quoted_dumps(sections, name, family)
     may_load_files = sections.commands.shell.has_called_loader or not sections.commands.shell.state.shell
     if not sections.has_rules and may_load_files and (written := sections.commands.written_rules()):
         lines = [(number, line.strip()) for number, line in written]
@@ -113,6 +116,22 @@ def _read_sections(text: str, name: str, family: Family | None) -> Sections:
     if sections.firewall.dumps.legacy_warnings or sections.gap_line:
         return sections
     raise RulesError(f"{name} has no rules", EMPTY_HINT)
+
+
+def _read_quoted_dumps(outer: Sections, name: str, family: Family | None) -> Sections:
+    """A bare ``cat <<EOF`` loads nothing, so its dump counts only if the text has no other rules."""
+    lines = outer.commands.quoted_dumps
+    with outer.located_errors():
+        outer.run.line = lines[0][0]
+        if outer.has_rules or outer.hidden or outer.gap_line or outer.commands.written_rules():
+            raise RuleSyntaxError("cannot tell whether the rules that cat prints are loaded; remove them or the cat")
+        for number, text in lines:
+            outer.run.line = number
+            require_known(text)
+    sections = Sections([(number, line.strip()) for number, line in lines], dict(lines), name, family)
+    sections.firewall.dumps.legacy_warnings |= outer.firewall.dumps.legacy_warnings
+    sections.run.notes["the text only prints these rules; they are read as if they were loaded"] = lines[0][0]
+    return sections
 
 
 def _first_unknown_rule(rule_sets: tuple[RuleSet, ...]) -> int:

@@ -58,3 +58,21 @@ def test_setup_before_a_firewall_command_is_assumed_to_succeed(setup):
 def test_a_probe_is_not_assumed_to_succeed(text):
     with pytest.raises(RulesError, match=r"depends on|is unknown"):
         result(BASH + text)
+
+
+@pytest.mark.parametrize("opener", ["cat <<EOF", "My rules:\n$ cat << 'EOF'"])
+def test_a_dump_inside_a_bare_cat_is_read(opener):
+    assert result(f"{opener}\n{SAVED}EOF\n") == "dropped"
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (f"cat <<EOF\n{SAVED}EOF\n*nat\nCOMMIT", "that cat prints"),
+        (f"cat <<EOF\n{SAVED.replace('DROP', '$TARGET')}EOF", "TARGET is unknown"),
+        (f"{BASH}cat <<EOF\n{SAVED}EOF", "no iptables or nft command"),
+    ],
+)
+def test_a_printed_dump_that_may_not_be_the_rules_is_refused(text, reason):
+    with pytest.raises(RulesError, match=reason):
+        result(text)
