@@ -76,3 +76,26 @@ def test_a_dump_inside_a_bare_cat_is_read(opener):
 def test_a_printed_dump_that_may_not_be_the_rules_is_refused(text, reason):
     with pytest.raises(RulesError, match=reason):
         result(text)
+
+
+@pytest.mark.parametrize(
+    "start", ["declare -i p=80", "declare -ri p=80", "declare -i p; p=79; ((p++))", "alias ll='ls -l'; p=80"]
+)
+def test_plain_integers_and_idle_aliases(start):
+    assert result(f"{BASH}{start}\n{DROP_P}") == "dropped"
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "declare -i p=080",
+        "declare -i p=1; p=79+1",
+        "declare -i p=8; p+=0",
+        "p=8; declare -i p+=0",
+        "p=80; alias iptables=true",
+        "p=80; alias clean='iptables -F'",
+    ],
+)
+def test_evaluated_integers_and_firewall_aliases_are_refused(start):
+    with pytest.raises(RulesError):
+        result(f"{BASH}{start}\n{DROP_P}")

@@ -111,9 +111,13 @@ def _unset(call: Call) -> int:
 
 def declare(state: State, keyword: str, words: list[str], assigned: list[str]) -> list[str]:
     """Prepare ``local``, ``export`` and the like for their assignments. Return the names to make read-only."""
-    flags = [word for word in words if word in ("-r", "-a", "-x")] if state.is_bash else []
-    bare_names = _names([word for word in words if word not in flags])
+    option = "-[rax]" if keyword in ("export", "readonly") else "-[raxi]++"
+    options = [word for word in words if re.fullmatch(option, word)] if state.is_bash else []
+    flags = {f"-{letter}" for word in options for letter in word[1:]}
+    bare_names = _names([word for word in words if word not in options])
     names = [*bare_names, *assigned]
+    if "-i" in flags:
+        state.integers |= set(names)
     if keyword in ("declare", "typeset") and not state.is_bash:
         raise RuleSyntaxError(f"{keyword} works only in bash, but the script is for sh")
     if keyword == "local" and not state.shadowed:

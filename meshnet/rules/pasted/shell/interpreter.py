@@ -111,6 +111,8 @@ class Interpreter(Control):
 
     def _assigned_values(self, assignment: tree.Assignment) -> tuple[str, ...]:
         name = assignment.name
+        if assignment.appends and name in self.state.integers:
+            raise RuleSyntaxError(f"unsupported += for {name}, which is declared with -i")
         if assignment.is_array:
             old = self.state.variables.get(name, (unknown(f"${name}"),)) if assignment.appends else ()
             self.run.spend(len(old) // 20)
@@ -123,6 +125,8 @@ class Interpreter(Control):
     def _declare(self, words: list[str], assignments: tuple[tree.Assignment, ...]) -> int:
         values = [(assignment.name, self._assigned_values(assignment)) for assignment in assignments]
         read_only = declare(self.state, words[0], words[1:], [name for name, _ in values])
+        if any(assignment.appends and assignment.name in self.state.integers for assignment in assignments):
+            raise RuleSyntaxError("unsupported += for a variable that is declared with -i")
         for name, texts in values:
             self.state.assign(name, *texts)
         self.state.read_only |= set(read_only)
@@ -138,6 +142,8 @@ class Interpreter(Control):
             raise RuleSyntaxError(f"expected an iptables or nft command, but {_describe(name)} is unknown")
         if finds_functions and name in self.state.functions:
             return self._function(self.state.functions[name], arguments)
+        if name == "alias" and self.state.shell == "bash" and all(map(self._is_idle_alias, arguments)):
+            return Status.OK
         if name in UNSUPPORTED or name in DECLARATIONS or words[:2] == ["printf", "-v"]:
             raise RuleSyntaxError(f"unsupported shell command: {name}")
         if name in BUILTINS:
@@ -145,6 +151,11 @@ class Interpreter(Control):
         if name in EVALUATORS:
             return self._evaluate(name, arguments)
         return self._program(words)
+
+    def _is_idle_alias(self, word: str) -> bool:
+        """bash ignores aliases in a script. One that concerns the firewall suggests that the script is sourced."""
+        alias = re.fullmatch(r"(\w++)=([\w ./=-]++)", word)
+        return alias is not None and not self.knows(alias[1]) and not programs.TOOL_IN_TEXT.search(alias[2])
 
     def _function(self, body: tree.Command, arguments: list[str]) -> int:
         state = self.state

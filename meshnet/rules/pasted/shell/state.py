@@ -18,6 +18,7 @@ MAX_EXPANSION = 16 << 20
 MAX_NOTES = 10
 MARK = "\0"  # encloses the description of an unknown value; a shell's strings can't contain it
 UNKNOWN_VALUE = re.compile(f"{MARK}([^{MARK}]*+){MARK}?")
+DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")
 FAILURE_CODE = f"{MARK}$?, which is not 0,{MARK}"
 
 
@@ -183,6 +184,7 @@ class State:
     arguments: tuple[str, ...] | None = None
     exported: frozenset[str] = frozenset()
     read_only: frozenset[str] = frozenset()
+    integers: frozenset[str] = frozenset()  # ever declared with -i
     functions: dict[str, Command] = field(default_factory=dict)
     options: frozenset[str] = frozenset()
     traps: dict[str, Line] = field(default_factory=dict)
@@ -215,6 +217,8 @@ class State:
     def assign(self, name: str, *values: str) -> None:
         if name in self.read_only:
             raise RuleSyntaxError(f"the variable {name} is read-only")
+        if name in self.integers and not all(map(DECIMAL.fullmatch, values)):  # bash would evaluate it
+            raise RuleSyntaxError(f"the variable {name} is declared with -i, so only a plain number is read")
         if self.is_on_every_path or self.variables.get(name) == values:
             self.variables[name] = values
         else:
