@@ -99,3 +99,36 @@ def test_plain_integers_and_idle_aliases(start):
 def test_evaluated_integers_and_firewall_aliases_are_refused(start):
     with pytest.raises(RulesError):
         result(f"{BASH}{start}\n{DROP_P}")
+
+
+@pytest.mark.parametrize("shell", ["/bin/zsh", "/usr/bin/env zsh", "/bin/ksh"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        f'set -e\nexport PATH=/sbin:/usr/sbin\necho "start"\n{DROP} 2>/dev/null\nexit 0\niptables -F',
+        f'IPT=iptables\nfor p in 22 80; do if [ "$p" = 80 ]; then {DROP_P.replace("iptables", "$IPT")}; fi; done',
+        f"iptables-restore <<EOF\n{SAVED}EOF",
+    ],
+)
+def test_plain_commands_in_other_shells(shell, text):
+    assert result(f"#!{shell}\n{text}") == "dropped"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'PORTS="22 80"; for p in $PORTS; do :; done',
+        "p=80; echo 22 | read p",
+        'p=80; echo "$p[1]"',
+        "p=80; echo $p:r",
+        "setopt err_exit",
+        "path=/opt",
+        "UID=1000",
+        "echo what?",
+        "f() { :; }",
+    ],
+)
+def test_what_differs_in_zsh_is_refused(line):
+    for text in (f"{line}\n{DROP}", f"{DROP}\n{line}"):
+        with pytest.raises(RulesError, match="differently in zsh"):
+            result(f"#!/bin/zsh\n{text}")

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from meshnet.model.errors import RuleSyntaxError
 from meshnet.rules.pasted.lines import Line
-from meshnet.rules.pasted.shell import programs, tree
+from meshnet.rules.pasted.shell import dialects, programs, tree
 from meshnet.rules.pasted.shell.builtins import BUILTINS, SPECIAL, UNSUPPORTED, declare, set_options
 from meshnet.rules.pasted.shell.control import Control
 from meshnet.rules.pasted.shell.expansion import MAY_SPLIT
@@ -70,6 +70,11 @@ class Interpreter(Control):
         self.run.spend(sum(1 + len(text) // 8 for _, text in lines))
         return self.execute(Parser(iter(lines), is_bash=self.state.is_bash, depth=self._depth // 2).parse_all())
 
+    def _dispatch(self, command: tree.Command) -> int:
+        if self.state.dialect:
+            dialects.require_plain(command, self.state)
+        return super()._dispatch(command)
+
     def _and_or(self, command: tree.AndOr) -> int:
         """``modprobe x && iptables …`` expects success. With ``||`` or an assignment, it may be a probe instead."""
         operands = [command.first, *(operand for _, operand in command.rest)]
@@ -94,6 +99,8 @@ class Interpreter(Control):
         state = self.state
         self._substitution_status = Status.OK
         words = self._expander.fields(command.words)
+        if words and state.dialect:
+            dialects.require_plain_program(words, state)
         if command.words and tree.literal(command.words[0]) in DECLARATIONS:
             return self._declare(words, command.declared)
         saved = {assignment.name: state.variables.get(assignment.name) for assignment in command.assignments}
@@ -315,9 +322,11 @@ def start_script(state: State, first_line: str) -> bool:
         if shebang and not TOOL.fullmatch(shebang[1]):
             raise RuleSyntaxError(f"unsupported interpreter: {shebang[1][:40]}")
         return False
-    if shebang[1] not in SHELLS:
+    if shebang[1] in dialects.DIALECTS:
+        state.dialect = shebang[1]
+    elif shebang[1] not in SHELLS:
         raise RuleSyntaxError(f"unsupported shell: {shebang[1][:40]}")
-    state.shell = SHELLS[shebang[1]]
+    state.shell = SHELLS.get(shebang[1], "sh")
     set_options(state, shebang[2].split())
     return True
 

@@ -180,6 +180,7 @@ class State:
     """One shell process. A variable is a tuple, as for an array, and () if unset. Those not listed are unknown."""
 
     shell: str = ""  # "bash", "sh", or "" if the text doesn't say
+    dialect: str = ""  # such as "zsh", for a script whose plain commands are read as in sh
     variables: dict[str, tuple[str, ...]] = field(default_factory=lambda: {"IFS": (" \t\n",)})
     arguments: tuple[str, ...] | None = None
     exported: frozenset[str] = frozenset()
