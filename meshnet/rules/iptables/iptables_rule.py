@@ -211,6 +211,8 @@ def _parse_base_option(option: Option, family: Family) -> list[Match]:
     parser = IPTABLES_MATCHES.get(option.name)
     if parser is None:  # -4, -6 and -c do not affect which packets match
         return []
+    if option.name in ("-s", "-d") and option.value == "0/0":  # any address, in both families
+        option = Option(option.name, ("0.0.0.0/0" if family == 4 else "::/0",), option.negated)
     try:
         return list(parser([option], family))
     except UnknownSyntax:

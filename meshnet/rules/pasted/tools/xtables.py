@@ -190,8 +190,9 @@ class Xtables:
         if "-4" in words or "-6" in words:
             raise RuleSyntaxError(f"the command is for IPv{self.family} only")
         everything = "0.0.0.0/0" if self.family == 4 else "::/0"
+        options = ("-s", "-d", "--source", "--destination", "--src", "--dst")
         text = " ".join(
-            everything if word == "0/0" and option in ("-s", "-d") else quote(word)
+            everything if word in ("0/0", "0.0.0.0/0", "::/0") and option in options else quote(word)
             for option, word in pairwise(["", *words])
         )
         rules = parse_rules(text, self.family, self._run.line)
