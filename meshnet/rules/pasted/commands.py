@@ -125,6 +125,8 @@ class Commands:
         is_script = bool(self.shell.state.shell)
         if not is_script and (prompt := PROMPT.match(line)):
             text, self.shell.is_at_prompt = line[prompt.end() :], True
+            if text.endswith("^C") and CHANGE.search(text):
+                raise RuleSyntaxError("this command was cancelled with ^C; remove the line")
             if (shown := SHOW_FILE.fullmatch(text)) and self._lines and self._lines[-1][1].startswith("#!"):
                 self._run.files[posixpath.normpath(shown[1])] = []  # it follows, so a call of it adds nothing
             if self._has_ended:  # the session goes on after a script, or in another shell
