@@ -33,7 +33,7 @@ LIST_MARK = re.compile(r"(?:RUN|[-*]) ++(?![|>-])")
 RULE_OPTION = re.compile(r"(?:^| )-[AIjg] [A-Z$]|tables\S{0,10} .{0,40}-[AIDPFR] |\bnft (?:add|insert) ")
 TOOL_ERROR = re.compile(r"ip6?tables[\w-]*(?: v[\d.]+(?: \(\w+\))?)?: |Error: |Bad argument ")
 BARE_CAT = re.compile(r"""cat *+<<-? *+["'\\]?\w++["']?""")
-DUMP_START = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)$|table .*\{|-[PNA] [A-Z]|Chain \S++ \()")
+DUMP_START = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)$|table .*\{|-[PNA] [A-Z]{3}|Chain \S++ \()")
 RULES_IN_FILE = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)|table \S|add table )")
 
 
