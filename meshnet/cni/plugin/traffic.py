@@ -15,14 +15,14 @@ from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL, is_clash_rule
+from meshnet.model.names import CHAIN_PREFIX, CLASH_RULE, COMMENT_PREFIX, MARK_MASK, ROUTE_PROTOCOL, is_clash_rule
 from meshnet.model.routing import PolicyRule
 from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from meshnet.reconciler.unreadable import UnknownStateError
-from meshnet.rules.ruleset import Chain, RuleSet
+from meshnet.rules.ruleset import Chain, RuleSet, Table
 from meshnet.simulate.compare import Side
 from meshnet.simulate.interception import Verdict, compare_interception
 from meshnet.spec.check import find_conflicts
@@ -57,7 +57,13 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     unknown_reason = ""
     # 0.2.0 wrote no rules against the port clash, and some kernels can't load them.
     has_clash_rules = any(is_clash_rule(rule.comment) for rule_set in rules.values() for rule in rule_set.rules())
+    # They double the time of a comparison, so they are left out of it if they are as meshnet wrote them.
+    skips_clash_rules = has_clash_rules and not any(CLASH_RULE in line for line in session.preview(spec).differences)
+    if skips_clash_rules:
+        rules = {family: _without_clash_rules(rule_set, spec) for family, rule_set in rules.items()}
     for reference in _references(spec, replace(session.facts, has_clash_modules=has_clash_rules)):
+        if skips_clash_rules:
+            reference = replace(reference, rules=tuple(_without_clash_rules(one, spec) for one in reference.rules))
         reason = ""
         for family in families or spec_families:
             verdict = _compare_family(reference, rules[family], routing[family], is_starting)
@@ -134,4 +140,15 @@ def _without(rule_set: RuleSet, comment_prefix: str | tuple[str, ...]) -> RuleSe
         return replace(chain, rules=tuple(rule for rule in chain.rules if not rule.comment.startswith(comment_prefix)))
 
     tables = (replace(table, chains=tuple(map(strip, table.chains))) for table in rule_set.tables)
+    return replace(rule_set, tables=tuple(tables))
+
+
+def _without_clash_rules(rule_set: RuleSet, spec: Spec) -> RuleSet:
+    """Only meshnet's own chains lose rules, because a diff doesn't vouch for the others."""
+
+    def strip(table: Table, chain: Chain) -> Chain:
+        is_own = chain.name.startswith(CHAIN_PREFIX) or table.name == f"inet {spec.nftables.table}"
+        return replace(chain, rules=tuple(rule for rule in chain.rules if not (is_own and is_clash_rule(rule.comment))))
+
+    tables = (replace(table, chains=tuple(strip(table, chain) for chain in table.chains)) for table in rule_set.tables)
     return replace(rule_set, tables=tuple(tables))
