@@ -52,8 +52,16 @@ def changes_zones(old: Plan, new: Plan) -> bool:
     if not _upstream_marks(old) & _upstream_marks(new):
         return False
     was_interrupted = any(COMMENT_PREFIX + HOLD_RULE in rule for rule in old.rules())
-    old_rules, new_rules = ({(frozenset(rule.matches), rule.target) for rule in _zone_rules(one)} for one in (old, new))
-    return was_interrupted or old_rules != new_rules
+    return was_interrupted or _outline(old) != _outline(new)
+
+
+def _outline(plan: Plan) -> set[tuple[str, str]]:
+    """Return the zone rules' ids with their interfaces, which are the same in every backend."""
+    return {
+        (rule.comment, name)
+        for rule in _zone_rules(plan)
+        for name in ("", *(name for match in rule.matches if isinstance(match, Interface) for name in match.names))
+    }
 
 
 def holding_plan(plan: Plan) -> Plan:

@@ -67,7 +67,7 @@ def test_explain_uses_the_active_table(pod: Pod, tmp_path: Path) -> None:
     assert meshnet("explain", *netns_args, *outbound_args).data["result"] == "direct"
     meshnet("apply", str(spec), *netns_args, "--backend", "nftables")
     outbound = meshnet("explain", *netns_args, *outbound_args)
-    redirect_hop = [hop for hop in outbound.data["hops"] if hop["rule"]][2]
+    redirect_hop = [hop for hop in outbound.data["hops"] if hop["rule"]][3]
     assert outbound.data["result"] == "outbound-proxy"
     assert (redirect_hop["table"], redirect_hop["chain"], redirect_hop["rule"]) == (
         "inet meshnet",

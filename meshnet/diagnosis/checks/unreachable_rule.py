@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from meshnet.diagnosis.context import CheckContext
 from meshnet.diagnosis.finding import Finding, RuleLocation
+from meshnet.model.names import is_clash_rule
+from meshnet.model.value import replace
+from meshnet.rules.extensions.verdicts import Continue
+from meshnet.rules.ruleset import Chain, RuleSet
 from meshnet.simulate.hosts import with_matching_addresses
 from meshnet.simulate.reach import UnreachableRule, find_unreachable_rules
 
@@ -16,7 +20,10 @@ def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[
     if context.has_made_up_addresses:
         # The pod's real address is unknown, and could be any address that the rules mention. Try those too.
         networks.append(with_matching_addresses(context.rules, network))
-    for unreachable in find_unreachable_rules(context.rules, tuple(networks)):
+    rules, skipped = _disable_clash_rules(context.rules)
+    for unreachable in find_unreachable_rules(rules, tuple(networks)):
+        if (unreachable.position.table, unreachable.position.chain, unreachable.position.number) in skipped:
+            continue
         location = context.locate_rule(
             unreachable.position.table, unreachable.position.chain, unreachable.position.number
         )
@@ -28,6 +35,26 @@ def check_unreachable_rules(context: CheckContext) -> tuple[list[Finding], list[
         else:
             findings.append(_unreachable_finding(context, unreachable, location))
     return findings, notes
+
+
+def _disable_clash_rules(rules: RuleSet) -> tuple[RuleSet, set[tuple[str, str, int]]]:
+    """Return the rules with no-ops for those against the port clash, and their positions. They need two connections."""
+    skipped = {
+        (table.name, chain.name, number)
+        for table in rules.tables
+        for chain in table.chains
+        for number, rule in enumerate(chain.rules, 1)
+        if is_clash_rule(rule.comment)
+    }
+
+    def disable(chain: Chain) -> Chain:
+        kept = (
+            replace(one, matches=(), target=Continue()) if is_clash_rule(one.comment) else one for one in chain.rules
+        )
+        return replace(chain, rules=tuple(kept))
+
+    tables = (replace(table, chains=tuple(map(disable, table.chains))) for table in rules.tables)
+    return replace(rules, tables=tuple(tables)) if skipped else rules, skipped
 
 
 def _unreachable_finding(context: CheckContext, unreachable: UnreachableRule, location: RuleLocation) -> Finding:
