@@ -14,7 +14,7 @@ from meshnet.cli.options import PORT, Seconds, netns_options
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.observe.files import parse_spec
-from meshnet.sidecar.config import DEFAULT_FLOWS, MAX_CONNECTIONS, settings_from_spec
+from meshnet.sidecar.config import DEFAULT_FLOWS, DRAIN_SECONDS, MAX_CONNECTIONS, settings_from_spec
 from meshnet.sidecar.process import exec_sidecar
 from meshnet.sidecar.spec_warnings import host_warnings, sidecar_warnings
 
@@ -78,7 +78,7 @@ SPEC_VARIABLE = "MESHNET_SPEC"
     "--drain-timeout",
     "drain_seconds",
     type=Seconds(),
-    default=20,
+    default=DRAIN_SECONDS,
     show_default=True,
     metavar="SECONDS",
     help="After SIGTERM, wait this long for open connections to finish.",

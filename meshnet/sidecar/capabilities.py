@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from meshnet.kernel.netns import CAPABILITIES, missing_capabilities
@@ -46,6 +47,14 @@ def _host_reasons(settings: Settings) -> tuple[tuple[str, str, bool], ...]:
         ("CAP_NET_ADMIN", "proxy.marks", settings.outbound_mark is not None),
         ("CAP_NET_ADMIN", "UDP", bool(settings.udp_modes)),
     )
+
+
+def choose_ids(settings: Settings, *, is_exempt: bool) -> Settings:
+    """Keep the current ids if they can't be changed, and the rules recognise them anyway."""
+    is_recognised = is_exempt or settings.outbound_mark is not None
+    if is_recognised and missing_capabilities(("CAP_SETUID", "CAP_SETGID")):
+        return replace(settings, uid=None, gid=None)
+    return settings
 
 
 def check_capabilities(settings: Settings) -> None:

@@ -16,6 +16,7 @@ from meshnet.model.spec import ALL, ClientAddress, ConnectTo, Inbound, InboundMo
 
 MAX_CONNECTIONS = 100_000
 DEFAULT_FLOWS = 16384
+DRAIN_SECONDS = 20
 MAX_TIMEOUT_SECONDS = 366 * 86400
 TCP_MIN_MSS = 88
 

@@ -15,8 +15,8 @@ from meshnet.kernel import facts, netns
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.sidecar.abandoned import holder_of
-from meshnet.sidecar.capabilities import check_capabilities
-from meshnet.sidecar.config import Settings, settings_from_spec
+from meshnet.sidecar.capabilities import check_capabilities, choose_ids
+from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.host import HostProxyPlan, Process
 from meshnet.sidecar.privilege import dies_with_parent
 
@@ -38,20 +38,12 @@ def exec_sidecar(spec: AnySpec, namespace_ref: NamespaceRef, ports: Collection[i
         else:
             families = resolve_families(spec, namespace_facts)
             is_exempt = os.geteuid() in spec.sidecar.uids or os.getegid() in spec.sidecar.gids
-        settings = replace(_choose_ids(settings_from_spec(spec, families, ports), is_exempt=is_exempt), **overrides)
+        settings = replace(choose_ids(settings_from_spec(spec, families, ports), is_exempt=is_exempt), **overrides)
         # The proxy outlives the shell or script that started it, unless that asked for the opposite.
         settings = replace(settings, namespace_holder=holder_of(namespace_ref), ends_with_parent=dies_with_parent())
         check_capabilities(settings)
         argv = module_command("meshnet.sidecar", settings.to_json())
         os.execve(argv[0], argv, module_environment())  # noqa: S606
-
-
-def _choose_ids(settings: Settings, *, is_exempt: bool) -> Settings:
-    """Keep the current ids if they can't be changed, and the rules recognise them anyway."""
-    is_recognised = is_exempt or settings.outbound_mark is not None
-    if is_recognised and netns.missing_capabilities(("CAP_SETUID", "CAP_SETGID")):
-        return replace(settings, uid=None, gid=None)
-    return settings
 
 
 def module_command(module: str, *arguments: str) -> list[str]:

@@ -17,7 +17,7 @@ import time
 from cluster_build import ENVOY, PAUSE, build_envoy_image
 from cluster_control import TIMEOUT_SECONDS, Cluster, wait_until
 from cluster_fixtures import Plugin
-from cluster_workloads import Workloads
+from cluster_workloads import HIDING_SPEC, Workloads
 
 POLL_SECONDS = 0.05
 
@@ -31,6 +31,7 @@ def build_pods(workloads: Workloads) -> dict[str, dict]:
         "plain": pod(),
         "injected": workloads.inject(pod()),
         "--cni": workloads.inject(pod(), "--cni"),
+        "redirect": workloads.inject(pod(), spec=HIDING_SPEC),
         "--envoy": workloads.inject(pod(), "--envoy", ENVOY),
         "--envoy --cni": workloads.inject(pod(), "--envoy", ENVOY, "--cni"),
         "Guaranteed": workloads.inject(pod(resources={"limits": {"cpu": "500m", "memory": "64Mi"}})),

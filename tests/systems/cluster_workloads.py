@@ -1,6 +1,7 @@
 """Workloads for the checks of inject and the kubectl plugin. Their application replies with its peer's address."""
 
 import collections
+import errno
 import json
 import tempfile
 
@@ -94,6 +95,11 @@ class Workloads:
             for sample in family.samples:
                 totals[sample.name] += sample.value * (labels.items() <= sample.labels.items())
         return totals
+
+    def assert_proxied(self, app):
+        """Only a proxy accepts a connection to a port on which nothing listens."""
+        connect = f"import socket; print(socket.socket().connect_ex(('{self.address(app)}', 9)))"
+        assert int(self.cluster.client("python3", "-c", connect).stdout) in (0, errno.ECONNRESET)
 
     def ask(self, address, port=PORT, *, pod=""):
         """Return the address that the application sees, or "". The client is a pod, or else outside the nodes."""

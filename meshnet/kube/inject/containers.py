@@ -40,9 +40,9 @@ ENVOY_START_SECONDS = 45
 """Without a hook or a start-up probe, the liveness probe would kill an Envoy that starts slowly on a busy node."""
 STARTUP_PROBE = {"tcpSocket": {"port": READY_PORT}, "periodSeconds": 1, "failureThreshold": 120}
 WAIT_SCRIPT = f"""\
-import os, socket, sys, time
+import _socket, os, sys, time
 end = time.monotonic() + 120
-while socket.socket().connect_ex(('127.0.0.1', {READY_PORT})):
+while _socket.socket().connect_ex(('127.0.0.1', {READY_PORT})):
     if time.monotonic() > end: sys.exit('{PROXY_CONTAINER} is not listening')
     time.sleep(0.02)
 if sys.argv[1:]: os.execvp(sys.argv[1], sys.argv[1:])
@@ -50,8 +50,14 @@ if sys.argv[1:]: os.execvp(sys.argv[1], sys.argv[1:])
 WAIT_FOR_PROXY = ("python3", "-ISc", WAIT_SCRIPT)
 """Waits for the proxy, then runs its arguments. The kubelet would notice a start-up probe's success a second later.
 
-It is inline so that it works with every release's image.
+It is inline so that it works with every release's image. Importing ``socket`` would double its CPU time.
 """
+PLAIN_COMMANDS = {
+    "apply": 'exec meshnet apply "$1"',
+    "sidecar": 'exec meshnet sidecar "$@"',
+    "apply+sidecar": 'meshnet apply "$1" && exec meshnet sidecar "$@"',
+}
+"""What the steps of meshnet-pod mean, for the image of 0.2.0, which lacks that program."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +94,11 @@ def build_additions(
     annotation, text = SPEC_ANNOTATION if cni else INIT_SPEC_ANNOTATION, _spec_json(spec)
     if cni:
         parse_spec_annotation(text)
-    containers = [_envoy(spec, envoy_image, envoy) if envoy else _embedded(spec, image, limits or {})]
+    # Each further container delays the pod by a second. A proxy that needs no NET_ADMIN must not get it, though.
+    proxy_loads_rules = not cni and not envoy and "NET_ADMIN" in _capabilities(spec)
+    steps = "apply+sidecar" if proxy_loads_rules else "sidecar"
+    proxy = _envoy(spec, envoy_image, envoy) if envoy else _embedded(spec, image, steps, limits or {})
+    containers = [proxy]
     volumes = []
     if not cni or not envoy:
         item = {"path": SPEC_FILE, "fieldRef": {"fieldPath": f"metadata.annotations['{annotation}']"}}
@@ -96,19 +106,33 @@ def build_additions(
     if not cni:
         fragment = init_container(image, [], needs_node_ips=spec.inbound.excludes_node)["spec"]
         (init,) = fragment["initContainers"]
-        init["command"] = ["meshnet", "apply", f"{SPEC_DIRECTORY}/{SPEC_FILE}"]
+        init["command"] = _command("apply")
         init["volumeMounts"].append(_spec_mount())
         del init["resources"]
         volumes += fragment["volumes"]
-        if envoy:  # its image may have no program for a hook, so the init container waits for it
+        if proxy_loads_rules:
+            containers = [_merged(proxy, init)]
+        elif envoy:  # its image may have no program for a hook, so the init container waits for it
             init["command"] = [*WAIT_FOR_PROXY, *init["command"]]
-            containers[0]["livenessProbe"] = LIVENESS_PROBE | {"initialDelaySeconds": ENVOY_START_SECONDS}
+            proxy["livenessProbe"] = LIVENESS_PROBE | {"initialDelaySeconds": ENVOY_START_SECONDS}
             containers.append(init)
         else:
             containers.insert(0, init)
     elif envoy:
-        containers[0]["startupProbe"] = STARTUP_PROBE
+        proxy["startupProbe"] = STARTUP_PROBE
     return Additions(spec, {annotation: text}, containers, volumes, (*ports, *[ENVOY_ADMIN_PORT] * bool(envoy)))
+
+
+def _command(steps: str, *options: str) -> list[str]:
+    script = f'command -v meshnet-pod >/dev/null && exec meshnet-pod {steps} "$@"; {PLAIN_COMMANDS[steps]}'
+    return ["sh", "-c", script, "sh", f"{SPEC_DIRECTORY}/{SPEC_FILE}", *options]
+
+
+def _merged(proxy: Object, init: Object) -> Object:
+    """Return the proxy's container with what loading the rules needs. The proxy drops it before it listens."""
+    added = (name for container in (init, proxy) for name in container["securityContext"]["capabilities"]["add"])
+    security = proxy["securityContext"] | {"capabilities": {"drop": ["ALL"], "add": list(dict.fromkeys(added))}}
+    return proxy | {"securityContext": security} | {key: init[key] for key in ("volumeMounts", "env") if key in init}
 
 
 def _proxy_ports(spec: Spec) -> tuple[int, ...]:
@@ -151,11 +175,11 @@ def _ids(spec: Spec) -> tuple[int, int]:
     return next(iter(spec.sidecar.uids), SIDECAR_ID), next(iter(spec.sidecar.gids), SIDECAR_ID)
 
 
-def _embedded(spec: Spec, image: str, limits: Mapping[str, str]) -> Object:
+def _embedded(spec: Spec, image: str, steps: str, limits: Mapping[str, str]) -> Object:
     capabilities, (uid, gid) = _capabilities(spec), _ids(spec)
     if capabilities:  # only root gets what `add` lists, so the proxy starts as root and changes its ids itself
         uid, gid, capabilities = 0, 0, [*capabilities, "SETUID", "SETGID"]
-    command = ["meshnet", "sidecar", f"{SPEC_DIRECTORY}/{SPEC_FILE}", f"--ready-port={READY_PORT}"]
+    command = _command(steps, f"--ready-port={READY_PORT}")
     command += [f"--{name}={text}" for name, text in limits.items()]
     return _sidecar(image, command, _security(uid, gid, capabilities)) | {
         "lifecycle": {"postStart": {"exec": {"command": list(WAIT_FOR_PROXY)}}},  # later containers wait for it

@@ -1,6 +1,5 @@
 """`meshnet inject` on a real cluster. Real connections show which address the application sees."""
 
-import errno
 import json
 
 import pytest
@@ -9,12 +8,6 @@ from cluster_control import CONTROL_ADDRESS, NODES, wait_until
 from cluster_workloads import HIDING_SPEC, PORT, deployment, service
 
 ENFORCE = "pod-security.kubernetes.io/enforce"
-
-
-def assert_proxied(workloads, app):
-    """Only a proxy accepts a connection to a port on which nothing listens."""
-    connect = f"import socket; print(socket.socket().connect_ex(('{workloads.address(app)}', 9)))"
-    assert int(workloads.cluster.client("python3", "-c", connect).stdout) in (0, errno.ECONNRESET)
 
 
 @pytest.mark.parametrize("rules", ["init", "cni"])
@@ -29,7 +22,7 @@ def test_application_sees_its_client_across_nodes(workloads, plugin, proxy, rule
         service("web", "web", type="NodePort", externalTrafficPolicy="Local"),
     )
     spec = workloads.get("services", "web")["spec"]
-    assert_proxied(workloads, "web")
+    workloads.assert_proxied("web")
     assert workloads.seen(spec["clusterIP"], 80, pod="deploy/client") == workloads.address("client")
     assert workloads.seen(NODES["node2"], spec["ports"][0]["nodePort"]) == CONTROL_ADDRESS
     assert {one["restartCount"] for pod in workloads.pods() for one in pod["status"]["initContainerStatuses"]} == {0}
@@ -41,7 +34,7 @@ def test_kubelet_probes_reach_the_application_itself(workloads):
         "apply", "-f", "-", stdin=json.dumps(workloads.inject(deployment("web", "node1", readinessProbe=probe)))
     )
     wait_until(lambda: ":9: connect: connection refused" in workloads.kubectl("get", "events"), "the probe didn't fail")
-    assert_proxied(workloads, "web")
+    workloads.assert_proxied("web")
 
 
 def test_redirect_with_the_plugin_runs_under_restricted(workloads, plugin, proxy):
@@ -79,7 +72,7 @@ def test_a_live_deployment_is_injected_and_restored(workloads):
     workloads.apply(deployment("web", "node1"))
     original = template()
     change("--image", MESHNET)
-    assert_proxied(workloads, "web")
+    workloads.assert_proxied("web")
     change("--remove")
     assert template() == original
 

@@ -1,6 +1,5 @@
 """`kubectl meshnet` on a real cluster. Real connections judge what it says."""
 
-import copy
 import json
 import signal
 import subprocess
@@ -40,13 +39,14 @@ def leftovers(cluster):
 
 def broken_deployments(workloads):
     no_proxy = workloads.inject(deployment("no-proxy", "node1"))
-    proxy = no_proxy["spec"]["template"]["spec"]["initContainers"][1]
-    proxy["command"] = ["python3", "-c", "import signal; signal.signal(15, lambda *_: 0); signal.pause()"]
+    proxy = no_proxy["spec"]["template"]["spec"]["initContainers"][0]
+    proxy["command"] = ["sh", "-c", "trap exit TERM; meshnet apply /etc/meshnet/spec.json; sleep infinity & wait"]
     del proxy["lifecycle"], proxy["livenessProbe"]
     firewall = workloads.inject(deployment("firewall", "node2"))
     containers = firewall["spec"]["template"]["spec"]["initContainers"]
     rule = ["iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(PORT), "-j", "DROP"]
-    containers.append(copy.deepcopy(containers[0]) | {"name": "firewall", "command": rule})
+    containers.append({key: containers[0][key] for key in ("image", "securityContext")})
+    containers[-1] |= {"name": "firewall", "command": rule}
     return [
         no_proxy,
         firewall,

@@ -37,6 +37,12 @@ def test_the_chart_and_its_workloads_are_upgraded(cluster, workloads, plugin, tm
         assert {agent["spec"]["containers"][0]["image"] for agent in plugin.agents()} == {MESHNET}
         assert seen() == expected and proxy_ports(cluster, workloads.namespace) == {"15011"}
 
+        # Today's manifest works with the old image, as after `kubectl set image`.
+        workloads.apply(workloads.inject(deployment("old-image", "node2"), "--image", RELEASE))
+        assert workloads.seen(workloads.address("old-image")) == CONTROL_ADDRESS
+        workloads.assert_proxied("old-image")
+        workloads.kubectl("delete", "deploy/old-image")
+
         live = workloads.kubectl("get", "deploy", "-o", "yaml")
         workloads.kubectl("replace", "-f", "-", stdin=cluster.meshnet("inject", "-", "--image", MESHNET, stdin=live))
         workloads.kubectl("rollout", "status", "deployment", f"--timeout={TIMEOUT_SECONDS}s")

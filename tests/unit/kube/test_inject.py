@@ -15,7 +15,7 @@ from meshnet.spec.load import load_text
 from tests.unit.cli.commands import HEAD, make_cli_runner
 
 ADDITIONS = build_additions(DEFAULT_SPEC, "meshnet:1")
-OURS = ["meshnet-init", "meshnet-proxy"]
+OURS = ["meshnet-proxy"]
 POD = {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "app", "image": "web:1"}]}}
 RESTRICTED = "inbound: {mode: redirect, originalSource: false}"
 DEPLOYMENT = """\
@@ -115,7 +115,7 @@ def run(capsys, tmp_path):
 def test_injection_is_idempotent_and_removal_restores_every_byte(text):
     injected = inject(text).text
     specs = pod_specs(list(yaml.safe_load_all(injected)))
-    assert specs and all([one["name"] for one in spec["initContainers"][:2]] == OURS for spec in specs)
+    assert specs and all([one["name"] for one in spec["initContainers"][:1]] == OURS for spec in specs)
     assert re.findall("#.*", injected) == re.findall("#.*", text)
     assert inject(injected).text == injected
     assert remove(injected) == text
@@ -168,7 +168,7 @@ def test_every_workload_kind_in_nested_lists_and_concatenated_json():
     cron_job = {"kind": "CronJob", "spec": {"jobTemplate": {"spec": {"template": POD}}}}
     items = [*map(workload, kinds), cron_job, {"kind": "List", "items": [{"kind": "PodTemplate", "template": POD}]}]
     lines = inject(f"{json.dumps({'kind': 'List', 'items': items})}\n{json.dumps({'kind': 'Pod', **POD})}").text
-    assert [len(spec["initContainers"]) for spec in pod_specs([*map(json.loads, lines.splitlines())])] == [2] * 10
+    assert [len(spec["initContainers"]) for spec in pod_specs([*map(json.loads, lines.splitlines())])] == [1] * 10
 
 
 @pytest.mark.parametrize("arguments", [(), ("--cni",), ("--envoy", "envoy:1")], ids=str)
@@ -206,6 +206,13 @@ def test_redirect_with_cni_needs_no_privilege(run, arguments):
         1337,
         {"drop": ["ALL"]},
     )
+
+
+def test_a_proxy_that_needs_no_capability_does_not_load_the_rules(run):
+    (spec,) = pod_specs(json.loads(run(workload(), "--image=m", spec=RESTRICTED)[1]))
+    init, proxy = (container["securityContext"] for container in spec["initContainers"])
+    assert init["capabilities"]["add"] == ["NET_ADMIN", "NET_RAW"]
+    assert (proxy["runAsUser"], proxy["capabilities"]) == (1337, {"drop": ["ALL"]})
 
 
 def with_spec(**fields):

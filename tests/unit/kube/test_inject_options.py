@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from meshnet.cli.pod import parse_arguments
 from meshnet.cli.sidecar import sidecar
-from meshnet.kube.inject.options import NAMES
+from meshnet.kube.inject.options import LIMITS, NAMES
 from meshnet.spec.load import load_data, load_text
 from tests.compat.printed import INJECTIONS
 from tests.unit.cli.commands import HEAD
@@ -105,7 +106,7 @@ def test_envoy_does_not_expect_a_header_from_its_own_probe(inject):
     ],
 )
 def test_resources_follow_the_pod(inject, manifest, flags, requests, limits):
-    for container in list(added(inject(manifest, "--image=m", *flags.split())).values())[:2]:
+    for container in list(added(inject(manifest, "--image=m", *flags.split())).values())[:1]:
         amounts = {key: " ".join(values.values()) for key, values in container.get("resources", {}).items()}
         assert (amounts.get("requests"), amounts.get("limits")) == (requests, limits)
 
@@ -116,8 +117,15 @@ def test_limits_reach_the_proxy_s_command_line(inject):
     command = added(inject(manifest, "--image=m", "--max-connections=90", "--idle-timeout=60"))["meshnet-proxy"][
         "command"
     ]
-    options = sidecar.make_context("sidecar", command[2:]).params
+    options = sidecar.make_context("sidecar", command[4:]).params
     assert (options["max_connections"], options["drain_seconds"], options["idle_seconds"]) == (70, 0.5, 60)
+
+
+def test_meshnet_pod_reads_every_limit_as_the_sidecar_command_does(inject):
+    flags = [f"--{name}={number}" for number, name in enumerate(LIMITS, 5)]
+    arguments = added(inject(app(), "--image=m", *flags, warning="no effect"))["meshnet-proxy"]["command"][4:]
+    _, _, settings = parse_arguments(["sidecar", *arguments])
+    assert len(settings) > len(LIMITS) and settings.items() <= sidecar.make_context("sidecar", arguments).params.items()
 
 
 def test_a_removed_annotation_is_not_kept(inject):
