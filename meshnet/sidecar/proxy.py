@@ -285,6 +285,8 @@ class Proxy:
             self._relay.add(connection)
         except NotAllowed as refusal:
             connection.refusal_reason = refusal.rule
+            if connection.direction == "inbound":  # a connector reports its own refusals
+                self._log_refusal(connection, refusal.rule)
             self._reset_after_responses(connection)
         except OSError as error:
             self._fail(connection, error)
@@ -302,7 +304,6 @@ class Proxy:
         pool.remove(connection)
         connection.real_client = client
         if not pool.add(connection):
-            self._log_refusal(connection, LIMIT_REACHED)
             raise NotAllowed(LIMIT_REACHED)
 
     def _fail(self, connection: Connection, error: OSError) -> None:
@@ -345,6 +346,7 @@ class Proxy:
             self._close(connection)
         elif connection.refusal_reason is not None:
             self.ledger.headers_refused += 1
+            self._log_refusal(connection, "invalid request")  # the exact reason may quote the client
             self._reset_after_responses(connection)
         else:
             self.ledger.broken += 1

@@ -60,6 +60,8 @@ def test_proxy_header_is_accepted_only_from_trusted_peers(pod: Pod, family: int,
         assert observed_client(pod, family, CLIENT[family], header(family)) == "reset"
         stats = wait_for_stats(sidecar)
     assert (stats["headers_refused"], stats["without_client_address"], stats["open"]) == (2, 1, 0)
+    refusals = [line for line in sidecar.stderr.splitlines() if line.startswith("sidecar: refused ")]
+    assert len(refusals) == 2 and BALANCER[family] in refusals[0] and refusals[0].endswith(":80: no PROXY header")
     records = [json.loads(line) for line in log.read_text().splitlines()]
     assert sum(REAL_CLIENT[family] in record["client"] for record in records) == 1
     assert {record["refusal_reason"] for record in records} == {

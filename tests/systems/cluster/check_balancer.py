@@ -67,6 +67,12 @@ def test_the_application_sees_its_client_and_rolls_without_a_failure(cluster, wo
     log = workloads.kubectl("logs", "-l", "app=web", "-c", "app", "--tail=-1")
     assert {line.split()[0] for line in log.splitlines() if "GET /first" in line} == {CONTROL_ADDRESS}
 
+    if not proxy:  # Envoy only counts these
+        address = workloads.address("web")
+        workloads.kubectl("exec", "deploy/haproxy", "--", "bash", "-c", f"echo GET >/dev/tcp/{address}/{PORT}")
+        proxy_log = ("logs", "-l", "app=web", "-c", "meshnet-proxy")
+        wait_until(lambda: "no PROXY header" in workloads.kubectl(*proxy_log), "the refusal isn't logged", 30)
+
     old_pods = {pod["metadata"]["name"] for pod in workloads.pods("web")}
     command = cluster.client_command("python3", "-c", LOAD, balancer, str(PORT))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
