@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 
 from meshnet.diagnosis.finding import SEVERITIES, Diagnosis, Finding
 from meshnet.diagnosis.mesh import detect_mesh
@@ -47,6 +48,16 @@ class Stall:
 
 
 @dataclass(frozen=True, slots=True)
+class Unreachable:
+    """A port that has a listener, ``bound_to``, but refuses connections to the namespace's addresses of ``family``."""
+
+    family: int
+    transport: str
+    port: int
+    bound_to: str
+
+
+@dataclass(frozen=True, slots=True)
 class Checkup:
     """``app_sees`` has ``CLIENT`` or an address for each way in. It ``is_assumed`` if the proxy was idle.
 
@@ -63,6 +74,7 @@ class Checkup:
     failure: str = ""
     proxy_ports: tuple[int, ...] = ()
     stalls: tuple[Stall, ...] = ()
+    unreachable: tuple[Unreachable, ...] = ()
 
 
 PROBLEM = record(
@@ -89,6 +101,7 @@ CHECKUP = record(
     failure=MESSAGE,
     proxy_ports=many(U16, MAX_ENTRIES),
     stalls=many(record(Stall, transport=MESSAGE, port=U16, process=MESSAGE, pid=U32, is_stopped=FLAG), MAX_ENTRIES),
+    unreachable=many(record(Unreachable, family=FAMILY, transport=MESSAGE, port=U16, bound_to=MESSAGE), MAX_ENTRIES),
 )
 
 
@@ -112,7 +125,31 @@ def summarise(snapshot: Snapshot, diagnosis: Diagnosis) -> Checkup:
         problems=tuple(map(_to_problem, diagnosis.findings[:MAX_ENTRIES])),
         unseen=diagnosis.unseen[:MAX_ENTRIES],
         proxy_ports=tuple(sorted({sock.port for sock in proxy_sockets(snapshot, diagnosis)}))[:MAX_ENTRIES],
+        unreachable=tuple(islice(_unreachable(snapshot, diagnosis), MAX_ENTRIES)),
     )
+
+
+def _unreachable(snapshot: Snapshot, diagnosis: Diagnosis) -> Iterator[Unreachable]:
+    links = (link for link in snapshot.network.links if link.name != "lo")
+    own = [(address.family, address.number) for link in links for address in link.addresses]
+    own = [address for address in own if not format_address(*address).startswith("fe80:")]
+    proxy = proxy_sockets(snapshot, diagnosis)
+    by_port: dict[tuple[str, int], list[ListeningSocket]] = {}
+    for sock in snapshot.sockets:
+        if sock not in proxy:
+            by_port.setdefault((sock.transport, sock.port), []).append(sock)
+    # A proxy or a NAT rule may take the connection to another address.
+    passable = {
+        (path.family, path.transport, path.destination.rpartition(":")[2])
+        for path in diagnosis.checked
+        if path.direction == "inbound" and path.result != "fails"
+    }
+    for family in sorted({family for family, _ in own}):
+        for (transport, port), sockets in by_port.items():
+            bound = [sock.address for sock in sockets if family in sock.families]
+            is_open = any(address is None or (family, address) in own for address in bound)
+            if not is_open and (family, transport, str(port)) not in passable:
+                yield Unreachable(family, transport, port, str(sockets[0]))
 
 
 def proxy_sockets(snapshot: Snapshot, diagnosis: Diagnosis) -> list[ListeningSocket]:

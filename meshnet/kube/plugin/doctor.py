@@ -12,6 +12,7 @@ from meshnet.kube.plugin.health import to_problem
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.nodes import NodeResult, read_nodes
 from meshnet.kube.plugin.pods import Pod, select_pods, to_pod
+from meshnet.kube.plugin.service_ports import ServicePorts
 from meshnet.kube.report import Report
 from meshnet.model.errors import PermissionMissing, UsageError
 
@@ -27,6 +28,7 @@ class Survey:
     ) -> None:
         self.report = Report("pod")
         self._pods: dict[str, list[Pod]] = {}  # by node
+        self._services = ServicePorts(kubectl, namespace, warn)
         namespaces, names = self._read_namespaces(kubectl, namespace, warn), set()
         for manifest, is_named in select_pods(kubectl, namespace, references, labels):
             pod = to_pod(manifest, namespaces)
@@ -70,6 +72,7 @@ class Survey:
         for pod in self._pods.pop(result.node):
             entry = result.entries.get(_subject(pod))
             checkup = _with_manifest(pod, entry.checkup) if entry else Checkup(failure=NOT_CHECKED)
+            checkup = replace(checkup, problems=(*self._services.problems(pod, checkup), *checkup.problems))
             self._add_pod(pod, _with_troubles(pod, checkup))
         if result.problem:
             self.report.add_gap(result.node, result.problem, result.remedy)

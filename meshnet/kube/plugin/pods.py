@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from meshnet.kube.membership import Membership, find_membership
-from meshnet.kube.objects import Object, mapping_at, objects_at, text_at, value_at
+from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at, text_at, value_at
+from meshnet.kube.plugin.endpoints import port_key
 from meshnet.kube.plugin.health import Trouble, find_troubles
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.model.errors import UsageError
@@ -36,6 +37,8 @@ class Pod(NamedTuple):
     idle: str
     obstacle: str
     troubles: tuple[Trouble, ...]
+    labels: Object
+    named_ports: tuple[tuple[str, tuple[str, object]], ...]
 
 
 def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
@@ -55,6 +58,13 @@ def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
         "terminating" if value_at(pod, "metadata", "deletionTimestamp") else idle,
         _obstacle(pod, phase) if UID.fullmatch(uid) else "it has an invalid UID",
         find_troubles(pod),
+        {sys.intern(key): sys.intern(str(text)) for key, text in mapping_at(pod, "metadata", "labels").items()},
+        tuple(
+            (text_at(port, "name"), (port_key(port)[1].lower(), port.get("containerPort")))
+            for container in all_containers(pod)
+            for port in objects_at(container, "ports")
+            if "name" in port
+        ),
     )
 
 

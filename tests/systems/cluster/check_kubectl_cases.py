@@ -7,6 +7,7 @@ import pytest
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, NODES, wait_until
 from cluster_workloads import PORT, Workloads, deployment, service
+from cluster_workloads import SERVER as ECHO
 
 SERVER = f"""
 import select, signal, socket, sys
@@ -136,6 +137,30 @@ def test_a_wrong_target_port_is_the_cause(shop, proxy_mode):
         assert code == 1 and all(cause in ending for ending in endings(report)), report
     code, report = judged(shop, "partly")
     assert (code, len(endings(report))) == (0, 1)
+
+
+def test_doctor_reports_a_service_port_on_localhost(workloads):
+    def on_localhost(name, targeted=PORT):
+        """Its other port is public, so only the Service shows that this one should be."""
+        script = f"import socket; other = socket.create_server(('', 9090))\n{ECHO}"
+        manifest = deployment(name, "node1", command=["python3", "-ISc", script, "127.0.0.1"], ports=NAMED_PORT)
+        return manifest, service(name, name, ports=ports(targeted))
+
+    manifests = {name: on_localhost(name) for name in ("proxied", "relayed")}
+    to_loopback = {"mode": "redirect", "originalSource": False, "connectTo": "loopback", "ports": [PORT]}
+    workloads.apply(
+        *on_localhost("plain", "http"),
+        *on_localhost("private", 9090),
+        workloads.inject(manifests["proxied"][0]),
+        workloads.inject(manifests["relayed"][0], spec={"inbound": to_loopback}),
+        *(one for _, one in manifests.values()),
+    )
+    assert workloads.seen(workloads.address("relayed"))
+    wait_until(lambda: plugin(workloads, "doctor", "deploy/plain")[0], "the application doesn't listen yet", 60)
+    code, report = plugin(workloads, "doctor")
+    broken = {row["name"].split("/")[1].split("-")[0] for row in report["pods"] if "service-port" in row["findings"]}
+    assert (code, broken) == (1, {"plain", "proxied"})
+    assert not any(workloads.ask(workloads.address(name)) for name in broken)
 
 
 def test_session_affinity_is_decided(shop, proxy_mode):

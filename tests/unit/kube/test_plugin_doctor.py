@@ -8,7 +8,7 @@ import yaml
 
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.kube import wire
-from meshnet.kube.checkup import Checkup, Problem, Stall, with_stalls
+from meshnet.kube.checkup import Checkup, Problem, Stall, Unreachable, with_stalls
 from meshnet.kube.membership import find_membership
 from meshnet.kube.report import MAX_GROUPS, Report
 from tests.unit.kube.simulated import HEALTHY, SimulatedCluster, node, pod, uid, waiting
@@ -250,3 +250,36 @@ def test_recorded_unhealthy_pods_are_never_ok(plugin):
 def test_listener_that_does_not_answer(plugin, port, expected):
     checkup = with_stalls(replace(HEALTHY, proxy_ports=(15021,)), [Stall("tcp", port, "x", 7, is_stopped=False)])
     assert verdict(plugin, pod(1), checkup) == expected
+
+
+@pytest.mark.parametrize(
+    ("namespace", "spec", "port", "state"),
+    [
+        ("default", {}, {"targetPort": 8080}, "error"),
+        ("default", {}, {"port": 8080}, "error"),
+        ("default", {"ipFamilies": ["IPv6", "IPv4"]}, {"targetPort": "http"}, "error"),
+        ("default", {"ipFamilies": ["IPv6"]}, {"targetPort": 8080}, "ok"),
+        ("default", {}, {"port": 8080, "targetPort": 9090}, "ok"),
+        ("default", {}, {"targetPort": 8080, "protocol": "UDP"}, "ok"),
+        ("default", {"selector": {"app": "web", "tier": "a"}}, {"targetPort": 8080}, "ok"),
+        ("default", {"selector": None}, {"targetPort": 8080}, "ok"),
+        ("other", {}, {"targetPort": 8080}, "ok"),
+    ],
+)
+def test_a_service_port_on_localhost_is_an_error(plugin, namespace, spec, port, state):
+    web = pod(1, metadata={"labels": {"app": "web"}})
+    web["spec"]["containers"][0]["ports"] = [{"name": "http", "containerPort": 8080}]
+    cluster = SimulatedCluster([web])
+    cluster.checkups[uid(1)] = Checkup(unreachable=(Unreachable(4, "tcp", 8080, "127.0.0.1:8080"),))
+    spec = {"selector": {"app": "web"}, "ports": [{"port": 80, **port}], **spec}
+    cluster.lists["services"] = [{"metadata": {"name": "shop", "namespace": namespace}, "spec": spec}]
+    _, out, _ = plugin(cluster, "doctor", "-A", "-o", "json")
+    assert states(out) == [state] and ("listens only on 127.0.0.1:8080" in out) == (state == "error")
+
+
+def test_services_are_optional_and_read_only_if_they_matter(plugin, cluster):
+    cluster.refusals["/services"] = FORBIDDEN.format("services", "list")
+    assert "Service" not in plugin(cluster, "doctor")[2]
+    cluster.checkups[uid(1)] = Checkup(unreachable=(Unreachable(4, "tcp", 8080, "127.0.0.1:8080"),))
+    code, _, err = plugin(cluster, "doctor")
+    assert code == 0 and "services is forbidden" in err
