@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import socket
 from base64 import b64encode
-from http.client import HTTPResponse
-from urllib.parse import SplitResult, unquote
+from urllib.parse import SplitResult, unquote, urlsplit
 
+from meshnet.cni.api_http import read_response, send_request
 from meshnet.wire import socks
 from meshnet.wire.hostname import join_host_port
 
+PROXY_SCHEMES = ("http", "socks5")
+
+
+def parse_proxy_url(url: str) -> SplitResult:
+    """Raises ValueError if meshnet can't use this proxy."""
+    proxy = urlsplit(url)
+    if proxy.scheme not in PROXY_SCHEMES or not proxy.hostname or proxy.port == 0:
+        raise ValueError("unsupported proxy-url: use http://HOST:PORT or socks5://HOST:PORT")
+    return proxy
+
 
 def open_tunnel(sock: socket.socket, proxy: SplitResult, host: str, port: int) -> None:
-    """Ask the proxy at the other end of ``sock`` to connect. Raises OSError or HTTPException if it doesn't."""
+    """Ask the proxy at the other end of ``sock`` to connect. Raises OSError if it doesn't."""
     user, password = unquote(proxy.username or ""), unquote(proxy.password or "")
     if proxy.scheme == "socks5":
         _socks_connect(sock, host, port, user, password)
         return
     target = join_host_port(host, port)
-    lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+    headers = {"Host": target}
     if user:
-        lines.append(f"Proxy-Authorization: Basic {b64encode(f'{user}:{password}'.encode()).decode()}")
-    sock.sendall("\r\n".join([*lines, "", ""]).encode())
+        headers["Proxy-Authorization"] = f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"
+    send_request(sock, "CONNECT", target, headers)
     # The client speaks first in the tunnel, so the response's buffer can't take any of the server's bytes.
-    with HTTPResponse(sock, method="CONNECT") as response:
-        response.begin()
-        if response.status // 100 != 2:
-            raise ConnectionRefusedError(f"the proxy in proxy-url refused to connect: status {response.status}")
+    with sock.makefile("rb") as stream:
+        status = read_response(stream).status
+    if status // 100 != 2:
+        raise ConnectionRefusedError(f"the proxy in proxy-url refused to connect: status {status}")
 
 
 def _socks_connect(sock: socket.socket, host: str, port: int, user: str, password: str) -> None:

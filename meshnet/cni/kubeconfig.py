@@ -6,18 +6,15 @@ import os
 import re
 from binascii import a2b_base64, b2a_base64
 from typing import Any
-from urllib.parse import urlsplit
 
 from meshnet.cni.config_file import read_config_file
 from meshnet.cni.protocol import NOT_AVAILABLE
 from meshnet.kernel.process.run import run
-from meshnet.kernel.process.site_packages import make_importable
 from meshnet.model.errors import CniError, ToolError
 from meshnet.model.value import replace, value
 from meshnet.spec.jsontext import decode, encode
 
 UNSUPPORTED_USER_KEYS = ("auth-provider", "username", "password", "as", "as-uid", "as-groups", "as-user-extra")
-PROXY_SCHEMES = ("http", "socks5")
 EXEC_TIMEOUT_SECONDS = 10.0
 
 
@@ -74,6 +71,8 @@ def _parse_json_or_yaml(text: str) -> dict[str, Any]:
     if text.lstrip().startswith("{"):
         data = decode(text)
     else:
+        from meshnet.kernel.process.site_packages import make_importable
+
         make_importable("yaml")
         import yaml
 
@@ -106,11 +105,12 @@ def _build_credentials(cluster: dict[str, Any], user: dict[str, Any], directory:
     if not server.startswith(("https://", "http://")):
         raise ValueError(f"invalid server URL {server}: it must start with https:// or http://")
     proxy_url = str(cluster.get("proxy-url") or "")
-    proxy = urlsplit(proxy_url)
-    if proxy_url and (proxy.scheme not in PROXY_SCHEMES or not proxy.hostname or proxy.port == 0):
-        raise ValueError("unsupported proxy-url: use http://HOST:PORT or socks5://HOST:PORT")
+    if proxy_url:
+        from meshnet.cni.api_proxy import parse_proxy_url
+
+        parse_proxy_url(proxy_url)
     server_name = str(cluster.get("tls-server-name") or "")
-    if not re.fullmatch(r"[\w.:-]*", server_name, re.ASCII):
+    if server_name and not re.fullmatch(r"[\w.:-]+", server_name, re.ASCII):
         raise ValueError("invalid tls-server-name: use a host name or an IP address")
     return Credentials(
         server=server.rstrip("/"),

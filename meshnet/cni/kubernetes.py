@@ -1,7 +1,6 @@
 """A minimal Kubernetes API client for the plugin and the node agent.
 
-It is built on ``http.client`` and ``ssl``, because importing a full client library would take longer than setting up a
-pod.
+Importing a full client library would take longer than setting up a pod.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
-from http.client import HTTPConnection, HTTPException, HTTPResponse
+from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
-from urllib.parse import urlsplit
 
+from meshnet.cni.api_http import Response, parse_server_url, read_response, send_request
 from meshnet.cni.kubeconfig import Credentials as Credentials
 from meshnet.cni.kubeconfig import read_kubeconfig as read_kubeconfig
 from meshnet.cni.kubeconfig import read_text
@@ -192,35 +191,19 @@ class Api:
         Does not retry. Raises ApiError, OSError or ValueError on failure.
         """
         accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
-        connection, response = self._send(
-            "GET",
-            f"{path}&watch=1&timeoutSeconds={seconds}",
-            body=None,
-            accept=accept,
-            timeout=seconds + ATTEMPT_TIMEOUT_SECONDS,
-        )
-        try:
+        path = f"{path}&watch=1&timeoutSeconds={seconds}"
+        with self._send("GET", path, None, accept, timeout=seconds + ATTEMPT_TIMEOUT_SECONDS) as response:
             if response.status >= 300:
-                _parse_response(response.status, response.read(MAX_RESPONSE_BYTES))  # raises ApiError
-            while line := response.readline(MAX_RESPONSE_BYTES):
+                _parse_response(response.status, response.body.read(MAX_RESPONSE_BYTES))  # raises ApiError
+            while line := response.body.readline(MAX_RESPONSE_BYTES):
                 yield _parse_response(response.status, line)
-        except HTTPException as error:
-            raise OSError(f"the watch connection to the API server was interrupted: {type(error).__name__}") from error
-        finally:
-            response.close()
-            connection.close()
 
     def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         """Send one request and return the decoded JSON response."""
-        connection, response = self._send(method, path, body)
-        try:
-            text = response.read(MAX_RESPONSE_BYTES + 1)
-        except HTTPException as error:
-            raise OSError(f"incomplete response from the API server: {type(error).__name__}") from error
-        finally:
-            connection.close()
-        return _parse_response(response.status, text)
+        with self._send(method, path, body) as response:
+            return _parse_response(response.status, response.body.read(MAX_RESPONSE_BYTES + 1))
 
+    @contextmanager
     def _send(
         self,
         method: str,
@@ -228,39 +211,31 @@ class Api:
         body: dict[str, Any] | None,
         accept: str = "application/json",
         timeout: float = ATTEMPT_TIMEOUT_SECONDS,
-    ) -> tuple[HTTPConnection, HTTPResponse]:
-        """Send a request on a new connection. The caller must read the response and close the connection."""
+    ) -> Iterator[Response]:
+        """Send a request on a new connection, which stays open while the caller reads the response."""
         if (pause := self._not_before - time.monotonic()) > 0:
             time.sleep(pause)
         credentials = (
             self._credentials if isinstance(self._credentials, Credentials) else load_credentials(self._credentials)
         )
-        url = urlsplit(credentials.server)
-        host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
-        headers = {"Accept": accept, "User-Agent": "meshnet-cni", "Connection": "close"}
+        url = parse_server_url(credentials.server)
+        headers = {"Host": url.authority, "Accept": accept, "User-Agent": "meshnet-cni", "Connection": "close"}
         if credentials.token:
             headers["Authorization"] = f"Bearer {credentials.token}"
         if body is not None:
             headers["Content-Type"] = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        connection = HTTPConnection(host, port)
-        try:
-            connection.sock = _connect_through(credentials.proxy_url, host, port)
+        with ExitStack() as stack:
+            sock = stack.enter_context(_connect_through(credentials.proxy_url, url.host, url.port))
             if url.scheme == "https":
-                server_name = credentials.server_name or host
-                connection.sock = _tls_context(credentials).wrap_socket(connection.sock, server_hostname=server_name)
-            connection.sock.settimeout(timeout)
-            connection.request(method, url.path + path, encode(body) if body is not None else None, headers)
-            response = connection.getresponse()
+                name = (credentials.server_name or url.host).encode()  # a str would load the IDNA codec
+                sock = stack.enter_context(_tls_context(credentials).wrap_socket(sock, server_hostname=name))
+            sock.settimeout(timeout)
+            send_request(sock, method, url.prefix + path, headers, b"" if body is None else encode(body).encode())
+            response = read_response(stack.enter_context(sock.makefile("rb")))
             # For an eviction, the header refers to that pod's disruption budget, and not to this client.
             if (response.status == 429 or response.status >= 500) and not path.endswith("/eviction"):
-                self._not_before = time.monotonic() + _retry_after_seconds(response.getheader("Retry-After", ""))
-            return connection, response
-        except HTTPException as error:
-            connection.close()
-            raise OSError(f"invalid HTTP response from {url.netloc}: {type(error).__name__}") from error
-        except BaseException:
-            connection.close()
-            raise
+                self._not_before = time.monotonic() + _retry_after_seconds(response.headers.get("retry-after", ""))
+            yield response
 
 
 def _retry_after_seconds(header: str) -> float:
@@ -272,9 +247,9 @@ def _connect_through(proxy_url: str, host: str, port: int) -> socket.socket:
     """Connect to the API server, through a proxy unless ``proxy_url`` is empty."""
     if not proxy_url:
         return _connect(host, port)
-    from meshnet.cni.api_proxy import open_tunnel
+    from meshnet.cni.api_proxy import open_tunnel, parse_proxy_url
 
-    proxy = urlsplit(proxy_url)
+    proxy = parse_proxy_url(proxy_url)
     sock = _connect(proxy.hostname or "", proxy.port or (80 if proxy.scheme == "http" else 1080))
     try:
         open_tunnel(sock, proxy, host, port)
@@ -307,7 +282,8 @@ def _connect(host: str, port: int) -> socket.socket:
     last_error = OSError(f"cannot resolve {host}: no addresses found")
     for address in _resolve(host):
         try:
-            return socket.create_connection((address, port), ATTEMPT_TIMEOUT_SECONDS)
+            # A str would load the IDNA codec.
+            return socket.create_connection((address.encode(), port), ATTEMPT_TIMEOUT_SECONDS)  # type: ignore[arg-type]
         except OSError as error:
             last_error = error
     raise last_error
