@@ -77,7 +77,7 @@ def translate(specs: Sequence[AnySpec], facts: Facts) -> Intent:
     if len(pods) > 1:
         raise SpecError(["a namespace can have only one Interception; use kind: Host for specs that coexist"])
     spec, families = pods[0] if pods else (None, facts.families)
-    if spec and not (hosts or spec.selects_like_a_host or spec.has_return_path or spec.routing.reply_via):
+    if spec and spec.is_only_a_sidecar and not hosts:
         return Intent(spec.name, families, spec, families)
     from meshnet.compiler.intent.combine import combine
 

@@ -331,6 +331,11 @@ class Spec:
         return self.inbound.active or self.inbound.udp_active or self.outbound.active or self.dns.capture != "off"
 
     @property
+    def is_only_a_sidecar(self) -> bool:
+        """Whether the spec has nothing of a host's. Its rules then don't depend on its name."""
+        return not (self.selects_like_a_host or self.has_return_path or self.routing.reply_via)
+
+    @property
     def user_names(self) -> tuple[str, ...]:
         return self.outbound.user_names
 

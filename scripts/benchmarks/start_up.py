@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from statistics import median
 
@@ -21,6 +22,9 @@ from tests.cni.api import FakeApi, injected_pod, self_signed_certificate
 INIT_BUDGET = 0.85
 BUDGETS = {"ADD, static": 0.85, "ADD, API": 0.6, "explain, small file": 0.85}
 """CPU time, as a ratio to the release. DEL may take as long as ADD, and the other rows have no budget."""
+REPLICAS = [f"web-{number}" for number in range(1000)]
+POD_NAMES = cycle(REPLICAS)
+"""As on a real node, no two pods have the same name."""
 PACKED_DIR = ROOT / "dist/meshnet-cni"
 INIT_FLAGS = ("-i", "*", "-b", "*", "-d", "15090,15021,15020", "--dual-stack")
 SMALL_FILE = """\
@@ -119,7 +123,7 @@ def time_plugin(label: str, settings: dict[str, object], directory: Path, build:
             CNI_CONTAINERID="bench",
             CNI_NETNS=f"/proc/{os.getpid()}/fd/{namespace.fd}",
             CNI_IFNAME="eth0",
-            CNI_ARGS="K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web",
+            CNI_ARGS=f"K8S_POD_NAMESPACE=shop;K8S_POD_NAME={next(POD_NAMES)}",
         )
         return {
             f"ADD, {label}": call(CNI_COMMAND="ADD", expect=": intercepted"),
@@ -138,8 +142,9 @@ def time_run(build: Path) -> Timings:
 
 
 def serve_pod(api: FakeApi, directory: Path) -> str:
-    """Serve the pod shop/web over TLS, and return the path of a kubeconfig."""
-    api.put(injected_pod())
+    """Serve the replicas over TLS, and return the path of a kubeconfig."""
+    for name in REPLICAS:
+        api.put(injected_pod(name))
     key, certificate = self_signed_certificate(directory)
     path = Path(api.kubeconfig(directory))
     config = json.loads(path.read_text())

@@ -57,16 +57,23 @@ def test_plugin(name, tmp_path):
 
 
 def test_a_second_pod_gets_the_same_rules_without_the_compiler(scratch, tmp_path):
-    config = {"cniVersion": "1.1.0", "name": "net", "interception": {"inbound": {"mode": "tproxy"}}}
+    config = {"cniVersion": "1.1.0", "name": "net"}
     config |= {"prevResult": {"cniVersion": "1.1.0"}, "stateDir": str(tmp_path), "logFile": str(tmp_path / "log")}
     compiled = []
     for pod in (scratch(), scratch()):
         links.bring_up(pod, "lo")
         env = {"CNI_CONTAINERID": str(pod.inode), "CNI_IFNAME": "eth0", "CNI_NETNS": f"/run/netns/{pod.ref.text}"}
+        config["interception"] = {"name": f"pod-{pod.inode}", "inbound": {"mode": "tproxy"}}
         for command in ("ADD", "CHECK"):  # CHECK fails if the rules differ from what it compiles
             options = {"env": env | {"CNI_COMMAND": command}, "input": json.dumps(config)}
             compiled.append("meshnet.compiler" in imported_modules("meshnet.cni.plugin.entry", **options))
     assert compiled == [True, True, False, True]
+
+
+def test_the_api_client():
+    script = "import sys, meshnet.cni.kubernetes; print(*sys.modules)"
+    loaded = subprocess.check_output((sys.executable, "-S", "-c", script), cwd=ROOT, text=True, timeout=120).split()
+    assert "ssl" in loaded and not {*HEAVY, "email", "http", "urllib"}.intersection(loaded)
 
 
 def test_a_session_in_a_user_namespace_imports_nothing():

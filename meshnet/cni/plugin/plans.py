@@ -15,6 +15,8 @@ from meshnet.model.nft import NftChain, NftSet, NftTable
 from meshnet.model.plan import ChainText, EntryText, Plan, SetText, TableText
 from meshnet.model.ports import PortRange
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
+from meshnet.model.spec import Spec
+from meshnet.model.value import replace
 
 DIRECTORY = ".plans"
 """In the state directory. No network's name starts with a dot."""
@@ -70,6 +72,8 @@ def _key(inputs: object) -> str:
 def _to_data(item: Any) -> Any:
     if isinstance(item, tuple):
         return [_to_data(element) for element in item]
+    if isinstance(item, Spec) and item.is_only_a_sidecar:
+        item = replace(item, name="")  # Istio's specs have their pods' names, and would never share a plan
     if fields := getattr(item, "__match_args__", ()):
         return {type(item).__name__: [_to_data(getattr(item, name)) for name in fields]}
     return item

@@ -10,6 +10,7 @@ from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.plan import Plan
 from meshnet.model.spec import Inbound, Spec
+from meshnet.model.value import replace
 from meshnet.render.plan import render
 from tests import strategies
 
@@ -26,6 +27,13 @@ def test_a_plan_comes_back_equal(tmp_path_factory, backend, spec):
     plan = render(compile_spec(spec, FACTS), backend)
     saved.keep((spec, backend), plan)
     assert saved.find((spec, backend)) == plan
+
+
+@pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
+@given(spec=strategies.specs().filter(lambda spec: spec.is_only_a_sidecar))
+def test_a_sidecars_plan_does_not_depend_on_its_name(backend, spec):
+    one, other = (render(compile_spec(replace(spec, name=name), FACTS), backend) for name in ("one", "other"))
+    assert one == other
 
 
 def test_other_inputs_in_the_same_slot_miss(tmp_path, monkeypatch):
