@@ -6,7 +6,6 @@ because iptables parses ``010`` as eight and ``10.0.0`` as ``10.0.0.0``.
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv6Address
 from struct import unpack
 from typing import Literal
 
@@ -18,6 +17,8 @@ Family = Literal[4, 6]
 
 ADDRESS_BITS = {4: 32, 6: 128}
 _ZERO_RUNS = tuple(":0" * count + ":" for count in range(8, 1, -1))
+_OCTETS = {str(number): number for number in range(256)}
+_IPV6_CHARACTERS = "0123456789abcdefABCDEF:"
 CIDR_EXAMPLES = "such as 10.0.0.0/8 or 2001:db8::/32"
 
 
@@ -91,11 +92,8 @@ def parse_address(text: object) -> tuple[Family, int]:
     if not isinstance(text, str):
         raise InvalidValue(f"invalid address ({text})", 'use a quoted string, such as "10.0.0.1" or "2001:db8::1"')
     family: Family = 6 if ":" in text else 4
-    try:
-        address = int(IPv6Address(text) if family == 6 else IPv4Address(text))
-    except ValueError:
-        address = None
-    if address is None or "%" in text:  # ipaddress accepts a zone, which no rule can match
+    address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
+    if address is None:
         raise InvalidValue(
             f"invalid IPv{family} address ({text})",
             "use 16-bit hexadecimal groups, such as 2001:db8::1"
@@ -103,6 +101,29 @@ def parse_address(text: object) -> tuple[Family, int]:
             else "use four decimal numbers from 0 to 255 without leading zeros, such as 10.0.0.1",
         )
     return family, address
+
+
+def _parse_ipv4(text: str) -> int | None:
+    """``ipaddress`` is slow to import and to run, and accepts an IPv6 zone, which no rule can match."""
+    try:
+        a, b, c, d = text.split(".")
+        return _OCTETS[a] << 24 | _OCTETS[b] << 16 | _OCTETS[c] << 8 | _OCTETS[d]
+    except (ValueError, KeyError):
+        return None
+
+
+def _parse_ipv6(text: str) -> int | None:
+    start, _, end = text.rpartition(":")
+    if (embedded := _parse_ipv4(end) if "." in end else None) is not None:
+        text = f"{start}:{embedded >> 16:x}:{embedded & 0xFFFF:x}"
+    head, gap, tail = text.partition("::")
+    before, after = (part.split(":") if part else [] for part in (head, tail))
+    omitted = 8 - len(before) - len(after)
+    has_eight_groups = omitted > 0 if gap else omitted == 0
+    groups = [*before, *["0"] * omitted, *after]
+    if not has_eight_groups or text.strip(_IPV6_CHARACTERS) or not all(0 < len(group) <= 4 for group in groups):
+        return None
+    return int("".join(group.zfill(4) for group in groups), 16)
 
 
 def parse_cidr(text: object) -> Cidr:
@@ -125,7 +146,7 @@ def parse_cidr(text: object) -> Cidr:
 def format_address(family: Family, address: int) -> str:
     """Format an address in canonical notation (RFC 5952 section 4 for IPv6)."""
     if family == 4:
-        return "{}.{}.{}.{}".format(*address.to_bytes(4, "big"))  # lists are long, and ipaddress is slow
+        return "{}.{}.{}.{}".format(*address.to_bytes(4, "big"))
     if address >> 32 == 0xFFFF:  # Python versions disagree on how to print an IPv4-mapped address
         return f"::ffff:{address >> 16 & 0xFFFF:x}:{address & 0xFFFF:x}"
     text = ":{:x}:{:x}:{:x}:{:x}:{:x}:{:x}:{:x}:{:x}:".format(*unpack("!8H", address.to_bytes(16, "big")))
