@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from meshnet.model.errors import InvalidValue, SpecError
+from meshnet.model.plan import BackendOption
 from meshnet.model.value import value
-from meshnet.reconciler.session import BackendOption
 from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio_options import (
     ALL_OPTIONS,

@@ -6,7 +6,6 @@ result or error to stdout.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from meshnet.model.errors import CniError
@@ -107,7 +106,7 @@ def require_version(verb: str, version: str) -> None:
 
 def is_valid_name(name: str) -> bool:
     """Return whether ``name`` is a valid CNI container id or network name."""
-    return bool(re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", name))
+    return name.isascii() and name[:1].isalnum() and all(char.isalnum() or char in "_.-" for char in name)
 
 
 def is_valid_interface(name: str) -> bool:

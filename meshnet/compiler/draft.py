@@ -9,7 +9,6 @@ from meshnet.model.facts import Facts
 from meshnet.model.hooks import TABLES, Hook, TableName
 from meshnet.model.intent import Intent
 from meshnet.model.routing import PolicyRule, Route
-from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.verdicts import Jump, Return
 from meshnet.rules.match import Match, Target
@@ -167,6 +166,8 @@ class Draft:
         without_redirect = [family for family in families if not any(rule.applies_to(family) for rule in redirects)]
         if not without_redirect:
             return chains
+        from meshnet.rules.extensions.conntrack import in_state
+
         family = None if len(without_redirect) == len(families) else without_redirect[0]  # None means all
         # The state match exists only to make the kernel keep conntrack on.
         rule = SpecRule("nat.out.translation.keep", (in_state("NEW"),), Return(), origin="families", family=family)

@@ -30,9 +30,12 @@ DeadlineExceeded (a BaseException)
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
-from meshnet.model.disposition import Disposition
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
+
+if TYPE_CHECKING:
+    from meshnet.model.disposition import Disposition
 
 EXIT_OK = 0
 EXIT_NEGATIVE = 1  # the command ran, and its result is negative: rules differ, a check failed

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import ADDRESS_BITS, Family, format_address
-from meshnet.model.nft import SetType
+
+if TYPE_CHECKING:
+    from meshnet.model.nft import SetType
 
 Ranges = tuple[tuple[int, int], ...]
 

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, assert_never
 
-from meshnet.kernel import localnet
 from meshnet.kernel.netfilter import ipsets, nft_table
 from meshnet.kernel.netfilter.xtables import Xtables
-from meshnet.kernel.netlink import routes, rtnetlink
+from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.kernel.process.tasks import Task, deferred_task, run_all
 from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
-from meshnet.model.nft import ADOPTED_MARKER
 from meshnet.model.plan import Observed, Plan, SetText, Step
 from meshnet.model.routing import is_localnet_marker
 from meshnet.model.value import replace
@@ -94,6 +92,7 @@ class KernelAccess:
         if not managed:
             return (), foreign
         from meshnet.kernel.netfilter.nft import is_safe_table_name
+        from meshnet.model.nft import ADOPTED_MARKER
         from meshnet.reconciler.nft_observe import describe_unlisted, list_tables, normalise_table
 
         tables = []
@@ -112,6 +111,8 @@ class KernelAccess:
 
     def is_route_localnet_enabled(self) -> bool:
         """Return whether route_localnet is on for all interfaces."""
+        from meshnet.kernel import localnet
+
         return localnet.is_enabled()
 
     def read_routing(self, family: Family) -> RoutingState:
@@ -153,8 +154,12 @@ class KernelAccess:
 
                 return nft.begin_apply(step.text)
             case "ip":
+                from meshnet.kernel.netlink import routes
+
                 return deferred_task(lambda: routes.apply_changes(step.routing))
             case "sysctl":
+                from meshnet.kernel import localnet
+
                 return deferred_task(lambda: localnet.set_enabled(on=step.text.endswith("=1\n")))
             case "ipset":
                 return ipsets.begin_restore(step.text)

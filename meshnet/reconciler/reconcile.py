@@ -37,7 +37,6 @@ from meshnet.model.plan import (
     label_diff_line,
 )
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange, is_localnet_marker, is_table_marker
-from meshnet.render.ipset import render_create, render_repair
 
 FAMILIES: tuple[Family, ...] = (4, 6)
 IPTABLES_BY_FAMILY: dict[Family, str] = {4: "iptables", 6: "ip6tables"}
@@ -166,6 +165,8 @@ def _route_key(item: RoutingEntry) -> tuple[Cidr, int, int] | None:
 
 def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and current ipsets, and return (create or update steps, destroy steps, diff lines)."""
+    from meshnet.render.ipset import render_create, render_repair
+
     unused = {ipset.name: ipset for ipset in current.sets}
     scripts: list[str] = []
     differences: list[str] = []

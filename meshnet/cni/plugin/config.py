@@ -14,8 +14,8 @@ from meshnet.cni.protocol import (
     require_version,
 )
 from meshnet.model.errors import CniError
+from meshnet.model.plan import BackendOption
 from meshnet.model.value import replace, value
-from meshnet.reconciler.session import BackendOption
 from meshnet.spec.jsontext import decode
 from meshnet.spec.nearest import closest_match
 

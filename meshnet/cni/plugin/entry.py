@@ -9,11 +9,9 @@ from typing import Any, NoReturn
 
 from meshnet import __version__
 from meshnet.cni.plugin.config import decode_config, get_cni_version, parse_config
-from meshnet.cni.plugin.delete import delete
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline, limit_memory
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.verbs import HANDLERS
 from meshnet.cni.protocol import (
     IO_FAILURE,
     LATEST_VERSION,
@@ -56,6 +54,8 @@ def run() -> None:
 def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> tuple[int, str]:
     """Handle one CNI request and return (exit code, text for standard output)."""
     if environment.get("CNI_COMMAND") == "DEL":
+        from meshnet.cni.plugin.delete import delete
+
         delete(environment, read_stdin)
         return 0, ""
     version = LATEST_VERSION
@@ -89,6 +89,8 @@ def read_input() -> bytes:
 
 def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
     """Run the handler for the request's verb and return its output. Failures are logged and raised as CniError."""
+    from meshnet.cni.plugin.verbs import HANDLERS
+
     config = parse_config(request.verb, raw_config)
     logger = Logger(f"{request.verb} {config.network}", config.log_level, config.log_file)
     try:

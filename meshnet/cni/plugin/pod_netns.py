@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from meshnet.cni.plugin.child import run_in_child
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
 from meshnet.kernel.netlink.client import ROUTE, Netlink
@@ -92,6 +91,7 @@ def _run_as_pod_root(userns_fd: int, namespace: Namespace, action: Action, backe
         return _run_session(namespace, CURRENT_NAMESPACE, action, backend, lock=False, node_netlink=node_netlink)
 
     from meshnet.cni.plugin import preload  # noqa: F401
+    from meshnet.cni.plugin.child import run_in_child
 
     # Take the lock and open the socket in the parent: the child loses access to the node's /run and network.
     with NamespaceLock(namespace, LOCK_TIMEOUT_SECONDS), Netlink(ROUTE, "the node's routes") as node_netlink:

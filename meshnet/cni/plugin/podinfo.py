@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +20,7 @@ TEMPLATES_ANNOTATION = "inject.istio.io/templates"
 OVERRIDES_ANNOTATION = "proxy.istio.io/overrides"
 """Holds what the pod's author has changed in the injected containers, as JSON."""
 
+MAX_NAME_LENGTH, NAME_CHARACTERS = 253, frozenset("abcdefghijklmnopqrstuvwxyz0123456789.-")
 CONTAINER_LISTS = ("containers", "initContainers")
 
 
@@ -119,4 +119,4 @@ def _parse_container_lists(text: object) -> dict[str, Any]:
 
 def _is_object_name(name: str) -> bool:
     """Return whether ``name`` is a valid Kubernetes object name (a DNS subdomain)."""
-    return bool(re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?", name))
+    return 0 < len(name) <= MAX_NAME_LENGTH and NAME_CHARACTERS.issuperset(name) and name == name.strip(".-")

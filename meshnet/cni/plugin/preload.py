@@ -17,6 +17,7 @@ import meshnet.kernel.localnet
 import meshnet.kernel.netfilter.nft
 import meshnet.kernel.netlink.address_conflicts
 import meshnet.kernel.netlink.conntrack
+import meshnet.kernel.netlink.routes
 import meshnet.kernel.node
 import meshnet.reconciler.connections
 import meshnet.reconciler.leftovers

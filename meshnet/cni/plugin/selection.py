@@ -19,7 +19,6 @@ from meshnet.model.spec import Spec
 from meshnet.model.value import value
 from meshnet.spec.check import find_conflicts
 from meshnet.spec.dialects.istio_names import STATUS_ANNOTATION
-from meshnet.spec.load import load_data
 
 API_TIMEOUT_SECONDS = 3.0
 """How long to wait for the API before falling back to the annotations from the runtime."""
@@ -107,7 +106,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
 
 
 def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
-    from meshnet.cni.kubernetes import Api  # loads ssl and http.client, which a static spec doesn't need
+    from meshnet.cni.kubernetes import Api  # loads ssl, which a static spec doesn't need
 
     return Api(config.kubeconfig).pod(identity.namespace, identity.name, identity.uid)
 
@@ -140,7 +139,6 @@ def _decide_for_own_spec(manifest: dict[str, Any], text: object, pod: str) -> De
 
 def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason: str) -> Decision:
     """Decide from Istio's annotations and the defaults in ``config.interception``. Raises SpecError or CniError."""
-    from meshnet.cni.plugin.defaults import describe_overrides, with_defaults
     from meshnet.spec.dialects.istio_annotations import (
         NotIntercepted,
         explicit_fields,
@@ -156,6 +154,8 @@ def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason
     dual_stack = is_dual_stack_pod(manifest)
     if defaults is None:
         return Decision(spec, reason, pod, dual_stack=dual_stack)
+    from meshnet.cni.plugin.defaults import describe_overrides, with_defaults
+
     pod_fields = explicit_fields(manifest)
     spec = with_defaults(spec, pod_fields, defaults)
     if problems := [f"{conflict.path}: {conflict.message}: {conflict.hint}" for conflict in find_conflicts(spec)]:
@@ -168,6 +168,8 @@ def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason
 
 def load_configured_spec(config: Config) -> tuple[Spec, frozenset[str]]:
     """Return the spec in the ``interception`` setting, and its explicitly set fields, such as "inbound.port"."""
+    from meshnet.spec.load import load_data
+
     try:
         spec = load_data(config.interception or {}, "interception")
     except SpecError as error:

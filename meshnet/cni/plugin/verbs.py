@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from meshnet.cni.plugin import cleanup, result
+from meshnet.cni.plugin import result
 from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
@@ -23,7 +23,6 @@ from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.reconciler.session import Session
 from meshnet.spec.document import to_document
 from meshnet.spec.jsontext import encode
-from meshnet.spec.load import load_data
 
 Handler = Callable[[Request, Config, Logger], str]
 
@@ -106,6 +105,8 @@ def check(request: Request, config: Config, logger: Logger) -> str:
 def gc(request: Request, config: Config, logger: Logger) -> str:
     """Handle GC: delete the records of attachments that the runtime no longer lists."""
     del request
+    from meshnet.cni.plugin import cleanup
+
     return cleanup.collect_garbage(config, logger)
 
 
@@ -154,6 +155,8 @@ def _expected_decision(request: Request, config: Config, record: Attachment | No
     would make now.
     """
     if record is not None and record.spec is not None:
+        from meshnet.spec.load import load_data
+
         return Decision(load_data(record.spec, "recorded spec"), "recorded")
     return decide(config, request)
 

@@ -11,7 +11,6 @@ from meshnet.compiler.istio.chains import (
     inbound_table,
     single_port,
 )
-from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.nat import redirect_to
 from meshnet.rules.extensions.ports import destination_ports
 from meshnet.rules.extensions.protocol import TCP
@@ -22,6 +21,8 @@ from meshnet.rules.match import Match
 def drop_invalid(draft: Draft) -> None:
     """Drop packets with the conntrack state INVALID, if ``dropInvalid`` is set."""
     if draft.spec.drop_invalid:
+        from meshnet.rules.extensions.conntrack import in_state
+
         matches: list[Match] = [in_state("INVALID")]
         draft.add_to_hook("mangle", "PREROUTING", "in.invalid", matches, Jump(DROP_CHAIN), "dropInvalid")
         draft.add(("mangle", DROP_CHAIN), "in.invalid.drop", MATCH_ALL, Drop(), "dropInvalid")

@@ -13,6 +13,7 @@ from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID
 from meshnet.model.ports import parse_port
 from meshnet.model.spec import Families, Profile, Spec
+from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.spec import scalars
 from meshnet.spec.dialects.istio import spec_from_options
@@ -21,7 +22,6 @@ from meshnet.spec.dialects.istio_options import OptionValue, parse_go_bool
 from meshnet.spec.dialects.settings import SettingsReader, describe_value
 from meshnet.spec.fields import MAX_CIDRS, MAX_INTERFACES, MAX_PORTS
 from meshnet.spec.nearest import closest_match
-from meshnet.spec.nodes import printable
 
 INIT_CONTAINERS = ("istio-init", "meshnet-init")
 """Init containers that write the rules themselves, added by Istio or by ``meshnet init-container``."""

@@ -7,9 +7,9 @@ from typing import Any
 
 from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Spec
+from meshnet.model.text import printable
 from meshnet.model.value import value
 from meshnet.spec.check import find_conflicts
-from meshnet.spec.nodes import printable
 
 
 @value
