@@ -100,7 +100,7 @@ def trace(
     kernel_matches = tracing.matched_rules(events, rules)
     has_two_sources = active_rules.has_legacy_rules and bool(active_rules.tables or active_rules.order_warnings)
     results = []
-    for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets, flow.mac).predict():
+    for branch in Predictor(loaded_rules, loaded_rules.network, flow, PodSettings(), sockets).predict():
         predicted, listener = branch.result.trace, branch.result.listener
         path = describe_trace(predicted, loaded_rules)
         is_refused = predicted.end == "delivered" and not listener

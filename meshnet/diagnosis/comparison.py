@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from meshnet.diagnosis.outcome_hosts import (
-    assume_host,
     guess_addresses,
-    proxy_ports,
+    outcome_scope,
+    sides_for_outcomes,
+    sides_for_packets,
     stated_addresses,
-    with_missing_routes,
 )
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.packet_path import PacketPath, describe_trace
-from meshnet.diagnosis.pod import PodSettings, simulated_network
+from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.errors import UsageError
@@ -24,7 +24,7 @@ from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.rules.pasted.reader import ROUTING_IGNORED
 from meshnet.rules.unread import UnreadTarget
-from meshnet.simulate.compare import ComparisonResult, Side
+from meshnet.simulate.compare import ComparisonResult
 from meshnet.simulate.compare import compare as compare_sides
 from meshnet.simulate.outcomes import compare_outcomes
 
@@ -153,56 +153,46 @@ def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings, *, o
         raise UsageError(
             "cannot compare IPv4 rules with IPv6 rules", hint="if an IPv6 file was mistaken for IPv4, add --family 6"
         )
-    sources = (first, second)
-    if outcomes:
-        return _compare_outcomes(sources, families, settings)
-    results, notes = [], [*first.notes, *second.notes]
-    for family in families:
-        sides = []
-        for source in sources:
-            side = _build_side(source, sources, family, settings)
-            if source.program is None and settings.policy_route:
-                side, added_notes = with_missing_routes(side, source.name)
-                notes += added_notes
-            sides.append(side)
-        results.append(_describe_result(compare_sides(*sides), sources, family))
-    return Comparison(first.name, second.name, tuple(results), tuple(notes))
-
-
-def _compare_outcomes(sources: Sequence[LoadedRules], families: list[Family], settings: PodSettings) -> Comparison:
-    first, second = sources
-    notes = [note for source in sources for note in source.notes if not note.endswith(ROUTING_IGNORED)]
+    sources, compare_family = (first, second), _compare_outcomes if outcomes else _compare_packets
     results, assumptions = [], []
     for family in families:
-        result, family_assumptions = _compare_family_outcomes(sources, family, settings)
+        result, family_assumptions = compare_family(sources, family, settings)
         results.append(_describe_result(result, sources, family))
         assumptions += family_assumptions
-    for source in sources:
-        assumptions += [
-            f"IPv{rules.family} needn't be compared, although only {source.name} has rules for it"
-            for rules in source.rules
-            if rules.family not in families and any(rules.rules())
-        ]
-    return Comparison(
-        first.name, second.name, tuple(results), tuple(notes), OUTCOME_SCOPE, tuple(dict.fromkeys(assumptions))
-    )
+    notes = (*first.notes, *second.notes)
+    if not outcomes:
+        return Comparison(first.name, second.name, tuple(results), (*notes, *assumptions))
+    assumptions += [
+        f"IPv{rules.family} needn't be compared, although only {source.name} has rules for it"
+        for source in sources
+        for rules in source.rules
+        if rules.family not in families and any(rules.rules())
+    ]
+    notes = tuple(note for note in notes if not note.endswith(ROUTING_IGNORED))
+    return Comparison(first.name, second.name, tuple(results), notes, OUTCOME_SCOPE, tuple(dict.fromkeys(assumptions)))
 
 
-def _compare_family_outcomes(
+def _compare_packets(
+    sources: Sequence[LoadedRules], family: Family, settings: PodSettings
+) -> tuple[ComparisonResult, list[str]]:
+    sides, assumptions = sides_for_packets(sources, family, settings)
+    return compare_sides(*sides), assumptions
+
+
+def _compare_outcomes(
     sources: Sequence[LoadedRules], family: Family, settings: PodSettings
 ) -> tuple[ComparisonResult, list[str]]:
     """Return the result and its assumptions. Without the host's address, look for one that makes the sides equal."""
-    host = assume_host(sources, family, settings)
     is_address_known = bool(stated_addresses(settings, family))
-    guesses = [] if is_address_known else guess_addresses(host)
+    guesses = [] if is_address_known else guess_addresses(sources, family)
     for candidate in [replace(settings, addresses=(*settings.addresses, one)) for one in guesses] or [settings]:
-        host = host if candidate is settings else assume_host(sources, family, candidate)
-        result = compare_outcomes(host.left, host.right, host.scope)
+        scope = outcome_scope(sources, family, candidate)
+        (left, right), assumptions = sides_for_outcomes(sources, family, candidate, scope.sender_marks)
+        result = compare_outcomes(left, right, scope)
         if not result.is_about_host:
             break
-    assumptions = list(host.assumptions)
     if not is_address_known:
-        address = format_address(family, host.scope.host_addresses[0])
+        address = format_address(family, scope.host_addresses[0])
         assumptions.append(f"the host's only IPv{family} address is {address}; pass the real ones with --address")
     assumptions += [
         f"the source NAT of {sources[side].name} stays in place, because a spec doesn't replace it"
@@ -212,42 +202,14 @@ def _compare_family_outcomes(
 
 
 def _describe_result(result: ComparisonResult, rule_sources: Sequence[LoadedRules], family: Family) -> FamilyComparison:
-    difference = None
-    if result.difference is not None:
-        traces = (result.difference.left, result.difference.right)
-        for hop in (hop for trace in traces for hop in trace.hops):
-            if hop.rule and isinstance(hop.rule.target, UnreadTarget):
-                return FamilyComparison(family, result.region_count, None, str(hop.rule.target.unread))
-        left_path, right_path = (
-            describe_trace(trace, loaded_rules) for trace, loaded_rules in zip(traces, rule_sources, strict=True)
-        )
-        difference = PacketDifference(
-            result.difference.flow,
-            result.difference.summary,
-            tuple(result.difference.conditions),
-            left_path,
-            right_path,
-            result.difference.outcomes,
-        )
-    return FamilyComparison(
-        family, packet_classes=result.region_count, difference=difference, undecided=result.undecided
-    )
-
-
-def _build_side(
-    loaded_rules: LoadedRules, rule_sources: Sequence[LoadedRules], family: Family, settings: PodSettings
-) -> Side:
-    """Return one side of a comparison: its rules, and the network configuration to simulate them in.
-
-    ``loaded_rules`` is this side, and ``rule_sources`` holds both sides.
-
-    A file of saved rules contains no routes. If the other side is a spec, the spec's routes are used. If both sides are
-    files, the routes are inferred from their combined rules.
-    """
-    routing_source = loaded_rules
-    if loaded_rules.program is None:  # only a spec has a compiled program
-        combined = LoadedRules(name="", rules=tuple(ruleset for side in rule_sources for ruleset in side.rules))
-        routing_source = next((side for side in rule_sources if side.program is not None), combined)
-    network = simulated_network(routing_source, Packet(), settings, route_localnet=bool(settings.route_localnet))
-    network = replace(network, sets=loaded_rules.sets or network.sets)
-    return Side(loaded_rules.ruleset(family), network, proxy_ports(loaded_rules, rule_sources))
+    difference = result.difference
+    if difference is None:
+        return FamilyComparison(family, result.region_count, None, result.undecided)
+    traces = (difference.left, difference.right)
+    for hop in (*difference.left.hops, *difference.right.hops):
+        if isinstance(hop.target, UnreadTarget):
+            return FamilyComparison(family, result.region_count, None, str(hop.target.unread))
+    left, right = map(describe_trace, traces, rule_sources)
+    conditions = tuple(difference.conditions)
+    described = PacketDifference(difference.flow, difference.summary, conditions, left, right, difference.outcomes)
+    return FamilyComparison(family, result.region_count, described, result.undecided)

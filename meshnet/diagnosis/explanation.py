@@ -9,6 +9,7 @@ from typing import TypeVar
 from meshnet.diagnosis.cgroups import cgroup_number
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.packet_path import Hop, PacketPath, describe_trace
+from meshnet.diagnosis.paths.captures import conditions, of_kind
 from meshnet.diagnosis.pod import PodSettings, simulated_network
 from meshnet.diagnosis.prediction import Arrival, Predictor
 from meshnet.diagnosis.source_address import (
@@ -19,7 +20,7 @@ from meshnet.diagnosis.source_address import (
     published_address,
 )
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.model.cidr import Family, format_address
+from meshnet.model.cidr import format_address
 from meshnet.model.flow import Disposition, Flow
 from meshnet.model.layout import paragraph
 from meshnet.model.sockets import ListeningSocket
@@ -27,6 +28,7 @@ from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.rules.extensions.cgroup import InCgroup
 from meshnet.rules.extensions.ipset import InSet
+from meshnet.rules.trace import Trace
 from meshnet.simulate.choices import Outcome
 from meshnet.simulate.routing import Routing
 
@@ -116,12 +118,12 @@ def explain(
     loaded_rules: LoadedRules, packet: Packet, settings: PodSettings, sockets: Sequence[ListeningSocket] | None = None
 ) -> Explanation:
     """Simulate one packet and return its path. ``sockets`` are the real listeners, if they are known."""
-    network = simulated_network(loaded_rules, packet, settings, route_localnet=bool(settings.route_localnet))
+    network = simulated_network(loaded_rules, packet, settings)
     flow = packet.flow(network)
     sent = replace(flow, source=flow.destination) if packet.lacks_source(network) else flow
-    predictor = Predictor(loaded_rules, network, sent, settings, sockets, packet.source_mac)
+    predictor = Predictor(loaded_rules, network, sent, settings, sockets)
     branches = predictor.predict()
-    notes = [*_notes(loaded_rules, packet.family), *_interface_notes(loaded_rules, flow)]
+    notes = [*loaded_rules.notes, *_input_notes(loaded_rules, flow)]
     steps, outcomes = [], []
     for branch in branches:
         title = f"{100 * float(branch.share):.3g}%" if len(branches) > 1 else ""
@@ -156,8 +158,7 @@ def _describe_outcome(flow: Flow, branch: Outcome[Arrival], path: PacketPath, ru
     trace = branch.result.trace
     seen = change = None
     if path.result not in FAILURES:
-        change = find_port_forwarder(flow, trace, rules)
-        change = change or find_source_change(flow, trace, has_addresses=rules.network is not None)
+        change = find_port_forwarder(flow, trace, rules) or find_source_change(flow, trace, rules)
         seen = change.seen if change else format_address(flow.family, trace.source)
     return PacketOutcome(float(branch.share), path.result, path.summary, path.destination, path.port, seen, change)
 
@@ -183,32 +184,34 @@ def _undecided_notes(predictor: Predictor, rules: LoadedRules) -> Iterator[str]:
         if trace.end != "undecided" and branch.assumptions:
             yield f"if {' and '.join(branch.assumptions)}: {describe_trace(trace, rules).summary}"
         elif trace.end == "undecided" and ";" not in trace.reason:  # a remedy follows a semicolon
-            rule = trace.hops[-1].rule if trace.hops else None
-            known_sets = {ipset.name for ipset in (rules.network or rules).sets}
-            for match in rule.matches if rule else ():
-                if isinstance(match, InSet) and match.name not in known_sets:
-                    yield f"the members of ipset {printable(match.name)} are unknown; `ipset save` lists them"
-                elif cgroup_number(match):
-                    yield "nft shows a number for a cgroup that was deleted, or that it can't see under `ip netns exec`"
-            asks_cgroup = rule and any(isinstance(match, InCgroup) for match in rule.matches)
-            if asks_cgroup and predictor.flow.cgroup is None and trace.hops[-1].hook in ("OUTPUT", "POSTROUTING"):
-                yield "name the sender's cgroup with --cgroup, as `cat /proc/PID/cgroup` shows it"
-                continue
-            yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
+            yield from _missing_facts(predictor.flow, trace, rules)
 
 
-def _interface_notes(rules: LoadedRules, flow: Flow) -> Iterator[str]:
+def _missing_facts(flow: Flow, trace: Trace, rules: LoadedRules) -> Iterator[str]:
+    """Say how to supply what the last rule of an undecided path asks for."""
+    matches = conditions(trace.hops[-1]) if trace.hops else ()
+    known_sets = {ipset.name for ipset in (rules.network or rules).sets}
+    for match in matches:
+        if isinstance(match, InSet) and match.name not in known_sets:
+            yield f"the members of ipset {printable(match.name)} are unknown; `ipset save` lists them"
+        elif cgroup_number(match):
+            yield "nft shows a number for a cgroup that was deleted, or that it can't see under `ip netns exec`"
+    if of_kind(matches, InCgroup) and flow.cgroup is None and trace.hops[-1].hook in ("OUTPUT", "POSTROUTING"):
+        yield "name the sender's cgroup with --cgroup, as `cat /proc/PID/cgroup` shows it"
+    else:
+        yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
+
+
+def _input_notes(rules: LoadedRules, flow: Flow) -> Iterator[str]:
+    """Yield a note if the rules lack the packet's family, or if the default interface may be the wrong one."""
+    if not any(ruleset.family == flow.family for ruleset in rules.rules):
+        yield f"{rules.name} has no rules for IPv{flow.family}"
+    if (flow.direction, flow.interface) != ("in", "eth0"):
+        return
     clients = rules.clients
-    if clients.names and (flow.direction, flow.interface) == ("in", "eth0") and not clients.build_test()("eth0"):
+    if clients.names and not clients.build_test()("eth0"):
         yield f"for a packet from a client of the gateway, pass --iface {clients.names[0].replace('+', '0')} and --dst"
-    if rules.network is not None and flow.direction == "in" and flow.interface == "eth0":
+    if rules.network is not None:
         route = Routing(rules.network, flow.family).find(flow.source, 0, 0, "lo")
         if route is not None and route.kind == "unicast" and route.link != flow.interface:
             yield f"the route to the source uses {printable(route.link)}; if the packet arrives there, pass --iface"
-
-
-def _notes(loaded_rules: LoadedRules, family: Family) -> tuple[str, ...]:
-    """Return the notes about the rules, plus a note if there are no rules for ``family``."""
-    if any(ruleset.family == family for ruleset in loaded_rules.rules):
-        return loaded_rules.notes
-    return (*loaded_rules.notes, f"{loaded_rules.name} has no rules for IPv{family}")

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from meshnet.diagnosis.paths.captures import is_own
 from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.host import NetworkConfig
 from meshnet.model.names import KERNEL_PROTOCOL, ROUTE_PROTOCOL
 from meshnet.model.routing import MAIN_TABLE
 
@@ -44,10 +45,9 @@ ADMIN_PORTS = (15000, 15004, 15008, 15020, 15021, 15053, 15090, 9901, 9902, 1900
 
 @dataclass(frozen=True, slots=True)
 class Mesh:
-    """A service mesh and the prefix of its chain names."""
+    """A service mesh that a namespace's rules belong to."""
 
     name: str
-    prefix: str
     on_host: bool = False  # meshnet's rules for a front proxy, a backend, a gateway or a service
 
     @property
@@ -66,19 +66,18 @@ def detect_mesh(loaded_rules: LoadedRules) -> Mesh | None:
     names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
     for prefix, mesh_name in MESHES:
         if any(name.startswith(prefix) for name in names):
-            return Mesh(mesh_name, prefix, mesh_name == "meshnet" and _is_for_host(loaded_rules))
+            return Mesh(mesh_name, mesh_name == "meshnet" and _is_for_host(loaded_rules))
     return None
 
 
 def _is_for_host(loaded_rules: LoadedRules) -> bool:
     ids = [rule.comment for rules in loaded_rules.rules for rule in rules.rules() if is_own(rule)]
-    if any(INBOUND_CAPTURE.search(text) for text in ids):
+    if any(map(INBOUND_CAPTURE.search, ids)):
         return False
-    routes = loaded_rules.network.routes if loaded_rules.network else ()
-    routes += loaded_rules.program.local_routes if loaded_rules.program else ()
-    policy_rules = loaded_rules.network.policy_rules if loaded_rules.network else ()
-    is_backend = any(
-        route.gateway and route.protocol in OWN_PROTOCOLS and route.table != MAIN_TABLE for route in routes
+    network, program = loaded_rules.network or NetworkConfig(), loaded_rules.program
+    routes = (*network.routes, *(program.local_routes if program else ()))
+    is_backend = any(one.gateway and one.protocol in OWN_PROTOCOLS and one.table != MAIN_TABLE for one in routes)
+    is_backend |= any(
+        rule.source_ports and not rule.source and rule.protocol in OWN_PROTOCOLS for rule in network.policy_rules
     )
-    is_backend |= any(rule.source_ports and not rule.source and rule.protocol in OWN_PROTOCOLS for rule in policy_rules)
-    return is_backend or any(HOST_RULE.search(text) for text in ids)
+    return is_backend or any(map(HOST_RULE.search, ids))

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, starmap, zip_longest
 
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import format_address
 from meshnet.model.flow import Disposition
 from meshnet.model.layout import table
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-from meshnet.model.value import replace
 from meshnet.rules.trace import End, Trace
 
 RESULT_DESCRIPTIONS = {
@@ -45,17 +45,11 @@ class Hop:
     location: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class HopText:
-    """A hop, ready to display: a label such as ``nat OUTPUT:1``, and lines with the rule and its effect."""
+def _describe_hop(hop: Hop, previous_mark: int) -> tuple[str, list[str]]:
+    """Return a label such as ``nat OUTPUT:1``, and lines with the rule and its effect.
 
-    hook: str
-    label: str
-    lines: tuple[str, ...]
-
-
-def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
-    """Return the text for a hop. Omit the verdict if it repeats the rule, and the mark if it is unchanged."""
+    Omit the verdict if it repeats the rule, and the mark if it is unchanged.
+    """
     position = f"{hop.chain}:{hop.number}" if hop.number else hop.chain
     label = f"{hop.table} {position}".strip() or "kernel"
     # Compare the last words. For example, the verdict "to MESHNET_PRE" repeats the rule "-j MESHNET_PRE".
@@ -70,7 +64,7 @@ def _describe_hop(hop: Hop, previous_mark: int) -> HopText:
     if effects:
         lines.append(("=> " if hop.rule else "") + ", ".join(effects))
     # A pod can put terminal control characters in its chain names and rules.
-    return HopText(hop.hook, printable(label), tuple(printable(line, MAX_DISPLAY_LENGTH) for line in lines))
+    return printable(label), [printable(line, MAX_DISPLAY_LENGTH) for line in lines]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,20 +98,19 @@ class PacketPath:
         cause = f" ({self.tproxy_miss})" if self.tproxy_miss and not self.result.endswith("-proxy") else ""
         return f"{RESULT_DESCRIPTIONS[self.result]}{port_suffix}; the packet {self.reason}{cause}"
 
-    def describe_hops(self) -> list[HopText]:
-        """Return the display text of each hop."""
+    def describe_hooks(self) -> Iterator[tuple[str, list[tuple[str, list[str]]]]]:
+        """Yield each hook on the path, with the label and the lines of its hops."""
         previous_marks = [0, *(hop.mark for hop in self.hops)]
-        return [_describe_hop(hop, mark) for hop, mark in zip(self.hops, previous_marks, strict=False)]
+        for hook, pairs in groupby(zip(self.hops, previous_marks, strict=False), key=lambda pair: pair[0].hook):
+            yield hook, list(starmap(_describe_hop, pairs))
 
     def format_hops(self, indent: str = "") -> str:
         """Return the hops as a table, with a heading for each hook."""
-        rows = []
-        for hook, hops in groupby(self.describe_hops(), key=lambda hop: hop.hook):
+        rows: list[tuple[str, str]] = []
+        for hook, hops in self.describe_hooks():
             rows.append((hook, ""))
-            for hop in hops:
-                first_line, *other_lines = hop.lines or ("",)
-                rows.append((f"  {hop.label}", first_line))
-                rows += [("", line) for line in other_lines]
+            for label, lines in hops:
+                rows += zip_longest([f"  {label}"], lines, fillvalue="")
         return table((), rows, indent) if rows else f"{indent}no rule matches"
 
     def __str__(self) -> str:
@@ -128,13 +121,10 @@ def describe_trace(trace: Trace, loaded_rules: LoadedRules, title: str = "") -> 
     """Convert a simulator trace to a printable path, adding the spec location of each rule."""
     hops = []
     for traced in trace.hops:
-        hop = Hop(
-            traced.hook, traced.table, traced.chain, traced.number, rule="", verdict=traced.verdict, mark=traced.mark
-        )
-        if (rule := traced.rule) is not None:
-            origin, location = loaded_rules.origin(rule)
-            hop = replace(hop, rule=rule.display_text, comment=rule.comment, origin=origin, location=location)
-        hops.append(hop)
+        rule = traced.rule
+        text, *source = (rule.display_text, rule.comment, *loaded_rules.origin(rule)) if rule else ("",)
+        position = (traced.hook, traced.table, traced.chain, traced.number)
+        hops.append(Hop(*position, text, traced.verdict, traced.mark, *source))
     is_delivered_directly = trace.end == "delivered" and not trace.redirected
     return PacketPath(
         title=title,

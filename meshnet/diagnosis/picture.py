@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from html import escape
-from itertools import groupby
 
 from meshnet.diagnosis.explanation import Explanation
 from meshnet.diagnosis.packet_path import PacketPath
@@ -100,8 +99,8 @@ def _result_colour(result: str) -> str:
 
 def _draw_path(canvas: _Canvas, path: PacketPath, end_colour: str) -> None:
     """Draw a box for each hook that the packet passes, and a final box that says where it ends up."""
-    for hook, hops in groupby(path.describe_hops(), key=lambda hop: hop.hook):
-        canvas.add_box(hook, BLACK, [(hop.label, list(hop.lines)) for hop in hops])
+    for hook, hops in path.describe_hooks():
+        canvas.add_box(hook, BLACK, hops)
         canvas.add_arrow()
     cross = "✗ " if end_colour == RED else ""
     canvas.add_box(f"{cross}the packet {path.reason}", end_colour)

@@ -5,10 +5,10 @@ A live namespace supplies its real network configuration. For a spec or saved ru
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from meshnet.diagnosis.packet import DEFAULT_POD, Packet, address_to_int, parse_address_field
+from meshnet.diagnosis.packet import DEFAULT_POD, Packet, parse_address_field
 from meshnet.diagnosis.paths.captures import of_kind, required
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import arguments
@@ -32,9 +32,9 @@ from meshnet.rules.trace import ProxyPorts
 SidecarMode = Literal["original-source", "passthrough", "loopback"]
 
 FAMILIES: tuple[Family, ...] = (4, 6)
-DEFAULT_PREFIX_LENGTH = {4: 24, 6: 64}
-EXTRA_INTERFACE_ADDRESSES = (Address(4, 0xC6120001, 24), Address(6, 0x20010DB8000200000000000000000001, 64))
-"""198.18.0.1/24 and 2001:db8:2::1/64: the default addresses of an interface other than eth0."""
+EXTRA_INTERFACE_ADDRESSES = ("198.18.0.1", "2001:db8:2::1")
+"""The default addresses of an interface other than eth0."""
+ANY_PACKET = Packet()
 
 
 @value
@@ -68,7 +68,7 @@ class PodSettings:
         object.__setattr__(self, "addresses", arguments.as_tuple("addresses", self.addresses))
         for address in self.addresses:
             arguments.check_text("addresses", address)
-        _parse_interface_addresses(self.addresses)
+            parse_interface_address(address)
         arguments.check_flags(
             route_localnet=self.route_localnet,
             src_valid_mark=self.src_valid_mark,
@@ -99,25 +99,29 @@ def simulated_network(
 ) -> NetworkConfig:
     """Return the network configuration to simulate.
 
-    For a live namespace, this is the real configuration. Otherwise it is built from the addresses in ``settings`` and
-    ``packet``, plus the policy routing that the rules need.
+    For a live namespace, this is the real configuration. Otherwise it is the ``bare_network``, plus the policy routing
+    that the rules need.
     """
     if loaded_rules.network is not None:  # the rules came from a live namespace
         return loaded_rules.network
     if packet.direction == "in" and loaded_rules.clients.build_test()(packet.iface):
         packet = Packet(iface=packet.iface)  # its destination is not the gateway's address
-    addresses = _assume_interface_addresses(packet, settings)
-    localnet = route_localnet or loaded_rules.route_localnet
-    links = tuple(
-        Link(name, tuple(link_addresses), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
-        for name, link_addresses in addresses.items()
-    )
-    default_routes = tuple(unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
-    forwarding = FAMILIES if settings.forward else ()
-    network = NetworkConfig(
-        (LOOPBACK_LINK, *links), default_routes, sets=loaded_rules.sets, forwarding_families=forwarding
-    )
+    network = replace(bare_network(settings, packet, route_localnet=route_localnet), sets=loaded_rules.sets)
     return _with_policy_routing(network, loaded_rules) if settings.policy_route else network
+
+
+def bare_network(settings: PodSettings, packet: Packet = ANY_PACKET, *, route_localnet: bool = False) -> NetworkConfig:
+    """Return a host with the addresses in ``settings`` and ``packet``, and default routes via eth0.
+
+    ``route_localnet`` applies unless ``settings`` has a value for it.
+    """
+    localnet = route_localnet if settings.route_localnet is None else bool(settings.route_localnet)
+    links = (
+        Link(name, tuple(addresses), route_localnet=localnet, src_valid_mark=settings.src_valid_mark)
+        for name, addresses in _assume_interface_addresses(packet, settings).items()
+    )
+    routes = tuple(unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
+    return NetworkConfig((LOOPBACK_LINK, *links), routes, forwarding_families=FAMILIES if settings.forward else ())
 
 
 def with_listeners(network: NetworkConfig, sockets: Iterable[ListeningSocket]) -> NetworkConfig:
@@ -143,18 +147,25 @@ def _assume_interface_addresses(packet: Packet, settings: PodSettings) -> dict[s
 
     If none is given for eth0, use the pod's address from the packet, or else a default address.
     """
-    addresses = _parse_interface_addresses(settings.addresses)
+    addresses: dict[str, list[Address]] = {}
+    for interface, address in map(parse_interface_address, settings.addresses):
+        addresses.setdefault(interface, []).append(address)
+    eth0 = addresses.setdefault("eth0", [])
     pod_address = packet.dst if packet.direction == "in" else packet.src
     uses_eth0 = packet.direction == "out" or packet.iface == "eth0"
-    if "eth0" not in addresses and pod_address and uses_eth0 and not _belongs_on_lo(pod_address):
-        addresses["eth0"] = [Address(packet.family, address_to_int(pod_address), DEFAULT_PREFIX_LENGTH[packet.family])]
-    eth0_addresses = addresses.setdefault("eth0", [])
-    for family in FAMILIES:
-        if not any(address.family == family for address in eth0_addresses):
-            eth0_addresses.append(Address(family, address_to_int(DEFAULT_POD[family]), DEFAULT_PREFIX_LENGTH[family]))
-    if packet.iface not in addresses and packet.iface != "lo":
-        addresses[packet.iface] = list(EXTRA_INTERFACE_ADDRESSES)
+    if not eth0 and pod_address and uses_eth0 and not _belongs_on_lo(pod_address):
+        eth0.append(in_usual_subnet(pod_address))
+    families = {address.family for address in eth0}
+    eth0 += (in_usual_subnet(text) for family, text in DEFAULT_POD.items() if family not in families)
+    if packet.iface != "lo":
+        addresses.setdefault(packet.iface, list(map(in_usual_subnet, EXTRA_INTERFACE_ADDRESSES)))
     return addresses
+
+
+def in_usual_subnet(text: str) -> Address:
+    """Return an interface address with the prefix length 24, or 64 for IPv6."""
+    family, number = parse_address(text)
+    return Address(family, number, 24 if family == 4 else 64)
 
 
 def proxy_ports(loaded_rules: LoadedRules, settings: PodSettings) -> ProxyPorts:
@@ -175,20 +186,15 @@ def _belongs_on_lo(text: str) -> bool:
     return LOOPBACK[family].contains(family, address) or (family == 6 and address <= 0xFFFF)
 
 
-def _parse_interface_addresses(entries: Iterable[str]) -> dict[str, list[Address]]:
-    """Parse ``[INTERFACE=]CIDR`` entries and return the addresses of each interface."""
-    addresses: dict[str, list[Address]] = {}
-    for entry in entries:
-        interface, _, cidr = entry.rpartition("=")
-        text, slash, prefix = cidr.partition("/")
-        family, address = parse_address_field(text, "address")
-        bits = parse_decimal(prefix) if slash else ADDRESS_BITS[family]
-        if bits is None or bits > ADDRESS_BITS[family]:
-            raise InvalidValue(
-                f"invalid prefix length in address {entry}", f"use a value from 0 to {ADDRESS_BITS[family]}"
-            )
-        addresses.setdefault(interface or "eth0", []).append(Address(family, address, bits))
-    return addresses
+def parse_interface_address(entry: str) -> tuple[str, Address]:
+    """Parse ``[INTERFACE=]CIDR``."""
+    interface, _, cidr = entry.rpartition("=")
+    text, slash, prefix = cidr.partition("/")
+    family, address = parse_address_field(text, "address")
+    bits = parse_decimal(prefix) if slash else ADDRESS_BITS[family]
+    if bits is None or bits > ADDRESS_BITS[family]:
+        raise InvalidValue(f"invalid prefix length in address {entry}", f"use a value from 0 to {ADDRESS_BITS[family]}")
+    return interface or "eth0", Address(family, address, bits)
 
 
 def _with_policy_routing(network: NetworkConfig, loaded_rules: LoadedRules) -> NetworkConfig:
@@ -234,16 +240,13 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
 
 def passthrough_address(ruleset: RuleSet) -> int:
     """Return the sidecar's source address towards the application: the one that the rules exempt, or the default."""
-    default = Passthrough().for_family(ruleset.family).network
-    exempted = [address for address in _sources_exempted_on_lo(ruleset) if address != LOCALHOST[ruleset.family].network]
+    default, localhost = Passthrough().for_family(ruleset.family).network, LOCALHOST[ruleset.family].network
+    exempted = [  # by rules like ``-s ADDRESS -o lo -j RETURN``, because some listings hide the comments
+        first
+        for rule in ruleset.rules()
+        if isinstance(rule.target, Return) and TO_LOOPBACK_INTERFACE in rule.matches
+        for match in required(rule.matches, AddressMatch)
+        for first, last in match.ranges
+        if match.side == "source" and first == last != localhost
+    ]
     return exempted[0] if exempted and default not in exempted else default
-
-
-def _sources_exempted_on_lo(ruleset: RuleSet) -> Iterator[int]:
-    """Yield the address of each rule like ``-s ADDRESS -o lo -j RETURN``. Some listings hide the comments."""
-    for rule in ruleset.rules():
-        if not isinstance(rule.target, Return) or TO_LOOPBACK_INTERFACE not in rule.matches:
-            continue
-        for match in required(rule.matches, AddressMatch):
-            if match.side == "source":
-                yield from (first for first, last in match.ranges if first == last)

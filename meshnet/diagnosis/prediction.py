@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from meshnet.diagnosis.paths.captures import conditions, find_captures, proxy_target, required, target_ports
 from meshnet.diagnosis.pod import PodSettings, proxy_ports, with_listeners
-from meshnet.diagnosis.proxy_ports import USUAL_PORTS, find_proxy_ports
 from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model import names
 from meshnet.model.flow import Flow
 from meshnet.model.host import NetworkConfig
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.value import replace
+from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.packet import Sock
+from meshnet.rules.ruleset import RuleSet
 from meshnet.rules.trace import Trace
 from meshnet.simulate.choices import Outcome, outcomes
 from meshnet.simulate.walk import Pod
+
+USUAL_PORTS = {"inbound": names.INBOUND_PORT, "outbound": names.OUTBOUND_PORT, "dns": names.DNS_PROXY_PORT}
+ROLES = {"PREROUTING": "inbound", "OUTPUT": "outbound"}
+DNS = Port("destination", ((53, 53),))
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +34,10 @@ class Arrival:
 
     trace: Trace
     listener: ListeningSocket | None = None
+
+    @property
+    def lacks_proxy(self) -> bool:
+        return self.listener is None and _meets_tproxy(self.trace)
 
 
 def _meets_tproxy(trace: Trace) -> bool:
@@ -42,17 +54,13 @@ class Predictor:
         flow: Flow,
         settings: PodSettings,
         sockets: Sequence[ListeningSocket] | None = None,
-        source_mac: str | None = None,
     ) -> None:
-        self._source_mac = source_mac
         self._rules, self.flow, self._settings, self._sockets = rules, flow, settings, sockets
         self._network = with_listeners(network, sockets or ())
         self._pod = self._build_pod(self._network)
 
     def _build_pod(self, network: NetworkConfig) -> Pod:
-        pod = Pod([self._rules.ruleset(self.flow.family)], network, proxy_ports(self._rules, self._settings))
-        pod.source_mac = self._source_mac
-        return pod
+        return Pod([self._rules.ruleset(self.flow.family)], network, proxy_ports(self._rules, self._settings))
 
     def predict(self, *, idle: bool = False) -> list[Outcome[Arrival]]:
         """Return each possible path.
@@ -60,7 +68,7 @@ class Predictor:
         A missing listener is assumed to start later, unless the packet now gets through without it.
         """
         assumed = outcomes(lambda: self._walk(self._pod), idle=idle)
-        if self._sockets is None or not any(self._lacks_proxy(one.result) for one in assumed):
+        if self._sockets is None or not any(one.result.lacks_proxy for one in assumed):
             return assumed
         pod = self._build_pod(replace(self._network, assume_listeners=False))
         actual = outcomes(lambda: self._walk(pod), idle=idle)
@@ -69,10 +77,6 @@ class Predictor:
         wanted = {(self.flow.transport, one.result.trace.port) for one in assumed}
         is_running = any((sock.transport, sock.port) in wanted for sock in self._sockets)
         return actual if gets_through or is_running else assumed
-
-    @staticmethod
-    def _lacks_proxy(arrival: Arrival) -> bool:
-        return arrival.listener is None and _meets_tproxy(arrival.trace)
 
     def _walk(self, pod: Pod) -> Arrival:
         pod.reset()
@@ -92,8 +96,8 @@ class Predictor:
         return None
 
     @cached_property
-    def _ports(self) -> dict[str, list[int]]:
-        return find_proxy_ports(self._rules.ruleset(self.flow.family), self._sockets or ())
+    def _ports(self) -> dict[str, set[int]]:
+        return _find_proxy_ports(self._rules.ruleset(self.flow.family), self._sockets or ())
 
     def _may_be_proxy(self, trace: Trace) -> bool:
         if self._sockets is None:  # on its own, an inbound REDIRECT may just forward a port
@@ -101,18 +105,40 @@ class Predictor:
         listening = {sock.port for sock in self._sockets}
         return trace.port in listening or listening.isdisjoint(USUAL_PORTS.values())
 
+    def _role(self, port: int) -> str | None:
+        ports = self._ports
+        if self.flow.port == 53 and port in ports["dns"]:
+            return "dns"
+        # Without a capture of its own, OUTPUT reroutes to a TPROXY rule in PREROUTING.
+        if self.flow.direction == "out" and port in (ports["outbound"] or ports["inbound"]):
+            return "outbound"
+        return "inbound" if port in ports["inbound"] else None
+
     def _classify(self, trace: Trace) -> Trace:
         """Recognise a proxy on other ports than the usual ones, unless a spec or the user has named its port."""
-        if self._rules.spec is not None or trace.end != "delivered" or trace.disposition != "redirected":
+        is_unnamed = self._rules.spec is None and (trace.end, trace.disposition) == ("delivered", "redirected")
+        role = self._role(trace.port) if is_unnamed and self._may_be_proxy(trace) else None
+        if role is None or getattr(self._settings, f"{role}_port"):
             return trace
-        if not self._may_be_proxy(trace):
-            return trace
-        roles = ("outbound", "inbound") if self.flow.direction == "out" else ("inbound",)
-        role = roles[0]
-        if self.flow.port == 53 and trace.port in self._ports["dns"]:
-            role = "dns"
-        elif not any(trace.port in self._ports[other] for other in roles):
-            return trace
-        elif trace.port not in self._ports[role] and self._ports[role]:  # otherwise, OUTPUT reroutes to a TPROXY rule
-            role = "inbound"
-        return trace if getattr(self._settings, f"{role}_port") else replace(trace, disposition=f"{role}-proxy")
+        return replace(trace, disposition=f"{role}-proxy")
+
+
+def _find_proxy_ports(rules: RuleSet, sockets: Sequence[ListeningSocket]) -> dict[str, set[int]]:
+    """Return the "inbound", "outbound" and "dns" ports that the rules redirect to.
+
+    Beside a rule that redirects every port, one for single ports counts only if the same program is behind both.
+    """
+    ports: dict[str, set[int]] = defaultdict(set)
+    general: dict[str, set[int]] = defaultdict(set)
+    for capture in find_captures(rules, "proxy"):
+        matches, targets = conditions(capture.last), target_ports(proxy_target(capture.last.rule, rules.family))[:1]
+        role = "dns" if DNS in matches else ROLES[capture.last.hook]
+        ports[role].update(targets)
+        if not required(matches, Port):
+            general[role].update(targets)
+    owners = {sock.port: sock.process.pid for sock in sockets if sock.process}
+    for role, usual in USUAL_PORTS.items():
+        main = ports[role] & {usual} or general[role] or ports[role]
+        pids = {owners[port] for port in main & owners.keys()}
+        ports[role] = main | {port for port in ports[role] if owners.get(port) in pids}
+    return ports

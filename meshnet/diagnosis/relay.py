@@ -21,8 +21,9 @@ from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import value
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import UsageError
-from meshnet.model.flow import Disposition
 from meshnet.model.routing import MAIN_TABLE
+
+LACKS_CAPABILITY = "the proxy lacks CAP_NET_ADMIN, which it needs to connect from the client's address"
 
 
 def explain_conversation(source: LoadedRules | Snapshot, packet: Packet, settings: PodSettings) -> Explanation:
@@ -33,21 +34,21 @@ def explain_conversation(source: LoadedRules | Snapshot, packet: Packet, setting
     if packet.proto == "icmp":
         hint = "remove --conversation to explain an ICMP packet"
         raise UsageError("--conversation supports only TCP and UDP", hint=hint)
-    if isinstance(source, Snapshot) and source.known_sockets == ():  # rules are loaded before the proxy starts
+    rules, sockets = (source.loaded_rules, source.known_sockets) if isinstance(source, Snapshot) else (source, None)
+    if sockets == ():  # rules are loaded before the proxy starts
         note = "nothing listens in this namespace yet, so this assumes the proxy and the application"
-        source = value.replace(source.loaded_rules, notes=(*source.loaded_rules.notes, note))
-    rules = source.loaded_rules if isinstance(source, Snapshot) else source
-    first = explain(rules, packet, settings, source.known_sockets if isinstance(source, Snapshot) else None)
+        rules, sockets = value.replace(rules, notes=(*rules.notes, note)), None
+    first = explain(rules, packet, settings, sockets)
     if len(first.steps) > 1 or (first.result == "undecided" and packet.direction == "in" and not packet.source_mac):
         return first
-    worst = {}
-    for localnet in localnet_values(rules, settings, packet.family):
-        systems = [system for system in _systems(source, packet, settings, localnet) if system.addresses]
-        questions = (replace(ask_about(system, first.flow), source_mac=packet.source_mac) for system in systems)
-        results = (
-            _describe(one, answer(one, question), first) for one, question in zip(systems, questions, strict=True)
-        )
-        worst[localnet] = min(results, key=_rank, default=first)
+    settings = _with_proxy_identity(settings, packet)
+    if sockets and isinstance(source, Snapshot):
+        live = System(source, rules.ruleset(packet.family), source.network, settings, detect_mesh(rules))
+        return _worst([live], first)
+    worst = {
+        localnet: _worst(assume_systems(rules, settings, packet.family, localnet, packet), first)
+        for localnet in localnet_values(rules, settings, packet.family)
+    }
     shown, *others = sorted(worst, key=lambda localnet: _rank(worst[localnet]))
     notes = tuple(
         f"with route_localnet={int(other)}, {worst[other].summary} (the result is {worst[other].result})"
@@ -61,47 +62,40 @@ def _rank(explanation: Explanation) -> int:
     return FAILURES.index(explanation.result) if explanation.result in FAILURES else len(FAILURES)
 
 
-def _systems(source: LoadedRules | Snapshot, packet: Packet, settings: PodSettings, localnet: bool) -> Iterable[System]:
-    if packet.direction == "in":  # an inbound packet has no owner, so these describe the proxy
-        uid = packet.uid if settings.sidecar_uid is None else settings.sidecar_uid
-        gid = packet.gid if settings.sidecar_gid is None else settings.sidecar_gid
-        settings = value.replace(settings, sidecar_uid=uid, sidecar_gid=gid)
-    rules = source.loaded_rules if isinstance(source, Snapshot) else source
-    if isinstance(source, Snapshot) and source.known_sockets is not None:
-        return [System(source, rules.ruleset(packet.family), source.network, settings, detect_mesh(rules))]
-    return assume_systems(rules, settings, packet.family, localnet, packet)
+def _with_proxy_identity(settings: PodSettings, packet: Packet) -> PodSettings:
+    """An inbound packet has no owner, so its uid and gid describe the proxy."""
+    if packet.direction == "out":
+        return settings
+    uid = packet.uid if settings.sidecar_uid is None else settings.sidecar_uid
+    gid = packet.gid if settings.sidecar_gid is None else settings.sidecar_gid
+    return value.replace(settings, sidecar_uid=uid, sidecar_gid=gid)
 
 
-def _describe(system: System, outcome: Answer, first: Explanation) -> Explanation:
+def _worst(systems: Iterable[System], first: Explanation) -> Explanation:
+    return min((_follow(system, first) for system in systems if system.addresses), key=_rank, default=first)
+
+
+def _follow(system: System, first: Explanation) -> Explanation:
+    outcome = answer(system, replace(ask_about(system, first.flow), source_mac=first.flow.mac))
     rules, conversation, flow = system.snapshot.loaded_rules, outcome.conversation, first.flow
     steps = tuple(describe_trace(step.trace, rules, step.title) for step in conversation.steps)
-    result: Disposition = first.result if outcome.result == "works" else conversation.disposition
-    summary = conversation.summary
+    result, summary = conversation.disposition, conversation.summary
     if outcome.result == "unknown" and conversation.disposition != "undecided":
         result, summary = "undecided", f"it depends on {outcome.doubt}"
     elif outcome.lacks_capability:
-        result, summary = (
-            "dropped",
-            "the proxy lacks CAP_NET_ADMIN, which it needs to connect from the client's address",
-        )
+        result, summary = "dropped", LACKS_CAPABILITY
     elif outcome.needs_loopback:
         result, summary = "dropped", "the interface lo is down"
-    app_sees = conversation.app_sees if outcome.result == "works" else None
-    seen = app_sees if outcome.server_sees is None else outcome.server_sees
+    app_sees = server_sees = change = None
+    if outcome.result == "works":
+        result, change = first.result, _source_change(system, outcome, first)
+        if conversation.app_sees is not None:
+            app_sees = format_address(flow.family, conversation.app_sees)
     if outcome.server_sees is not None:
-        summary += f", which sees client address {format_address(flow.family, outcome.server_sees)}"
-    return Explanation(
-        flow,
-        rules.name,
-        result,
-        conversation.port,
-        None if app_sees is None else format_address(flow.family, app_sees),
-        summary,
-        steps,
-        tuple(dict.fromkeys((*first.notes, *_notes(system, outcome)))),
-        None if seen is None else format_address(flow.family, seen),
-        _source_change(system, outcome, first) if outcome.result == "works" else None,
-    )
+        server_sees = format_address(flow.family, outcome.server_sees)
+        summary += f", which sees client address {server_sees}"
+    notes, seen = tuple(dict.fromkeys((*first.notes, *_notes(system, outcome)))), server_sees or app_sees
+    return Explanation(flow, rules.name, result, conversation.port, app_sees, summary, steps, notes, seen, change)
 
 
 def _source_change(system: System, outcome: Answer, first: Explanation) -> SourceChange | None:
@@ -113,7 +107,7 @@ def _source_change(system: System, outcome: Answer, first: Explanation) -> Sourc
     if outcome.server_sees == flow.source:
         return None
     if way.uses_client_address:
-        return find_source_change(flow, outcome.last_request, has_addresses=rules.network is not None)
+        return find_source_change(flow, outcome.last_request, rules)
     is_own = system.mesh is not None and system.mesh.name == "meshnet"
     section = "proxy" if system.has_own_rule(".rule:") else "outbound"
     return SourceChange(

@@ -84,7 +84,8 @@ class SavedNetwork:
                 self.rule_lists.append([])
             self.rule_lists[-1].append(rule)
         elif ROUTE.match(line):
-            self.routes.append(self.parse_route(words, options))
+            kind, destination, *rest = words if words[0] in TYPES.values() else ("unicast", *words)
+            self.routes.append(self.route(kind if _is_simulated(kind, rest) else "undecided", destination, options))
         elif match := SYSCTL.match(line):
             self.sysctls[match[1]] = int(match[2])
         elif line and words[0] != "nexthop" and not IGNORED.match(line):
@@ -94,15 +95,14 @@ class SavedNetwork:
         """Return a table's number. Names from the host's rt_tables get numbers that no real table has."""
         return int(name) if name.isdecimal() else self._tables.setdefault(name, FULL_MASK + len(self._tables))
 
-    def parse_route(self, words: list[str], options: dict[str, str]) -> Route:
-        kind, destination = words[:2] if words[0] in TYPES.values() else ("unicast", words[0])
+    def route(self, kind: str, destination: str, options: dict[str, str]) -> Route:
         gateway = "" if options.get("via") in ("inet", "inet6") else options.get("via", "")
         family: Family = parse_address(gateway)[0] if gateway else 6 if "pref" in options else 4
         return Route(
             Cidr(family, 0, 0) if destination == "default" else _parse_cidr(destination),
             self.table(options.get("table", "main")),
             protocol=0,
-            kind=kind if _is_simulated(kind, words[1 + (words[0] == kind) :]) else "undecided",
+            kind=kind,
             device=options.get("dev", ""),
             gateway=gateway,
             metric=parse_number(options.get("metric", "0")),

@@ -8,21 +8,20 @@ redirect loops, because the client's connection can fail before it reaches the l
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from meshnet.diagnosis.pod import with_local_delivery
-from meshnet.model.cidr import Cidr, format_address, parse_address
+from meshnet.diagnosis.pod import PodSettings, bare_network, with_local_delivery
+from meshnet.model.cidr import Family, format_address, parse_address
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
+from meshnet.model.host import Listener, NetworkConfig
 from meshnet.model.layout import table
 from meshnet.model.marks import Mark
-from meshnet.model.routing import unicast_route
 from meshnet.model.value import replace
-from meshnet.rules.conversation import ProxyModel
+from meshnet.rules.conversation import ConversationTrace, ProxyModel
 from meshnet.rules.iptables.parse import parse_iptables
 from meshnet.rules.ruleset import RuleSet
 from meshnet.simulate.conversation import simulate_connection
@@ -57,27 +56,28 @@ class Case:
     client: int
     sidecar: ProxyModel
     measured: tuple[Measurement, ...]
-    about: str = ""
 
     def pod(self, rules: RuleSet, measurement: Measurement) -> Pod:
         """Return a simulated pod that has the same proxy uid and route_localnet value as the measured pod."""
-        sidecar = self.sidecar
-        listeners = [Listener("application", "tcp", APPLICATION_PORT, family=4)]
-        listeners += [
-            Listener(
-                "sidecar",
-                "tcp",
-                port,
-                family=4,
-                transparent=sidecar.transparent,
-                uid=measurement.proxy_uid,
-                gid=sidecar.gid,
-            )
-            for port in (sidecar.inbound_port, sidecar.outbound_port)
-        ]
+        sidecar = replace(self.sidecar, uid=measurement.proxy_uid)
+        listeners = (Listener("application", "tcp", APPLICATION_PORT, family=4), *sidecar_listeners(sidecar, 4))
         loopback, eth0 = self.network.links
         links = (loopback, replace(eth0, route_localnet=bool(measurement.route_localnet)))
-        return Pod([rules], replace(self.network, links=links, listeners=tuple(listeners)))
+        return Pod([rules], replace(self.network, links=links, listeners=listeners, assume_listeners=False))
+
+
+def sidecar_listeners(sidecar: ProxyModel, family: Family, more_ports: Iterable[int] = ()) -> list[Listener]:
+    return [
+        Listener("sidecar", "tcp", port, family, transparent=sidecar.transparent, uid=sidecar.uid, gid=sidecar.gid)
+        for port in (sidecar.inbound_port, *more_ports, sidecar.outbound_port)
+    ]
+
+
+def measurable_outcome(conversation: ConversationTrace, family: Family) -> str:
+    """Return "loop", "reset" or the client address that the application sees."""
+    if conversation.disposition == "loop":
+        return "loop"
+    return "reset" if conversation.app_sees is None else format_address(family, conversation.app_sees)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,25 +152,17 @@ def predict_all(text: str, file: str, names: Sequence[str], read_file: Callable[
 def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, str, str]:
     """Predict the result of one measurement, and return (outcome, reason, initiator).
 
-    ``outcome`` is "loop", "reset" or the client address that the application sees. ``initiator`` is "client" or "pod",
-    depending on whose connection produced that outcome.
+    ``initiator`` is "client" or "pod", depending on whose connection produced that outcome.
     """
-    sidecar = replace(case.sidecar, uid=measurement.proxy_uid)
-    pod = case.pod(rules, measurement)
-    _, eth0 = case.network.links
-    pod_address = eth0.addresses[0].number
-    from_client = simulate_connection(
-        pod, Flow("in", 4, "tcp", case.client, pod_address, APPLICATION_PORT, "eth0"), sidecar
-    )
-    if from_client.disposition == "loop":
-        return "loop", from_client.summary, "client"
-    from_pod = simulate_connection(
-        pod, Flow("out", 4, "tcp", pod_address, pod_address, APPLICATION_PORT, "lo", uid=0, gid=0), sidecar
-    )
-    if from_pod.disposition == "loop":
-        return "loop", from_pod.summary, "pod"
-    outcome = "reset" if from_client.app_sees is None else format_address(4, from_client.app_sees)
-    return outcome, from_client.summary, "client"
+    pod, sidecar = case.pod(rules, measurement), replace(case.sidecar, uid=measurement.proxy_uid)
+    own_address = case.network.links[1].addresses[0].number
+    flows = {
+        "client": Flow("in", 4, "tcp", case.client, own_address, APPLICATION_PORT, "eth0"),
+        "pod": Flow("out", 4, "tcp", own_address, own_address, APPLICATION_PORT, "lo", uid=0, gid=0),
+    }
+    traces = {initiator: simulate_connection(pod, flow, sidecar) for initiator, flow in flows.items()}
+    initiator = min(traces, key=lambda name: traces[name].disposition != "loop")
+    return measurable_outcome(traces[initiator], 4), traces[initiator].summary, initiator
 
 
 def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
@@ -186,12 +178,12 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
         # Each value is a description that starts with an address, such as "10.0.0.2/24 on eth0, …".
         client_ip, _, _ = topology["client"].split()[0].partition("/")
         pod_ip, _, prefix_length = topology["pod"].split()[0].partition("/")
-        pod_address = Address(4, _parse_ipv4(pod_ip), int(prefix_length))
-        client_address = _parse_ipv4(client_ip)
-        routing = _parse_policy_routing(topology.get("policy_routing", ""))
+        client, pod_address = _parse_ipv4(client_ip), format_address(4, _parse_ipv4(pod_ip))
+        bare = bare_network(PodSettings((f"{pod_address}/{int(prefix_length)}",), forward=False))
+        routed = _with_policy_routing(bare, topology.get("policy_routing", ""))
         for number, case in enumerate(document["cases"]):
             location = f"cases[{number}]"
-            cases.append(_parse_case(case, client_address, pod_address, routing))
+            cases.append(_parse_case(case, client, bare, routed))
     except KeyError as error:
         raise UsageError(f"{file_name}: {location}: missing field {error.args[0]}", hint=HINT) from error
     except InvalidValue as error:
@@ -204,16 +196,17 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
     return tuple(cases)
 
 
-def _parse_policy_routing(text: str) -> tuple[Mark, int]:
-    """Parse ``ip rule add fwmark N lookup N; …`` and return the mark and the routing table."""
+def _with_policy_routing(network: NetworkConfig, text: str) -> NetworkConfig:
+    """Add the mark and the routing table in ``ip rule add fwmark N lookup N; …``."""
     tokens = text.replace(";", " ").split()
     options = dict(pairwise(tokens))  # maps each token to the next one, such as "lookup" to "133"
-    mark, _, mask = options.get("fwmark", "1337").partition("/")
-    return Mark(int(mark, 0), int(mask or "0xffffffff", 0)), int(options.get("lookup", "133"))
+    number, _, mask = options.get("fwmark", "1337").partition("/")
+    mark = Mark(int(number, 0), int(mask or "0xffffffff", 0))
+    return with_local_delivery(network, 4, [mark], int(options.get("lookup", "133")))
 
 
-def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address, routing: tuple[Mark, int]) -> Case:
-    """Parse one case. ``routing`` is the mark and the table of the scenario's policy rule."""
+def _parse_case(case: dict[str, Any], client: int, bare: NetworkConfig, routed: NetworkConfig) -> Case:
+    """Parse one case. It selects the network with or without the scenario's policy rule."""
     proxy = case["proxy"]
     address, _, port = proxy["dials"].rpartition(":")
     sidecar = ProxyModel(
@@ -230,14 +223,8 @@ def _parse_case(case: dict[str, Any], client_address: int, pod_address: Address,
         Measurement(int(entry["proxy_uid"]), int(entry["route_localnet"]), str(entry["outcome"]))
         for entry in case["measured"]
     )
-    any_address = Cidr(4, network=0, prefix=0)
-    links, default_route = (LOOPBACK_LINK, Link("eth0", (pod_address,))), unicast_route(any_address, "eth0")
-    network = NetworkConfig(links, (default_route,), assume_listeners=False)
-    if case["policy_routing"]:
-        network = with_local_delivery(network, 4, [routing[0]], routing[1])
-    return Case(
-        str(case["name"]), str(case["rules"]), network, client_address, sidecar, measured, str(case.get("about", ""))
-    )
+    network = routed if case["policy_routing"] else bare
+    return Case(str(case["name"]), str(case["rules"]), network, client, sidecar, measured)
 
 
 def _parse_ipv4(text: str) -> int:

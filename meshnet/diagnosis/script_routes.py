@@ -85,12 +85,9 @@ class ScriptRoutes:
             return
         if not is_known(table_name, words[0]) or "nexthop" in words:
             raise UnknownSyntax
-        known = {name: text for name, text in options.items() if is_known(text)}
-        destination = "default" if words[0] in ("0/0", "all", "any") else words[0]
-        device = known.get("dev", "lo" if kind == "local" else "eth0")
-        route = self._parser.parse_route(
-            [kind, destination, "dev", device], known | {"table": table_name, "dev": device}
-        )
+        known = {name: text for name, text in options.items() if is_known(text)} | {"table": table_name}
+        known.setdefault("dev", "lo" if kind == "local" else "eth0")
+        route = self._parser.route(kind, "default" if words[0] in ("0/0", "all", "any") else words[0], known)
         if family and route.destination.covers_all:
             route = replace(route, destination=Cidr(family, 0, 0))
         if adds:

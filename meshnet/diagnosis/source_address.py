@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
-from meshnet.diagnosis.paths.captures import changes_destination
+from meshnet.diagnosis.paths.captures import changes_destination, changes_source
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import format_address
 from meshnet.model.flow import Flow
@@ -52,30 +52,28 @@ class SourceChange:
         return f"the {self.receiver} sees {seen} instead of {self.original}: {self.reason}; {self.fix}"
 
 
-def find_source_change(flow: Flow, trace: Trace, *, has_addresses: bool) -> SourceChange | None:
+def find_source_change(flow: Flow, trace: Trace, rules: LoadedRules) -> SourceChange | None:
     """Return the source NAT on a packet's path. Without the host's addresses, MASQUERADE's choice is unknown."""
-    translations = [(hop, target) for hop, target in _translations(trace) if target.changes_source]
-    if not translations or trace.source == flow.source:
+    hop = next(filter(changes_source, reversed(trace.hops)), None)
+    if hop is None or trace.source == flow.source:
         return None
-    hop, target = translations[-1]
-    assert hop.rule is not None
+    target = hop.target
+    assert hop.rule is not None and isinstance(target, Translate)
     change = SourceChange(
         format_address(flow.family, flow.source),
-        format_address(flow.family, trace.source) if has_addresses or target.addresses else None,
+        format_address(flow.family, trace.source) if rules.network or target.addresses else None,
         "receiver",
         f"a {target.kind} rule rewrites the source",
         "exempt this traffic from the rule, if the receiver routes its replies through this host",
         _position(hop),
         hop.rule.display_text,
+        service=_service(trace),
     )
-    service = _service(trace)
-    if service and (hop.chain == "KUBE-POSTROUTING" or hop.table.endswith(" kube-proxy")):
-        return _blame_kube_proxy(replace(change, receiver="pod", service=service), flow, trace)
-    return _blame_engine(change, flow, trace) if not service else replace(change, service=service)
-
-
-def _translations(trace: Trace) -> list[tuple[Hop, Translate]]:
-    return [(hop, hop.rule.target) for hop in trace.hops if hop.rule and isinstance(hop.rule.target, Translate)]
+    if not change.service:
+        return _blame_engine(change, flow, trace, hop)
+    if hop.chain == "KUBE-POSTROUTING" or hop.table.endswith(" kube-proxy"):
+        return _blame_kube_proxy(change, flow, trace)
+    return change
 
 
 def _position(hop: Hop) -> str:
@@ -109,15 +107,14 @@ def _blame_kube_proxy(change: SourceChange, flow: Flow, trace: Trace) -> SourceC
         fix = "use a NodePort or LoadBalancer with externalTrafficPolicy: Local, or correct kube-proxy's clusterCIDR"
     else:
         fix = "turn off kube-proxy's masqueradeAll; for clients outside the cluster, set externalTrafficPolicy: Local"
-    return replace(change, reason=reason, fix=fix, marked_at=_position(marker))
+    return replace(change, receiver="pod", reason=reason, fix=fix, marked_at=_position(marker))
 
 
-def _blame_engine(change: SourceChange, flow: Flow, trace: Trace) -> SourceChange:
+def _blame_engine(change: SourceChange, flow: Flow, trace: Trace, hop: Hop) -> SourceChange:
     """Name the container engine, if the source NAT rule is one of its own."""
-    translations = _translations(trace)
-    hop, _ = translations[-1]
     clues = f"{hop.table} {hop.chain} {change.rule}".lower()
-    is_hairpin = flow.source == trace.destination and any(one.chain == "DOCKER" for one, _ in translations)
+    published_by = [one.chain for one in filter(changes_destination, trace.hops)]
+    is_hairpin = flow.source == trace.destination and "DOCKER" in published_by
     if is_hairpin or re.search(r"\bbr-[0-9a-f]{12}\b", clues):
         clues += " docker"
     if hop.chain.startswith("CNI-"):
@@ -170,9 +167,8 @@ def find_connection_change(flow: Flow, connection: ConversationTrace, rules: Loa
     first = connection.steps[0].trace
     if connection.app_sees == flow.source or connection.disposition in FAILURES:
         return None
-    for trace in upstream[-1:] or [first]:
-        if change := find_source_change(flow, trace, has_addresses=rules.network is not None):
-            return change
+    if change := find_source_change(flow, upstream[-1] if upstream else first, rules):
+        return change
     if connection.app_sees is None or not upstream:
         return None
     if rules.spec is not None:

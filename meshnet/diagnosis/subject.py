@@ -73,11 +73,6 @@ class LoadedRules:
         return (origin, self.spec.source.location(origin)) if origin else ("", "")
 
     @property
-    def route_localnet(self) -> bool:
-        """Whether the spec enables the route_localnet sysctl."""
-        return self.program is not None and self.program.route_localnet
-
-    @property
     def proxies(self) -> ProxyPorts:
         """The sidecar's listening ports according to the spec, or the defaults if there is no spec."""
         if not isinstance(self.spec, Spec):

@@ -7,22 +7,19 @@ Only steps that send a single request are predicted. Steps that use an open conn
 
 from __future__ import annotations
 
-from meshnet.diagnosis.packet import address_to_int
-from meshnet.diagnosis.subject import rules_from_spec
+from meshnet.diagnosis.packet import Packet, address_to_int
+from meshnet.diagnosis.pod import PodSettings, bare_network, simulated_network, with_local_delivery
+from meshnet.diagnosis.scenario import measurable_outcome, sidecar_listeners
+from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.lab.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.hosts import front_proxy
-from meshnet.lab.scenario import LOOP, Run, Step
+from meshnet.lab.scenario import LOOP, Run, Step, Variant
 from meshnet.lab.testbed import sidecar_settings
-from meshnet.model.cidr import Cidr, Family, format_address, parse_cidr
+from meshnet.model.cidr import Family, parse_cidr
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
-from meshnet.model.host import LOOPBACK_LINK, Address, Link, Listener, NetworkConfig
+from meshnet.model.host import Listener
 from meshnet.model.marks import Mark
-from meshnet.model.routing import (
-    PolicyRule,
-    Route,
-    unicast_route,
-)
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 from meshnet.rules.conversation import ConversationTrace, ProxyModel
@@ -33,24 +30,14 @@ from meshnet.simulate.walk import Pod
 from meshnet.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
 
 NEIGHBOURS = ("client", "node", "second-pod")
-ISTIO_TABLE, ISTIO_MARK, ISTIO_PRIORITY = 133, 1337, 32765
-"""The policy rule used with the measured rule sets. 32765 is the default priority of ``ip rule add``."""
+ISTIO_MARK = Mark(1337)
+"""The measured rule sets are used with a policy rule for this mark."""
 
 
 def predict_outcomes(run: Run) -> dict[str, str]:
     """Return the predicted outcomes by step name. Steps that the simulator cannot predict are left out."""
     variant = run.variant
-    starts_with_rules = variant.applied and (variant.spec or variant.rules or variant.sidecar.front_port)
-    if variant.application.kind == "zookeeper" or not starts_with_rules:
-        return {}
-    is_elsewhere = variant.application.listens in ("backend", "guest")
-    if is_elsewhere or (variant.sidecar.front_port and variant.balancer != "none"):
-        return {}  # the simulator models one host
-    if variant.sidecar.address_header != "nothing":  # the simulator does not model headers
-        return {}
-    if isinstance(variant.spec, Spec) and variant.spec.inbound.client_address != "connection":
-        return {}
-    if variant.sidecar.kind == "none" or any(key.endswith("src_valid_mark") for key, _ in variant.sysctls):
+    if not _can_simulate(variant):
         return {}
     pod = _simulated_pod(run)
     behaviour = _sidecar_behaviour(run)
@@ -66,6 +53,25 @@ def predict_outcomes(run: Run) -> dict[str, str]:
     if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
         outcomes[CLIENT_STEP] = LOOP
     return {name: outcome for name, outcome in outcomes.items() if outcome and name in run.expected}
+
+
+def _can_simulate(variant: Variant) -> bool:
+    sidecar, spec = variant.sidecar, variant.spec
+    starts_with_rules = variant.applied and (spec or variant.rules or sidecar.front_port)
+    is_balanced = sidecar.front_port and variant.balancer != "none"
+    # The simulator models one host, and no headers.
+    has_second_host = is_balanced or variant.application.listens in ("backend", "guest")
+    reads_header = isinstance(spec, Spec) and spec.inbound.client_address != "connection"
+    gaps = (
+        not starts_with_rules,
+        has_second_host,
+        reads_header,
+        sidecar.address_header != "nothing",
+        sidecar.kind == "none",
+        variant.application.kind == "zookeeper",
+        any(key.endswith("src_valid_mark") for key, _ in variant.sysctls),
+    )
+    return not any(gaps)
 
 
 def trace_first_packet(run: Run, step: Step) -> Trace | None:
@@ -93,9 +99,7 @@ def _predict_outcome(pod: Pod, flow: Flow, behaviour: ProxyModel, family: Family
         return ""
     if rejects_client and conversation.disposition == "inbound-proxy":
         return "reset"
-    if conversation.disposition == LOOP:
-        return LOOP
-    return "reset" if conversation.app_sees is None else format_address(family, conversation.app_sees)
+    return measurable_outcome(conversation, family)
 
 
 def _step_flow(run: Run, step: Step) -> Flow | None:
@@ -115,62 +119,28 @@ def _step_flow(run: Run, step: Step) -> Flow | None:
 
 def _simulated_pod(run: Run) -> Pod:
     """Return a simulated pod with the run's rules, routes and listeners."""
-    variant, family = run.variant, run.family
-    if variant.rules is not None:
-        # The variant has iptables-save output instead of a spec.
-        rules = parse_iptables(variant.rules.text, 4, "rules")
-        network = _simulated_network(run, variant.rules.route_localnet)
-        if variant.rules.policy_routing:
-            policy_rule = PolicyRule(4, Mark(ISTIO_MARK), ISTIO_TABLE, ISTIO_PRIORITY)
-            network = _with_routing(network, (Route(Cidr(4, network=0, prefix=0), ISTIO_TABLE),), (policy_rule,))
-        return Pod([rules], network)
-    spec = variant.spec
-    if spec is None:
-        return Pod([], _simulated_network(run, localnet=False))
-    node_addresses = tuple(parse_cidr(ADDRESSES["node"][node_family]) for node_family in FAMILIES)
-    compiled = rules_from_spec(spec, (family,), facts=Facts(node=node_addresses))
-    assert compiled.program is not None
-    network = _simulated_network(run, bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet", 0)))
-    network = _with_loopback_addresses(network, [entry.address for entry in compiled.program.loopback_addresses])
-    network = _with_routing(network, compiled.program.local_routes, compiled.program.policy_rules)
-    return Pod(compiled.rules, network, compiled.proxies)
-
-
-def _with_routing(network: NetworkConfig, routes: tuple[Route, ...], rules: tuple[PolicyRule, ...]) -> NetworkConfig:
-    return replace(network, routes=network.routes + routes, policy_rules=network.policy_rules + rules)
-
-
-def _with_loopback_addresses(network: NetworkConfig, cidrs: list[Cidr]) -> NetworkConfig:
-    loopback, *others = network.links
-    addresses = (Address(cidr.family, cidr.network, cidr.prefix) for cidr in cidrs)
-    return replace(network, links=(replace(loopback, addresses=(*loopback.addresses, *addresses)), *others))
-
-
-def _simulated_network(run: Run, localnet: bool) -> NetworkConfig:
-    """Return the pod's interfaces, main routes and listeners for the simulator."""
-    addresses = tuple(
-        Address(family, address_to_int(ADDRESSES["pod"][family]), PREFIX_LENGTH[family]) for family in FAMILIES
-    )
-    routes = tuple(unicast_route(Cidr(family, network=0, prefix=0), "eth0") for family in FAMILIES)
-    links = (LOOPBACK_LINK, Link("eth0", addresses, route_localnet=localnet))
-    return NetworkConfig(links, routes, listeners=_listeners(run), assume_listeners=False)
+    variant = run.variant
+    addresses = tuple(f"{ADDRESSES['pod'][family]}/{PREFIX_LENGTH[family]}" for family in FAMILIES)
+    settings = PodSettings(addresses, forward=False)
+    loaded, network = LoadedRules("", ()), bare_network(settings)
+    if variant.rules is not None:  # iptables-save output instead of a spec
+        loaded = LoadedRules("", (parse_iptables(variant.rules.text, 4, "rules"),))
+        network = bare_network(settings, route_localnet=variant.rules.route_localnet)
+        network = with_local_delivery(network, 4, [ISTIO_MARK] if variant.rules.policy_routing else [])
+    elif variant.spec is not None:
+        facts = Facts(node=tuple(map(parse_cidr, ADDRESSES["node"].values())))
+        loaded = rules_from_spec(variant.spec, (run.family,), facts=facts)
+        localnet = bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet"))
+        network = simulated_network(loaded, Packet(), settings, route_localnet=localnet)
+    return Pod(loaded.rules, replace(network, listeners=_listeners(run), assume_listeners=False), loaded.proxies)
 
 
 def _listeners(run: Run) -> tuple[Listener, ...]:
     """Return the listening sockets of the sidecar and the application."""
-    behaviour = _sidecar_behaviour(run)
-    application = run.variant.application
-    settings = sidecar_settings(run)
-    inbound = (behaviour.inbound_port, *range(settings.inbound_ports.first + 1, settings.inbound_ports.last + 1))
-    sidecar_listeners = [
-        Listener(
-            "sidecar", "tcp", port, run.family, transparent=behaviour.transparent, uid=behaviour.uid, gid=behaviour.gid
-        )
-        for port in (*inbound, behaviour.outbound_port)
-    ]
+    application, inbound = run.variant.application, sidecar_settings(run).inbound_ports
     bind_address = None if application.listens == "any" else address_to_int(ADDRESSES[application.listens][run.family])
     return (
-        *sidecar_listeners,
+        *sidecar_listeners(_sidecar_behaviour(run), run.family, range(inbound.first + 1, inbound.last + 1)),
         *(Listener("application", "tcp", port, run.family, bind_address) for port in application.ports),
     )
 

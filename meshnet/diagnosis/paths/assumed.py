@@ -12,8 +12,8 @@ from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.paths.captures import has_target, of_kind, required
 from meshnet.diagnosis.paths.system import LOCALHOST, System
 from meshnet.diagnosis.pod import (
-    DEFAULT_PREFIX_LENGTH,
     PodSettings,
+    in_usual_subnet,
     parse_upstream,
     simulated_network,
     with_local_delivery,
@@ -22,7 +22,7 @@ from meshnet.diagnosis.pod import (
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model import names, value
-from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.host import Address, Link, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.ports import Transport
@@ -37,11 +37,13 @@ from meshnet.rules.extensions.verdicts import Accept, Return
 from meshnet.simulate.classes import contains
 
 PRIVATE_ADDRESSES = {4: ("192.168.1.2", "10.0.0.2", "172.16.0.2"), 6: ("fd00::2",)}
+CLIENT_LINK_ADDRESS = {4: "198.18.{}.2", 6: "2001:db8:2:{}::2"}
+UPLINK_ADDRESS = {4: "198.19.0.2", 6: "2001:db8:3::2"}
 
 
 def localnet_values(loaded: LoadedRules, settings: PodSettings, family: Family) -> tuple[bool, ...]:
     """Return the values that route_localnet may have. It exists only in IPv4."""
-    is_unknown = settings.route_localnet is None and loaded.network is None and not loaded.route_localnet
+    is_unknown = settings.route_localnet is None and loaded.network is None
     return (False, True) if is_unknown and family == 4 else (bool(settings.route_localnet),)
 
 
@@ -110,43 +112,39 @@ def _identities(system: System) -> Iterator[tuple[int, int]]:
     yield from ((uids[0], gid) for gid in gids)
 
 
-def _is_excluded(system: System, address: int) -> bool:
-    excluded = [
+def _excluded_addresses(system: System) -> list[Address]:
+    """Return those of some typical private addresses that the rules exclude."""
+    excluded = tuple(
         span
         for rule in system.general_rules
         for match in of_kind(rule.matches, AddressMatch)
         if match.negated != isinstance(rule.target, Accept | Return)
         for span in match.ranges
-    ]
-    return contains(tuple(excluded), address)
+    )
+    return [one for one in map(in_usual_subnet, PRIVATE_ADDRESSES[system.family]) if contains(excluded, one.number)]
 
 
 def _with_interfaces(system: System) -> NetworkConfig:
     """Add the interfaces that capture rules name, and move a gateway into a private range that it excludes."""
-    family, network, prefix = system.family, system.network, DEFAULT_PREFIX_LENGTH[system.family]
+    family, network = system.family, system.network
     if family == 6:  # meshes add it along with their rules
         network = with_loopback_addresses(network, [Cidr(6, system.passthrough, 128)])
     links = {link.name: link for link in network.links}
-    if not system.mesh and not system.settings.addresses:
-        for _, number in map(parse_address, PRIVATE_ADDRESSES[family]):
-            if _is_excluded(system, number):
-                links["eth0"] = value.replace(links["eth0"], addresses=(Address(family, number, prefix),))
+    if not system.mesh and not system.settings.addresses and (excluded := _excluded_addresses(system)):
+        links["eth0"] = value.replace(links["eth0"], addresses=(excluded[-1],))
     arriving = (match for match in required(system.capture_matches, Interface) if match.direction == "in")
-    named = [name.replace("+", "0") for match in arriving for name in match.names]
-    for index, name in enumerate(list(dict.fromkeys(named))[:8]):
-        _, number = parse_address(f"198.18.{index}.2" if family == 4 else f"2001:db8:2:{index}::2")
-        link: Link = value.replace(links["eth0"], name=name, addresses=(Address(family, number, prefix),))
-        links.setdefault(name, link)
-    return value.replace(system.network, links=tuple(links.values()))
+    named = dict.fromkeys(name.replace("+", "0") for match in arriving for name in match.names)
+    for index, name in enumerate(list(named)[:8]):
+        address = in_usual_subnet(CLIENT_LINK_ADDRESS[family].format(index))
+        links.setdefault(name, value.replace(links["eth0"], name=name, addresses=(address,)))
+    return value.replace(network, links=tuple(links.values()))
 
 
 def _with_uplink(system: System, network: NetworkConfig) -> NetworkConfig:
     """Move a gateway's default route to another interface if its clients are on eth0."""
-    family = system.family
     if not system.snapshot.loaded_rules.clients.build_test()("eth0"):
         return network
-    _, number = parse_address("198.19.0.2" if family == 4 else "2001:db8:3::2")
-    uplink = Link("uplink0", (Address(family, number, DEFAULT_PREFIX_LENGTH[family]),))
+    uplink = Link("uplink0", (in_usual_subnet(UPLINK_ADDRESS[system.family]),))
     routes = (value.replace(one, device=uplink.name) if one.table == MAIN_TABLE else one for one in network.routes)
     return value.replace(network, links=(*network.links, uplink), routes=tuple(routes))
 
