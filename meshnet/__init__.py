@@ -11,7 +11,6 @@ docs/guides/python.md shows the most common tasks. The names below are imported 
 """
 
 import sys
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from meshnet.compat import MovedModules
@@ -66,6 +65,8 @@ else:
     __all__ = sorted(" ".join(_EXPORTS_BY_MODULE.values()).split())
 
     def __getattr__(name):
+        from importlib import import_module
+
         for module, names in _EXPORTS_BY_MODULE.items():
             if name in names.split():
                 return getattr(import_module(module), name)

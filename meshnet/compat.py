@@ -1,10 +1,13 @@
 """Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable
-from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
+
+if TYPE_CHECKING:  # every start of meshnet loads this module, and few need importlib
+    from importlib.machinery import ModuleSpec
 
 # command: {flag: what to use instead}
 FLAGS = {
@@ -136,6 +139,8 @@ class MovedModules:
         package, _, module = name.rpartition(".")
         for (old, new), modules in MODULES.items():
             if package == f"meshnet.{old}" and module in modules.split():
+                from importlib.machinery import ModuleSpec
+
                 return ModuleSpec(name, cast("Any", self), loader_state=f"meshnet.{new}.{module}")
         return None
 
@@ -143,6 +148,8 @@ class MovedModules:
         return None
 
     def exec_module(self, module: Any) -> None:
+        from importlib import import_module
+
         sys.modules[module.__name__] = import_module(module.__spec__.loader_state)
 
 
@@ -150,6 +157,9 @@ def former_module(package: str, module: str) -> Callable[[str], Any]:
     """Return the ``__getattr__`` of a package that used to be one module, whose names are now in ``module``."""
 
     def get_name(name: str) -> Any:
+        from importlib import import_module
+        from importlib.machinery import PathFinder
+
         if name.startswith("_") or PathFinder.find_spec(name, sys.modules[package].__path__):
             raise AttributeError(f"module {package!r} has no attribute {name!r}")  # Python then imports the submodule
         return getattr(import_module(f"{package}.{module}"), name)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Literal
 
 from meshnet.model.text import UNRECOGNISED_MARKER as UNRECOGNISED_MARKER
+from meshnet.model.text import is_quotable as is_quotable
 from meshnet.model.value import value
 
 SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
@@ -28,11 +29,6 @@ def is_safe_name(name: str) -> bool:
     The name must contain an underscore, which rules out keywords such as ``accept``.
     """
     return "_" in name and name.isascii() and name.isidentifier() and len(name) <= MAX_NAME_LENGTH
-
-
-def is_quotable(text: str) -> bool:
-    """Return whether ``text`` is safe to put in double quotes in an nft script without escaping."""
-    return text.isascii() and text.isprintable() and '"' not in text and "\\" not in text
 
 
 @value

@@ -59,3 +59,8 @@ def metric_labels(labels: dict[str, str]) -> str:
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": " "})
     pairs = (f'{key}="{text.translate(escapes)}"' for key, text in labels.items())
     return "{" + ",".join(pairs) + "}" if labels else ""
+
+
+def is_quotable(text: str) -> bool:
+    """Return whether ``text`` is safe to put in double quotes in an nft script without escaping."""
+    return text.isascii() and text.isprintable() and '"' not in text and "\\" not in text

@@ -154,9 +154,9 @@ class KernelAccess:
 
                 return nft.begin_apply(step.text)
             case "ip":
-                from meshnet.kernel.netlink import routes
+                from meshnet.kernel.netlink.routes import apply_changes
 
-                return deferred_task(lambda: routes.apply_changes(step.routing))
+                return deferred_task(lambda: apply_changes(step.routing))
             case "sysctl":
                 from meshnet.kernel import localnet
 

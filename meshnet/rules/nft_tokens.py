@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import ADDRESS_BITS, Family
-from meshnet.model.nft import NftSet, SetType, is_quotable
 from meshnet.model.ranges import NAME_BYTES, Ranges, ifname_to_int, merge_ranges
+from meshnet.model.text import is_quotable
 from meshnet.rules.parsing import MAX_OWNER_ID, SERVICES, UnknownSyntax, parse_ip, parse_number
+
+if TYPE_CHECKING:
+    from meshnet.model.nft import NftSet, SetType
 
 ADDRESS_FAMILIES: dict[str, Family] = {"ipv4_addr": 4, "ipv6_addr": 6}
 OPERATOR_TOKENS = frozenset(("map", "vmap", *".:,(){}&|^<>", "<<", ">>", "<=", ">="))

@@ -10,7 +10,6 @@ from meshnet.model.ports import PortRange
 from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.extensions.tcp_flags import flags_from_option
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import (
     IptablesContext,
@@ -113,6 +112,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
             case "--dport" | "--destination-port":
                 yield Port("destination", (parse_port_range(option.value),), option.negated)
             case _:
+                from meshnet.rules.extensions.tcp_flags import flags_from_option
+
                 yield flags_from_option(option)
 
 
