@@ -7,6 +7,7 @@ The steps do what the commands of the same names do. A pod waits for them, so th
 
 from __future__ import annotations
 
+import gc
 import getopt
 import os
 import sys
@@ -46,14 +47,17 @@ def main(arguments: Sequence[str]) -> int:
     spec = _read_spec(file)
     if steps == "apply":
         return _apply(spec)
-    # In a child, so that the proxy doesn't keep the memory of that work.
+    # The rules load while the proxy's modules do, and the proxy doesn't keep the memory of that work.
     child = _fork(lambda: _apply(spec)) if steps == "apply+sidecar" else None
-    from meshnet.sidecar import pod
+    from meshnet.sidecar.__main__ import run as run_sidecar
+    from meshnet.sidecar.pod import pod_settings
 
-    settings = pod.pod_settings(spec, overrides)
+    settings = pod_settings(spec, overrides)
     if child is not None and (code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])):
         return code if code > 0 else 128 - code
-    return pod.run(settings)
+    gc.freeze()
+    gc.enable()  # the launcher disables it for the imports
+    return run_sidecar(settings)
 
 
 def parse_arguments(arguments: Sequence[str]) -> tuple[str, str, dict[str, Any]]:

@@ -23,7 +23,7 @@ from meshnet.sidecar.capabilities import become_sidecar, check_capabilities, dro
 from meshnet.sidecar.config import Settings
 from meshnet.sidecar.limited_log import STDOUT_FD, LimitedLog, print_line, protect_output
 from meshnet.sidecar.limits import claim_resources, describe_limits, fit_limits
-from meshnet.sidecar.listener import Listener, OpenSockets, close_all, open_listeners, open_probe_listeners
+from meshnet.sidecar.listener import Listener, close_all, open_listeners
 from meshnet.sidecar.poller import ProxyLoop
 from meshnet.sidecar.privilege import die_with_parent
 from meshnet.sidecar.proxy import Proxy
@@ -39,23 +39,21 @@ def main(arguments: list[str]) -> int:
     except InvalidValue as error:
         print_line(f"sidecar: {error}")
         return EXIT_USAGE
-    return serve(settings)
+    return run(settings)
 
 
-def serve(settings: Settings, opened: OpenSockets | None = None) -> int:
-    """Like ``main``, for a process that has the settings already, and perhaps its ids and TCP sockets."""
+def run(settings: Settings) -> int:
+    """Like ``main``, for a process that has the settings already."""
     try:
         writer = None if settings.log is None else RecordWriter(settings.log)
     except OSError as error:
         print_line(f"sidecar: cannot open log file {settings.log}: {error.strerror}")
         return EXIT_FAILED
     with contextlib.ExitStack() as stack:
-        return _start(settings, writer, stack, opened)
+        return _start(settings, writer, stack)
 
 
-def _start(
-    settings: Settings, writer: RecordWriter | None, stack: contextlib.ExitStack, opened: OpenSockets | None
-) -> int:
+def _start(settings: Settings, writer: RecordWriter | None, stack: contextlib.ExitStack) -> int:
     try:
         check_capabilities(settings)
         resources = claim_resources()
@@ -66,12 +64,11 @@ def _start(
         # In a container, the parent is a thread of the runtime, which may end at any time.
         if settings.ends_with_parent and os.getppid():
             die_with_parent()
-        listeners = opened.listeners if opened else open_listeners(settings)
+        listeners = open_listeners(settings)
         stack.callback(close_all, listeners)
         udp = UdpProxy(settings, stack, report=writer.write if writer else None)
         sources: dict[str, metrics.Source] = {"tcp": proxy, "udp": udp} if settings.udp_modes else {"tcp": proxy}
-        probes = opened.probes if opened else open_probe_listeners(settings)
-        readiness = Readiness(probes, lambda: metrics.render(sources))
+        readiness = Readiness(settings, lambda: metrics.render(sources))
         proxy.serve_probe = readiness.serve
         drop_setup_capabilities(settings)
     except PermissionMissing as error:
@@ -101,7 +98,7 @@ async def _run(
     loop.set_exception_handler(lambda _, context: _log_exception(proxy.log, context))
     terminated = asyncio.Event()
 
-    async def relay() -> None:
+    async def serve() -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(proxy.serve(listeners))
             tasks.create_task(udp.serve())
@@ -117,7 +114,7 @@ async def _run(
                     await proxy.drain()
                     await udp.drain()
 
-    serve_task = loop.create_task(relay())
+    serve_task = loop.create_task(serve())
     drain_task = loop.create_task(drain())
     drain_task.add_done_callback(lambda _: serve_task.cancel())
     holder = proxy.settings.namespace_holder

@@ -6,7 +6,6 @@ import errno
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from meshnet.model.cidr import Family
 from meshnet.sidecar.config import Settings
@@ -16,7 +15,6 @@ IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75
 """From linux/in.h and linux/in6.h. The socket module lacks them before Python 3.14."""
 
 BACKLOG = 4096
-PROBE_REQUEST_SECONDS = 5
 
 LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 
@@ -28,11 +26,6 @@ class Listener:
     direction: Direction
     port: int
     socket: socket.socket
-
-
-class OpenSockets(NamedTuple):
-    listeners: list[Listener]
-    probes: list[socket.socket]
 
 
 def open_listeners(settings: Settings) -> list[Listener]:
@@ -59,26 +52,6 @@ def open_listeners(settings: Settings) -> list[Listener]:
             host = "" if outbound.is_public else LOOPBACK[family]
             listen("outbound", family, outbound.port, host, transparent=settings.is_transparent(outbound))
     return listeners
-
-
-def open_probe_listeners(settings: Settings) -> list[socket.socket]:
-    """Listen on ``settings.ready_port``, if there is one. Raises OSError if that fails."""
-    if settings.ready_port is None:
-        return []
-    sockets = []
-    # The kubelet probes the pod's first address, even if the spec leaves that family alone.
-    for family in (4, 6):
-        try:
-            sock = create_listener(family, settings.ready_port)
-        except OSError as error:
-            if family not in settings.families:
-                continue
-            text = f"cannot listen on IPv{family} port {settings.ready_port} (--ready-port): {error.strerror}"
-            raise OSError(error.errno, text) from error
-        # The kernel waits for the request, so a silent client occupies nothing here.
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PROBE_REQUEST_SECONDS)
-        sockets.append(sock)
-    return sockets
 
 
 def listen_error(settings: Settings, address: str, error: OSError) -> OSError:

@@ -12,7 +12,10 @@ import socket
 from collections.abc import Callable
 
 from meshnet.sidecar import metrics, tcp
+from meshnet.sidecar.config import Settings
+from meshnet.sidecar.listener import create_listener
 
+REQUEST_SECONDS = 5
 MAX_REQUEST_BYTES = 16384
 MAX_WAITING = 16
 """Clients whose request is incomplete. They use the proxy's spare files."""
@@ -25,12 +28,26 @@ METRICS_REQUEST = re.compile(rb"GET /metrics[ ?]")
 
 
 class Readiness:
-    """Serves the sockets of ``open_probe_listeners``."""
+    """Listens on ``settings.ready_port``, if there is one. Raises OSError if that fails."""
 
-    def __init__(self, sockets: list[socket.socket], metrics_page: Callable[[], str]) -> None:
+    def __init__(self, settings: Settings, metrics_page: Callable[[], str]) -> None:
         self._metrics_page = metrics.RationedPage(metrics_page)
-        self._sockets = sockets
+        self._sockets: list[socket.socket] = []
         self._waiting: dict[socket.socket, bytes] = {}  # the requests so far, oldest first
+        if settings.ready_port is None:
+            return
+        # The kubelet probes the pod's first address, even if the spec leaves that family alone.
+        for family in (4, 6):
+            try:
+                sock = create_listener(family, settings.ready_port)
+            except OSError as error:
+                if family not in settings.families:
+                    continue
+                text = f"cannot listen on IPv{family} port {settings.ready_port} (--ready-port): {error.strerror}"
+                raise OSError(error.errno, text) from error
+            # The kernel waits for the request, so a silent client occupies nothing here.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, REQUEST_SECONDS)
+            self._sockets.append(sock)
 
     def start(self) -> None:
         self._watch()

@@ -18,8 +18,7 @@ NET_ADMIN = f"{1 << 12:016x}"
 def install_launcher(bench):
     text = (Path(__file__).parents[2] / "scripts/pack/meshnet-pod").read_text()
     launcher = bench.folder / "meshnet-pod"
-    # The image's files are readable for the proxy's user, but this Python's may not be.
-    launcher.write_text(f"#!{bench.python}\nimport meshnet.sidecar.__main__\n{text}")
+    launcher.write_text(f"#!{bench.python}\n{text}")
     launcher.chmod(0o755)
     bench.environment["PATH"] += f":{bench.folder}"
 
