@@ -11,6 +11,8 @@ host's kernel, so the cluster is not a security boundary.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import http.client
 import json
 import os
@@ -18,7 +20,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,11 +43,20 @@ class ApiRequestError(Exception):
 
 def wait_until(check: Callable[[], Any], problem: str, seconds: float = TIMEOUT_SECONDS) -> Any:
     """Return the first true result of ``check``. Raises AssertionError with ``problem`` on timeout."""
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     while not (result := check()):
-        assert time.monotonic() < deadline, f"{problem} after {seconds:g} s"
-        time.sleep(0.5)
+        waited = time.monotonic() - started
+        assert waited < seconds, f"{problem} after {seconds:g} s"
+        time.sleep(min(0.3 + waited / 10, 3))  # a long wait means a busy machine
     return result
+
+
+@contextlib.contextmanager
+def exclusive(name: str) -> Iterator[None]:
+    """Keep out the checks of other lanes that pass the same name."""
+    with (CACHE / "run" / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 class Cluster:
@@ -70,20 +81,23 @@ class Cluster:
     def down(self) -> None:
         self._run((MACHINES, "down"))
 
+    def proxy_mode(self) -> str:
+        return (CACHE / "run/proxy-mode").read_text().strip()
+
     def set_proxy_mode(self, mode: str) -> None:
         """Switch kube-proxy to one of PROXY_MODES, and wait until it has written its rules."""
-        if (CACHE / "run/proxy-mode").read_text().strip() != mode:
-            self._run((MACHINES, "proxy", mode))
+        self._run((MACHINES, "proxy", mode))
 
     def load(self, *images: str) -> None:
         """Import built images into both nodes. An image that has been rebuilt replaces the old one for new pods."""
         for image in images:
             archive = archive_path(image)
             stamp = CACHE / "run" / archive.name
-            if not stamp.exists() or stamp.stat().st_mtime < archive.stat().st_mtime:
-                for node in NODES:
-                    self.on(node, "ctr", "-n", "k8s.io", "images", "import", f"/share/{archive.name}")
-                stamp.touch()
+            with exclusive(archive.name):
+                if not stamp.exists() or stamp.stat().st_mtime < archive.stat().st_mtime:
+                    for node in NODES:
+                        self.on(node, "ctr", "-n", "k8s.io", "images", "import", f"/share/{archive.name}")
+                    stamp.touch()
 
     def unload(self, image: str) -> None:
         for node in NODES:

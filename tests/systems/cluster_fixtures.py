@@ -2,7 +2,7 @@
 
 import pytest
 from cluster_build import ENVOY, MESHNET, build_envoy_image
-from cluster_control import NODES, PROXY_MODES, TIMEOUT_SECONDS, Cluster, wait_until
+from cluster_control import NODES, PROXY_MODES, TIMEOUT_SECONDS, Cluster, exclusive, wait_until
 from cluster_images import SERVERS, build_servers
 from cluster_workloads import Workloads
 
@@ -60,22 +60,23 @@ def cluster():
 
 @pytest.fixture(scope="session")
 def envoy_image(cluster):
-    build_envoy_image()
+    with exclusive("build-envoy"):
+        build_envoy_image()
     cluster.load(ENVOY)
     return ENVOY
 
 
 @pytest.fixture(scope="session")
 def servers_image(cluster):
-    build_servers()
+    with exclusive("build-servers"):
+        build_servers()
     cluster.load(SERVERS)
     return SERVERS
 
 
 @pytest.fixture(params=PROXY_MODES)
-def proxy_mode(request, cluster):
-    """Runs a check once in each mode of kube-proxy."""
-    cluster.set_proxy_mode(request.param)
+def proxy_mode(request):
+    """Runs a check once in each mode of kube-proxy, which cluster_lanes.py sets."""
     return request.param
 
 

@@ -7,14 +7,11 @@ import time
 from cluster_build import MESHNET, PAUSE
 from cluster_control import TIMEOUT_SECONDS, ApiRequestError, wait_until
 
-MAX_PENDING_PODS = 6
-"""Limit on pods starting concurrently, for slow machines."""
-
 ISTIO_STATUS = {"sidecar.istio.io/status": '{"containers": ["istio-proxy"]}'}
 
 PROXY = """
-import signal, socket, threading
-signal.signal(signal.SIGTERM, lambda *_: exit())
+import signal, socket, sys, threading
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 def serve(port):
     server = socket.create_server(("", port))
     while True:
@@ -39,13 +36,13 @@ for attempt in range(120):
     except OSError as error:
         answer = f"not intercepted: {error}"
         break
-open("/dev/termination-log", "w").write(answer)
+with open("/dev/termination-log", "w") as log: log.write(answer)
 """
 """Connects to an unused address (RFC 5737) and reports which proxy port replied."""
 
 
 def python_container(name, program, user):
-    command = ["python3", "-c", program]
+    command = ["python3", "-ISc", program]
     return {"name": name, "image": MESHNET, "command": command, "securityContext": {"runAsUser": user}}
 
 
@@ -79,7 +76,7 @@ def _termination_message(cluster, path):
 
 
 class Bystanders:
-    """A context manager that starts a pod without a sidecar every second.
+    """A context manager that starts one pod without a sidecar after the other. More would starve a slow machine.
 
     It fails if one of them, or any other pod in the namespace, doesn't start at the first attempt.
     """
@@ -114,19 +111,21 @@ class Bystanders:
         while not self.stop.is_set() or self.pending:
             time.sleep(1)
             try:
-                if not self.stop.is_set() and len(self.pending) < MAX_PENDING_PODS:
+                bystanders = self.cluster.api("GET", f"{self.path}/pods?labelSelector=bystander")["items"]
+                if not self.stop.is_set() and not bystanders:
                     manifest = pod([{"name": "pause", "image": PAUSE}], {})
+                    manifest["metadata"]["labels"] = {"bystander": ""}
                     manifest["spec"]["nodeName"] = next(nodes)
                     name = self.cluster.api("POST", f"{self.path}/pods", manifest)["metadata"]["name"]
                     self.pending[name] = time.monotonic()
-                self._delete_started_pods()
+                self._delete_started_pods(bystanders)
             except (ApiRequestError, OSError, ValueError) as error:
                 self.problems.append(f"the API server: {error}")
                 return
 
-    def _delete_started_pods(self):
-        for item in self.cluster.api("GET", f"{self.path}/pods?fieldSelector=status.phase=Running")["items"]:
-            if self.pending.pop(name := item["metadata"]["name"], None):
+    def _delete_started_pods(self, bystanders):
+        for item in bystanders:
+            if item["status"]["phase"] == "Running" and self.pending.pop(name := item["metadata"]["name"], None):
                 self.started += 1
                 self.cluster.api("DELETE", f"{self.path}/pods/{name}?gracePeriodSeconds=1")
         for name in [name for name, start in self.pending.items() if time.monotonic() - start > TIMEOUT_SECONDS]:

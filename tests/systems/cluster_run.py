@@ -10,6 +10,7 @@
     cluster_run.py down                           stop the cluster
 
 If the cluster is up, the checks use it as it is. Otherwise it is built, started for them, and stopped afterwards.
+Three checks run at a time, unless you pass -n0.
 The image is localhost/meshnet:1, or has the tag $MESHNET_CLUSTER_TAG. Everything is stored in $MESHNET_CLUSTER.
 """
 
@@ -40,7 +41,7 @@ def run_checks(cluster: Cluster, arguments: list[str]) -> int:
     if unknown := [name for name in names if name not in modules]:
         sys.exit(f"cluster: no check named {unknown[0]}: use one of {', '.join(modules)}")
     options = ["--noconftest", "-p", "cluster_fixtures", "-o", "python_files=check_*.py", "-vv", "--tb=short"]
-    options += ["--timeout", "3600"]
+    options += ["--timeout", "3600", "-p", "cluster_lanes", "-n", "3", "--dist", "loadgroup"]
     options += [*(modules[name] for name in names or modules), *arguments[len(names) :]]
     if cluster.is_up():
         return pytest.main(options)

@@ -26,7 +26,7 @@ listen web
 LOAD = """
 import collections, http.client, json, select, sys
 results = collections.Counter()
-while not select.select([sys.stdin], [], [], 0.01)[0]:
+while not select.select([sys.stdin], [], [], 0.04)[0]:
     connection = http.client.HTTPConnection(sys.argv[1], int(sys.argv[2]), timeout=30)
     try:
         connection.request("GET", "/")

@@ -1,14 +1,16 @@
 """`kubectl meshnet` on a real cluster. Real connections judge what it says."""
 
 import json
+import re
 import signal
 import subprocess
+import time
 
-import pytest
 from cluster_build import MESHNET
 from cluster_control import CONTROL_ADDRESS, NODES, wait_until
-from cluster_workloads import HIDING_SPEC, PORT, Workloads, deployment, service
+from cluster_workloads import HIDING_SPEC, PORT, deployment, service
 
+JOBS = "/apis/batch/v1/namespaces/kube-system/jobs"
 FAULTS = {
     "no-proxy": ("error", ["no-proxy"]),
     "no-rules": ("error", ["not-redirected"]),
@@ -16,11 +18,6 @@ FAULTS = {
     "proxy-uid": ("error", ["bypass"]),
     "firewall": ("error", ["dropped"]),
 }
-
-
-@pytest.fixture
-def workloads(cluster, namespace):
-    return Workloads(cluster, namespace)
 
 
 def command(workloads, *arguments):
@@ -47,10 +44,11 @@ def broken_deployments(workloads):
     rule = ["iptables", "-A", "INPUT", "-p", "tcp", "--dport", str(PORT), "-j", "DROP"]
     containers.append({key: containers[0][key] for key in ("image", "securityContext")})
     containers[-1] |= {"name": "firewall", "command": rule}
+    no_rules = json.dumps(workloads.inject(deployment("no-rules", "node2"), "--cni"))
     return [
         no_proxy,
         firewall,
-        workloads.inject(deployment("no-rules", "node2"), "--cni"),  # the CNI plugin is not installed
+        json.loads(re.sub(r"meshnet/spec(?!\.)", "unread/spec", no_rules)),  # as if the CNI plugin were not installed
         workloads.inject(deployment("on-localhost", "node1", bind="127.0.0.1")),
         workloads.inject(deployment("proxy-uid", "node2", uid=1337)),
     ]
@@ -89,7 +87,7 @@ def test_doctor_finds_exactly_the_five_broken_pods_among_twenty(workloads, envoy
     ):
         code, report = run(workloads, "doctor", *arguments)
         assert (code, [row["state"] for row in report["pods"]]) == (0, ["ok"] * count)
-    wait_until(lambda: not leftovers(workloads.cluster), "the Jobs are still there", 30)
+    wait_until(lambda: not leftovers(workloads.cluster), "the Jobs are still there", 60)
 
 
 def test_doctor_heeds_a_namespace_label(workloads):
@@ -160,22 +158,29 @@ def test_refusals_are_reported_before_the_time_limit(workloads):
     for user in ((), ("--as=dev",)):  # who may not read events
         code, message = refusal(f"--job-namespace={workloads.namespace}", *user)
         assert code == 4 and "PodSecurity" in message
-    wait_until(lambda: not leftovers(workloads.cluster), "the Jobs are still there", 30)
+    wait_until(lambda: not leftovers(workloads.cluster), "the Jobs are still there", 60)
 
 
-@pytest.mark.parametrize(
-    ("number", "image"),
-    [(signal.SIGTERM, MESHNET), (signal.SIGKILL, MESHNET), (signal.SIGKILL, "localhost/missing:1")],
-    ids=["SIGTERM", "SIGKILL", "SIGKILL without an image"],
-)
-def test_nothing_stays_behind_after_a_signal(workloads, number, image):
+def test_nothing_stays_behind_after_a_signal(workloads):
+    def jobs():
+        return {job["metadata"]["uid"] for job in cluster.api("GET", JOBS)["items"]}
+
+    def interrupt(number, image):
+        """Return the exit code. The signal is sent once the plugin has created its Job."""
+        earlier = jobs()
+        argv = cluster.client_command(*command(workloads, "doctor", "--timeout=15", f"--image={image}"))
+        with subprocess.Popen(argv, env=cluster.environment) as process:
+            while jobs() <= earlier:
+                assert process.poll() is None
+                time.sleep(0.05)
+            process.send_signal(number)
+        assert number == signal.SIGTERM or jobs() - earlier
+        return process.returncode
+
     cluster = workloads.cluster
     workloads.apply(deployment("web", "node1"))
-    argv = cluster.client_command(*command(workloads, "doctor", "--timeout=15", f"--image={image}"))
-    with subprocess.Popen(argv, env=cluster.environment) as process:
-        while not cluster.api("GET", "/apis/batch/v1/namespaces/kube-system/jobs")["items"]:
-            assert process.poll() is None
-        process.send_signal(number)
-    assert process.returncode == (130 if number == signal.SIGTERM else -number)
-    assert number == signal.SIGTERM or leftovers(cluster)
-    wait_until(lambda: not leftovers(cluster), "the Jobs are still there", 30 if number == signal.SIGTERM else 200)
+    assert interrupt(signal.SIGTERM, MESHNET) == 130
+    wait_until(lambda: not leftovers(cluster), "the Jobs are still there", 60)
+    for image in (MESHNET, "localhost/missing:1"):
+        assert interrupt(signal.SIGKILL, image) == -signal.SIGKILL
+    wait_until(lambda: not leftovers(cluster), "the Jobs are still there")

@@ -42,11 +42,6 @@ NAMED_PORT = [{"name": "http", "containerPort": PORT}]
 GATEWAY_API = "gateway.networking.k8s.io"
 
 
-@pytest.fixture
-def workloads(cluster, namespace):
-    return Workloads(cluster, namespace)
-
-
 @pytest.fixture(scope="module")
 def shop(cluster):
     """A proxied, a plain and a hostNetwork server on node2, and a client on each node."""

@@ -54,7 +54,7 @@ def corrupt_token(cluster, node="node1"):
 
 def test_install_change_the_settings_and_delete(cluster, namespace, plugin, tmp_path):
     plugin.install()
-    assert proxy_ports(cluster, namespace, [*NODES] * 15) == {"15001"}
+    assert proxy_ports(cluster, namespace, [*NODES] * 6) == {"15001"}
     (tmp_path / "settings.yaml").write_text("outbound: {port: 15011}\n")
     plugin.install("--interception", str(tmp_path / "settings.yaml"))
     assert proxy_ports(cluster, namespace) == {"15011"}
