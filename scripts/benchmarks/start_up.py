@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks._harness import RELEASE, ROOT, Timing, install_checkout, install_release, time_command
+from benchmarks.doctor import track_connections
 
 from meshnet.kernel.netlink.routes import enable_loopback
 from meshnet.kernel.netns import Namespace, create_anonymous
@@ -20,7 +21,7 @@ from meshnet.model.layout import table
 from tests.cni.api import FakeApi, injected_pod, self_signed_certificate
 
 INIT_BUDGET = 0.85
-BUDGETS = {"ADD, static": 0.85, "ADD, API": 0.6, "explain, small file": 0.85}
+BUDGETS = {"ADD, static": 0.85, "ADD, API": 0.6, "ADD, API, busy node": 0.6, "explain, small file": 0.85}
 """CPU time, as a ratio to the release. DEL may take as long as ADD, and the other rows have no budget."""
 REPLICAS = [f"web-{number}" for number in range(1000)]
 POD_NAMES = cycle(REPLICAS)
@@ -46,9 +47,15 @@ def run(rounds: int) -> bool:
         directory = Path(name)
         builds = [install_release(directory / "release"), install_checkout(directory / "checkout")]
         static = partial(time_plugin, "static", {"interception": {}}, directory)
-        through_api = partial(time_plugin, "API", {"kubernetes": {"kubeconfig": serve_pod(api, directory)}}, directory)
+        api_settings: dict[str, object] = {"kubernetes": {"kubeconfig": serve_pod(api, directory)}}
+        through_api = partial(time_plugin, "API", api_settings, directory)
         inits = [partial(time_init, mode, variant) for mode in ("REDIRECT", "TPROXY") for variant in ("nft", "legacy")]
-        within_budget = report(*in_turns([*inits, static, through_api, time_explain, time_run], builds, rounds))
+        release, checkout = in_turns([*inits, static, through_api, time_explain, time_run], builds, rounds)
+        with create_anonymous() as node:  # all namespaces share one conntrack table
+            with node.entered():
+                track_connections()
+            busy = in_turns([partial(time_plugin, "API, busy node", api_settings, directory)], builds, rounds)
+        within_budget = report(release | busy[0], checkout | busy[1])
         if PACKED_DIR.exists():
             source, packed = (samples["ADD, static"] for samples in in_turns([static], [builds[1], PACKED_DIR], rounds))
             print(f"packed ADD / source ADD: {ratios(packed, source)[0]:.2f}")
