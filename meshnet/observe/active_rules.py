@@ -120,7 +120,7 @@ def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:
         rules.append(RuleSet(family, tuple(table for _, table in named)))
         if sum("-A " in dump.text for dump in state.variants) > 1:
             warnings.append(f"both iptables-nft and iptables-legacy have active IPv{family} rules")
-        counts[family] = {f"iptables-{dump.variant}": _count_interceptions(dump) for dump in state.variants}
+        counts[family] = {f"iptables-{dump.variant}": _count_interceptions(dump, covered) for dump in state.variants}
         counts[family]["nftables"] = mesh_table_count
     return ActiveRules(
         merge_by_family((*rules, *nft_rules)),
@@ -217,9 +217,13 @@ def _with_distinct_names(tables: Sequence[tuple[str, Table]]) -> Iterator[tuple[
             yield variant, replace(table, name=f"{variant} {table.name}", chains=chains)
 
 
-def _count_interceptions(dump: VariantState) -> int | None:
-    """Count meshnet's rules, or else any redirect rules. Return None if some rules could not be read."""
-    has_hidden_tables = any(is_hidden(table, dump.text) for table in BUILT_IN_CHAINS)
-    if dump.has_unreadable_tables or (dump.installed and dump.problem) or has_hidden_tables:
+def _count_interceptions(dump: VariantState, covered: set[str]) -> int | None:
+    """Count meshnet's rules, or else any redirect rules. Return None if some rules could not be read.
+
+    The ``covered`` tables are read with nft instead, such as a ``table ip nat`` from nftables.conf.
+    """
+    if dump.has_unreadable_tables or (dump.installed and dump.problem):
+        return 0 if covered and dump.variant == "nft" else None
+    if any(is_hidden(table, dump.text) for table in BUILT_IN_CHAINS.keys() - covered):
         return None
     return dump.managed_rules or sum(dump.text.count(f" -j {target}") for target in ("REDIRECT", "TPROXY"))
