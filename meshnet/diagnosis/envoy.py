@@ -17,6 +17,9 @@ from meshnet.model.text import printable
 MAX_LISTENERS, MAX_UPSTREAMS = 1000, 100
 ORIGINAL_DST, ORIGINAL_SRC = "envoy.filters.listener.original_dst", "envoy.filters.listener.original_src"
 
+UNKNOWN_RELAY, OTHER_TRANSPORT = ("0.0.0.0", 1), ("0.0.0.0", 0)  # noqa: S104 (nothing binds to it)
+"""Upstreams that stand for a relay whose address is unknown, and for one that is reached over the other transport."""
+
 ListenerMode = Literal["any", "explicit", "redirect", "tproxy"]
 """How a listener learns the destination: from a client that is configured to use it, or from REDIRECT or TPROXY."""
 
@@ -47,6 +50,15 @@ class EnvoyListener:
     @property
     def is_for_captures(self) -> bool:
         return self.mode in ("redirect", "tproxy")
+
+    @property
+    def is_relayed(self) -> bool:
+        """Whether it sends its connections to the ``upstreams`` instead of their destination."""
+        return bool(self.upstreams) and self.program != "envoy" and not self.passthrough
+
+    @property
+    def has_known_relay(self) -> bool:
+        return self.is_relayed and UNKNOWN_RELAY not in self.upstreams
 
 
 def parse_envoy_listeners(text: str, file_name: str) -> tuple[EnvoyListener, ...]:

@@ -65,7 +65,7 @@ def diagnose_snapshot(
     if unreadable:  # any unread rule could cause or cure what the others show
         summary = f"cannot read the rules in {' and '.join(unreadable)}"
         fix = "run doctor with nft and iptables at least as new as those that wrote the rules"
-        details = ("the pod may be healthy or broken",)
+        details = ("traffic may work or not",)
         findings.append(Finding("unreadable-rules", None, summary, details, fix, severity="unknown"))
     if unreadable or any(entry.kind == "sockets" for entry in snapshot.unseen):
         return _build_diagnosis(snapshot, [], findings, thorough)
@@ -171,4 +171,8 @@ def _describe_setup(verdicts: Sequence[Verdict]) -> str:
     processes.sort(key=lambda process: traits_of(process).is_resolver)
     names = (f"proxy {process.name} (uid {process.uid})" for process in processes if process)
     proxy = next(names, "proxy outside of the pod" if processes else "no proxy running")
+    system = verdicts[0].system
+    unserved = set(system.proxy_ports) - {socket.port for socket in system.snapshot.sockets}
+    if processes and unserved and all(traits_of(process).is_resolver for process in processes):
+        proxy = f"no proxy on port {min(unserved)}"
     return ", ".join((mesh.name if mesh else "no known mesh", " and ".join(modes) or "no redirection", proxy))

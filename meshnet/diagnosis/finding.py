@@ -124,7 +124,7 @@ class CheckedPath:
     ``app_sees``: the client address that an application in the namespace sees.
     ``server_sees``: the same for a server on another host.
     ``reply_via``: the front proxy that a backend routes its replies through.
-    ``backend``: where a front proxy connects to.
+    ``backend``: where a front proxy connects to, or the relay of another proxy.
     ``remark``: why a failure is no problem, or what a success takes for granted.
     ``assumed``: the proxy's onward connection was inferred, not observed.
     """

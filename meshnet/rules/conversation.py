@@ -47,6 +47,7 @@ class ProxyModel:
     foreign_ports: tuple[int, ...] = ()  # another program's, such as the next proxy of a chain
     role: str = "sidecar"  # what to call it
     evidence: Evidence = Evidence.RULES
+    claimed_source: int | None = None  # the client's address, if it arrives in a PROXY header
 
     @property
     def is_observed(self) -> bool:

@@ -320,7 +320,7 @@ class Conversation:
         protocol = leg.server_sock.protocol
         address, port = upstream
         if uses_client_address:
-            source = leg.server_sock.peer
+            source = sidecar.claimed_source or leg.server_sock.peer
         else:
             source = bind_address if bind_address is not None else self._default_source(address, mark)
         attempt = (leg.server, upstream, source)

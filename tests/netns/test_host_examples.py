@@ -11,7 +11,7 @@ import pytest
 from meshnet.kernel import links
 from meshnet.testbed.servers import read_server_file
 from tests.examples import example_path
-from tests.netns.home import DOCS, ISP, LAN, LOOPBACK, RELAY, SERVER, TCP, UDP, WAN, Home, proxy_file
+from tests.netns.home import DOCS, ISP, LAN, LOOPBACK, PHONE, RELAY, SERVER, TCP, UDP, WAN, Home, proxy_file
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ def start_v2ray(home):
         "outbounds": [{"protocol": "freedom"}],
     }
     home.launch(home.relay, "v2ray -config v2ray.json", server["port"], {"v2ray.json": json.dumps(relay)})
-    home.launch(home.router, "v2ray -config v2ray.json", 12345, client, ("tcp6",))
+    return home.launch(home.router, "v2ray -config v2ray.json", 12345, client, ("tcp6",))
 
 
 @pytest.mark.needs("v2ray", "dnsmasq", "dig")
@@ -115,6 +115,31 @@ def test_router_with_v2ray(home, backend):
         with pytest.raises(TimeoutError):
             outsider.connect((WAN[family], 22))
     check_with_meshnet(home, "router")
+
+
+@pytest.mark.needs("v2ray", "dnsmasq")
+def test_doctor_follows_v2ray_to_its_relay(home):
+    """The router reaches nothing but the relay, and its NAT table is one that iptables-nft-save can't show."""
+    rules = f"""
+        table ip nat {{ chain post {{ type nat hook postrouting priority 100; oifname eth0 masquerade; }}; }}
+        table inet only {{ chain out {{ type filter hook postrouting priority 0;
+            oifname eth0 ip daddr {RELAY[4]} tcp dport 10086 accept
+            oifname eth0 meta l4proto {{ tcp, udp }} drop; }}; }}
+    """
+    assert home.run(home.router, "nft -f -", rules).returncode == 0
+    home.launch(home.router, f"{DNSMASQ} --interface br-lan --server {SERVER[4]}", 53)
+    v2ray = start_v2ray(home)
+    home.apply("router")
+    for family, kind, server in ((4, TCP, SERVER[4]), (4, UDP, SERVER[4]), (6, TCP, f"[{SERVER[6]}]")):
+        result = home.meshnet("doctor", "--from", PHONE[family], "--to", f"{server}:80", *["--udp"] * (kind == UDP))
+        assert home.ask(home.phone, SERVER[family], 80, kind) == RELAY[family]
+        assert result.code == 0 and "the server s" not in result.out, result.out
+        assert (f"to {RELAY[4]}:10086" in result.out) == ((family, kind) == (4, TCP))
+    v2ray.stop()
+    for port, kind in ((80, "[no-proxy]"), (53, "[no-listener]")):
+        result = home.meshnet("doctor", "--from", PHONE[4], "--to", f"{SERVER[4]}:{port}")
+        assert result.code == 1 and "no proxy on port 12345" in result.out and kind in result.out, result.out
+        assert "doctor won't" not in result.out
 
 
 @pytest.mark.needs("mitmdump", "openssl")

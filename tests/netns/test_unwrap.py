@@ -212,3 +212,17 @@ def test_doctor_knows_the_targets_without_a_connection(site, udp):
     with site.host.entered():
         diagnosis = meshnet.doctor()
     assert diagnosis.complete and not diagnosis.with_severity("error", "warning"), str(diagnosis)
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_doctor_follows_a_listener_on_loopback(site, family):
+    host = {4: "127.0.0.1", 6: "[::1]"}[family]
+    site.unwrap(f"--listen {host}:2525 --to {host}:25")
+    site.application(LOOPBACK[family], 25)
+    with site.host.entered():
+        diagnosis = meshnet.doctor()
+        assert not diagnosis.with_severity("error", "warning"), str(diagnosis)
+        assert diagnosis.complete and f"to {host}:25; the application sees" in str(diagnosis), str(diagnosis)
+        rule = "add table inet f; add chain inet f i { type filter hook input priority 0; }; add rule inet f i"
+        subprocess.run(["nft", f"{rule} tcp dport 25 fib saddr type != local drop"], check=True)
+        assert meshnet.doctor().with_severity("error", "warning")

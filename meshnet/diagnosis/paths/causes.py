@@ -83,6 +83,10 @@ def _before_proxy(system: System, failure: Answer) -> Cause | None:
             return Cause("dropped", summary, (miss.text,), "turn off bridge-nf-call-iptables", question.hop)
     elif miss or failure.first.stop is Stop.NO_LISTENER:
         return _proxy_socket(system, failure, question.hop)
+    miss, process = failure.last_request.tproxy_miss, failure.proxy.process if failure.proxy else None
+    if miss and miss.stop is not Stop.BRIDGE_NETFILTER and traits_of(process).is_resolver:
+        summary = f"the queries of {process} are captured, but no proxy takes them"
+        return Cause("no-listener", summary, (miss.text,), "start the proxy; check its log for errors")
     return None
 
 
@@ -128,7 +132,8 @@ def _proxy_socket(system: System, failure: Answer, hop: Hop) -> Cause:
     if found := system.socket_for(flow.transport, port, failure.first.destination):
         cause, owner = _unsuitable_socket(system, failure.question.direction, hop, found), found.process
     else:
-        proxies = [one for one in running_proxies(system) if flow.port == 53 or not traits_of(one).is_resolver]
+        suits_resolver = flow.port == 53 and not is_tproxy
+        proxies = [one for one in running_proxies(system) if suits_resolver or not traits_of(one).is_resolver]
         cause = _absent_socket(system, failure.question.direction, needed, proxies)
         owner = next(iter(proxies), None)
     owner = replace(owner, net_admin=True) if owner and cause.kind == "not-transparent" else owner

@@ -125,7 +125,7 @@ def _is_refused(entry: Answer) -> bool:
     """Return whether the client's first packet meets something that may be there to keep it out."""
     first, blocker = entry.first, entry.blocker
     if first.stop is Stop.RULE:
-        return blocker is not None and not proxy_target(blocker.rule, first.family)
+        return blocker is not None and not first.tproxy_miss and not proxy_target(blocker.rule, first.family)
     return first.stop in (Stop.NOT_FORWARDED, Stop.NO_ROUTE, Stop.LOCALNET, Stop.KERNEL) and not entry.is_intercepted
 
 

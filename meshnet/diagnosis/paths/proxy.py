@@ -73,6 +73,7 @@ def proxy_models(system: System, question: Question, socket: ListeningSocket) ->
         if is_inbound and pod is None:
             return []  # a Host doesn't say what the proxy does with a connection to its own host
         models = [_from_spec(stated, pod, question, identity) for identity in identities]
+        models = models if is_inbound else _through_relays(system, socket, models)
     else:
         infer = _to_application if is_inbound else _to_elsewhere
         models = [model for identity in identities for model in infer(system, question, socket, identity)]
@@ -101,6 +102,8 @@ def _for_upstream(system: System, upstream: Connection, socket: ListeningSocket,
     if upstream.process and socket.process and upstream.process.pid == socket.process.pid:
         upstream = replace(upstream, process=socket.process)
     model = replace(_as_observed(system, identity, upstream), connect_to=(upstream.peer_address, upstream.peer_port))
+    if system.is_on_loopback(socket):
+        model = replace(model, claimed_source=upstream.address)
     if not system.is_live:
         return replace(model, evidence=Evidence.SPEC if system.snapshot.loaded_rules.spec else Evidence.OPTIONS)
     return model if upstream.port else replace(model, evidence=Evidence.CONFIGURATION)
@@ -194,11 +197,18 @@ def _to_elsewhere(
 ) -> list[ProxyModel]:
     """Send the connections to a fixed relay, if the configuration or real traffic shows one."""
     envoy, models = envoy_listener(system, socket), _to_server(system, question, socket, identity)
-    if envoy and envoy.upstreams and envoy.program != "envoy" and not envoy.passthrough:
-        relays = _fixed_upstreams(system, envoy)  # one in the other family can't be followed
-        return [replace(one, connect_to=to, evidence=Evidence.CONFIGURATION) for one in models for to in relays[:4]]
-    relay = None if system.is_pod else observed_relay(system, socket)
-    return [replace(model, connect_to=relay) for model in models] if relay else models
+    relay = None if system.is_pod or (envoy and envoy.has_known_relay) else observed_relay(system, socket)
+    return [replace(model, connect_to=relay) for model in models] if relay else _through_relays(system, socket, models)
+
+
+def _through_relays(system: System, socket: ListeningSocket, models: list[ProxyModel]) -> list[ProxyModel]:
+    """Apply the configured relays. One in the other family or over another transport can't be followed."""
+    envoy = envoy_listener(system, socket)
+    if envoy is None or not envoy.is_relayed:
+        return models
+    relays = [to for to in _fixed_upstreams(system, envoy) if to[1]][:4]
+    known = [replace(one, connect_to=to, evidence=Evidence.CONFIGURATION) for one in models for to in relays if to[0]]
+    return known if all(address for address, _ in relays) else [*known, *models]
 
 
 def _to_server(system: System, question: Question, socket: ListeningSocket, identity: ProxyModel) -> list[ProxyModel]:

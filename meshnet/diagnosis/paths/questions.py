@@ -20,6 +20,7 @@ from meshnet.simulate.routing import is_loopback
 
 MAX_VARIANTS = 24
 FIRST_EPHEMERAL_PORT = 32768
+HEADER_READERS = ("unwrap", "mmproxy")
 
 Upstream = tuple[ListeningSocket, Connection]
 
@@ -144,6 +145,8 @@ def front_questions(system: System) -> Iterator[Question]:
             continue
         server = socket.address or system.addresses[link].number
         flow = Flow("in", system.family, entry.transport, entry.address, server, socket.port, link)
+        if system.is_on_loopback(socket):  # a local tunnel client connects, and names the client in a header
+            flow = Flow("out", system.family, entry.transport, server, server, socket.port, "lo", 0, 0, cgroup="")
         yield Question("inbound", flow, listener=socket, upstream=entry, is_presumed=is_presumed)
 
 
@@ -176,13 +179,15 @@ def _observed_upstreams(system: System, configured: list[Upstream]) -> Iterator[
 
 def _configured_upstreams(system: System) -> Iterator[Upstream]:
     """Yield the connections that an idle proxy would make from a client's address. Their source port is 0."""
-    sockets = {(socket.transport, socket.port): socket for socket in _public_sockets(system)}
+    sockets = {(socket.transport, socket.port): socket for socket in (*system.sockets, *_public_sockets(system))}
     for listener in system.snapshot.envoy_listeners:
         socket = sockets.get((listener.transport, listener.port))
         if socket is None or not listener.original_source or not system.addresses:
             continue
         servers = [(parse_own_family(system, text), port) for text, port in listener.upstreams[:4]]
         is_known = bool(servers) or listener.passthrough
+        if system.is_on_loopback(socket) and listener.program not in HEADER_READERS:
+            continue
         for server, port in servers if is_known else _possible_backends(system, socket):
             for entry in _for_client(system, socket, server, port) if server is not None else ():
                 yield socket, replace(entry, mark=listener.mark, state=entry.state if is_known else "presumed")

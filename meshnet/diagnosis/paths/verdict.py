@@ -24,7 +24,7 @@ from meshnet.diagnosis.paths.caveats import (
 from meshnet.diagnosis.paths.edits import Edit
 from meshnet.diagnosis.paths.evidence import evidence_questions
 from meshnet.diagnosis.paths.harm import Reviewer
-from meshnet.diagnosis.paths.proxy import is_privileged
+from meshnet.diagnosis.paths.proxy import envoy_listener, is_privileged
 from meshnet.diagnosis.paths.remedies import Problem, Remedies
 from meshnet.diagnosis.paths.selection import select_answers
 from meshnet.diagnosis.paths.severity import Weights
@@ -211,6 +211,10 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
 
     question, flow, upstream = entry.question, entry.question.flow, entry.question.upstream
     is_final = entry.result == "works" and (entry.way or not entry.proxy)
+    configured = envoy_listener(system, entry.proxy) if entry.proxy and not question.is_for_host else None
+    is_relayed = configured is not None and configured.is_relayed  # nothing here shows what the server sees
+    relay = entry.way.connect_to if entry.way and is_relayed else None
+    onward = (upstream.peer_address, upstream.peer_port) if upstream else relay
     return CheckedPath(
         flow.family,
         question.direction,
@@ -219,11 +223,11 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         system.endpoint(flow.destination, flow.port),
         entry.result,
         entry.proxy.port if entry.proxy else None,
-        text(entry.conversation.app_sees if is_final else None),
+        text(entry.conversation.app_sees if is_final and not is_relayed else None),
         entry.way is not None and not entry.way.is_observed,
-        text(entry.server_sees),
+        text(None if is_relayed else entry.server_sees),
         text(entry.last.gateway if question.reply_table and entry.result == "works" else None),
-        system.endpoint(upstream.peer_address, upstream.peer_port) if upstream else None,
+        system.endpoint(*onward) if onward else None,
     )
 
 

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Any
 
-from meshnet.diagnosis.envoy import MAX_UPSTREAMS, EnvoyListener, ListenerMode
+from meshnet.diagnosis.envoy import MAX_UPSTREAMS, UNKNOWN_RELAY, EnvoyListener, ListenerMode
 from meshnet.model.ports import Transport
 from meshnet.observe.proxies.config import ConfigFiles, option_values, parse_endpoint, parse_port
+from meshnet.observe.proxies.outbounds import (
+    Outbound,
+    relay_endpoint,
+    sing_box_outbounds,
+    usable_upstreams,
+    v2ray_outbounds,
+)
 
 TOR_PORTS: dict[str, ListenerMode] = {"socksport": "explicit", "httptunnelport": "explicit"}
-CLASH_PORTS: dict[str, ListenerMode] = {
-    "port": "explicit",
-    "socks-port": "explicit",
-    "mixed-port": "explicit",
-    "tproxy-port": "tproxy",
-}
+CLASH_EXPLICIT_PORTS = ("port", "socks-port", "mixed-port")
+CLASH_CAPTURE_PORTS: dict[str, ListenerMode] = {"redir-port": "redirect", "tproxy-port": "tproxy"}
 TRANSPORTS: tuple[Transport, ...] = ("tcp", "udp")
 EXPLICIT_PROTOCOLS = ("socks", "http", "mixed")
 
@@ -27,9 +30,8 @@ EXPLICIT_PROTOCOLS = ("socks", "http", "mixed")
 def _listener(
     program: str, port: object, mode: ListenerMode, transport: Transport = "tcp", relay: str = ""
 ) -> EnvoyListener:
-    upstream = parse_endpoint(relay) if relay else None
     number = parse_port(str(port).rpartition(":")[2]) or 0
-    upstreams = (upstream,) if upstream else ()
+    upstreams = (relay_endpoint(relay),) if relay else ()
     return EnvoyListener("", "", number, upstreams=upstreams, program=program, transport=transport, mode=mode)
 
 
@@ -70,43 +72,54 @@ def read_redsocks(files: ConfigFiles) -> Iterator[EnvoyListener]:
             yield _listener("redsocks", port, "tproxy", "udp")
 
 
+def _json_files(files: ConfigFiles, *options: str) -> list[Any]:
+    paths = option_values(files.argv, *options) or ["config.json"]
+    return [_json(text) for path in paths for text in files.read_all(path, "*.json")]
+
+
+def _relayed(outbounds: Sequence[Outbound], listener: EnvoyListener) -> EnvoyListener:
+    return replace(listener, upstreams=usable_upstreams(outbounds, listener.transport))
+
+
 def read_v2ray(files: ConfigFiles) -> Iterator[EnvoyListener]:
-    paths = option_values(files.argv, "-c", "-config", "--config", "-confdir", "-d") or ["config.json"]
-    for text in (text for path in paths for text in files.read_all(path, "*.json")):
-        for inbound in _json(text).get("inbounds", ()):
-            port = inbound.get("port")
-            if inbound.get("protocol") in EXPLICIT_PROTOCOLS and not inbound.get("settings", {}).get(
-                "allowTransparent"
-            ):
-                yield _listener("v2ray", port, "explicit")
-            elif inbound.get("settings", {}).get("followRedirect"):
-                uses_tproxy = inbound.get("streamSettings", {}).get("sockopt", {}).get("tproxy") == "tproxy"
-                yield _listener("v2ray", port, "tproxy" if uses_tproxy else "redirect")
-                yield _listener("v2ray", port, "tproxy", "udp")
-            elif inbound.get("protocol") == "dokodemo-door" and not inbound.get("settings", {}).get("address"):
-                yield _listener("v2ray", port, "explicit")
+    configs = _json_files(files, "-c", "-config", "--config", "-confdir", "-d")
+    outbounds = v2ray_outbounds(configs)
+    for inbound in (inbound for config in configs for inbound in config.get("inbounds", ())):
+        port, settings = inbound.get("port"), inbound.get("settings", {})
+        if inbound.get("protocol") in EXPLICIT_PROTOCOLS and not settings.get("allowTransparent"):
+            yield _listener("v2ray", port, "explicit")
+        elif settings.get("followRedirect"):
+            uses_tproxy = inbound.get("streamSettings", {}).get("sockopt", {}).get("tproxy") == "tproxy"
+            yield _relayed(outbounds, _listener("v2ray", port, "tproxy" if uses_tproxy else "redirect"))
+            yield _relayed(outbounds, _listener("v2ray", port, "tproxy", "udp"))
+        elif inbound.get("protocol") == "dokodemo-door" and not settings.get("address"):
+            yield _listener("v2ray", port, "explicit")
 
 
 def read_sing_box(files: ConfigFiles) -> Iterator[EnvoyListener]:
-    paths = option_values(files.argv, "-c", "--config", "-C", "--config-directory") or ["config.json"]
-    for text in (text for path in paths for text in files.read_all(path, "*.json")):
-        for inbound in _json(text).get("inbounds", ()):
-            port = inbound.get("listen_port")
-            if inbound.get("type") in EXPLICIT_PROTOCOLS:
-                yield _listener("sing-box", port, "explicit")
-            elif inbound.get("type") == "tproxy":
-                yield _listener("sing-box", port, "tproxy")
-                yield _listener("sing-box", port, "tproxy", "udp")
+    configs = _json_files(files, "-c", "--config", "-C", "--config-directory")
+    outbounds = sing_box_outbounds(configs)
+    for inbound in (inbound for config in configs for inbound in config.get("inbounds", ())):
+        port = inbound.get("listen_port")
+        if inbound.get("type") in EXPLICIT_PROTOCOLS:
+            yield _listener("sing-box", port, "explicit")
+        elif inbound.get("type") == "tproxy":
+            yield from (_relayed(outbounds, _listener("sing-box", port, "tproxy", one)) for one in TRANSPORTS)
+        elif inbound.get("type") == "redirect":
+            yield _relayed(outbounds, _listener("sing-box", port, "redirect"))
 
 
 def read_clash(files: ConfigFiles) -> Iterator[EnvoyListener]:
+    """Its groups choose among the relays at run time."""
     directories = [f"{directory}/config.yaml" for directory in option_values(files.argv, "-d")]
     text = files.read((option_values(files.argv, "-f") or directories or ["config.yaml"])[-1])
+    upstreams = (UNKNOWN_RELAY,) if re.search(r"(?m)^(proxies|proxy-providers):", text) else ()
     for key, port in re.findall(r"(?m)^([a-z-]++): *+(\d++)", text):
-        if key in CLASH_PORTS:
-            yield _listener("clash", port, CLASH_PORTS[key])
-        if key in ("redir-port", "tproxy-port"):
-            yield _listener("clash", port, "tproxy", "udp")
+        if key in CLASH_EXPLICIT_PORTS:
+            yield _listener("clash", port, "explicit")
+        elif key in CLASH_CAPTURE_PORTS:
+            yield replace(_listener("clash", port, CLASH_CAPTURE_PORTS[key]), upstreams=upstreams)
+            yield replace(_listener("clash", port, "tproxy", "udp"), upstreams=upstreams)
 
 
 def read_dnsmasq(files: ConfigFiles) -> Iterator[EnvoyListener]:

@@ -1,7 +1,9 @@
+import json
 import os
 
 import pytest
 
+from meshnet.diagnosis.envoy import OTHER_TRANSPORT, UNKNOWN_RELAY
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.observe.processes import Programs
 from meshnet.observe.proxies import config, discover
@@ -99,7 +101,30 @@ def configured(monkeypatch, tmp_path, name, arguments, text, port):
 RELAY = (("10.0.0.7", 81),)
 INBOUND = '{"inbounds": [ // ours\n{"port": 80, "protocol": "socks", "listen_port": 80, "type": "tproxy"}]}'
 SSLH = 'transparent: true;\nlisten: ({port: "80";});\nprotocols: ({name: "ssh"; host: "10.0.0.7"; port: "81";});'
+VMESS = {"protocol": "vmess", "settings": {"vnext": [{"address": "10.0.0.7", "port": 81}]}}
+TROJAN = {"type": "trojan", "tag": "out", "server": "10.0.0.7", "server_port": 81}
+
+
+def outbounds(name, entries, upstreams, **keys):
+    inbound = {"port": 80, "settings": {"followRedirect": True}, "listen_port": 80, "type": "redirect"}
+    return (
+        name,
+        "-c {}",
+        json.dumps({"inbounds": [inbound], "outbounds": entries, **keys}),
+        ("redirect", False, upstreams),
+    )
+
+
 PROGRAMS = [
+    outbounds("v2ray", [VMESS, {"protocol": "freedom"}], RELAY, routing={"rules": []}),
+    outbounds("v2ray", [{"protocol": "freedom"}, VMESS], ()),
+    outbounds("v2ray", [{"protocol": "freedom"}, VMESS], (UNKNOWN_RELAY,), routing={"rules": []}),
+    outbounds("v2ray", [{**VMESS, "streamSettings": {"network": "kcp"}}], (OTHER_TRANSPORT,)),
+    outbounds("v2ray", [{**VMESS, "proxySettings": {"tag": "first"}}], (UNKNOWN_RELAY,)),
+    outbounds("xray", [{"protocol": "trojan", "settings": {"servers": [{"address": "a.test"}]}}], (UNKNOWN_RELAY,)),
+    outbounds("sing-box", [{"type": "direct"}, TROJAN], RELAY, route={"final": "out"}),
+    ("clash", "-f {}", "redir-port: 80\nproxies:\n- port: 81\n", ("redirect", False, (UNKNOWN_RELAY,))),
+    ("ss-redir", "-l 80 -s a.test -p 81", "", ("redirect", False, (UNKNOWN_RELAY,))),
     ("ss-redir", "-l 80 -c {}", '{"server": "10.0.0.7", "server_port": 81}', ("redirect", False, RELAY)),
     (
         "redsocks",
