@@ -22,6 +22,7 @@ from meshnet.probe.verify import ProbeResult, UntouchedRule, Verification
 from meshnet.probe.verify import verify as send_probes
 from meshnet.reconciler import applied
 from meshnet.reconciler.host_warnings import missed_clients
+from meshnet.reconciler.probe_counts import record_probes
 from meshnet.reconciler.session import Session
 from meshnet.reconciler.unreadable import UnknownStateError
 
@@ -50,6 +51,7 @@ class Verifier:
         result = self._probe_host() if self._subject.has_hosts else self._probe_pod(has_clash_rules)
         probes = (*result.probes, *self._probe_replies())
         self._notices += missed_clients(session, self._spec)
+        record_probes(session, counters_before)
         untouched = (UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
         # The rules that all Host specs share are mostly for a connection's later packets.
         host_name = self._spec.name if isinstance(self._spec, HostSpec) else ""

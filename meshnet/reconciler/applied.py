@@ -59,6 +59,7 @@ class Update(Transaction):
         self.session, self.before, self.kept, self.new = session, before, tuple(kept), tuple(new)
         self._gone = gone
         self._is_diff = False
+        self._probe_packets = before.probe_packets
         usable = (_usable_part(session, entry.spec) for entry in self.kept)
         self.specs: tuple[AnySpec, ...] = tuple(sorted((*usable, *self.new), key=lambda spec: spec.name))
         self._choose_backend()
@@ -90,6 +91,8 @@ class Update(Transaction):
             self._is_diff = False
 
     def check(self, installed: Plan, plan: Plan) -> None:
+        if self._probe_packets and not reconcile(plan, Observed(installed)).empty:
+            self._probe_packets = {}  # changed rules count from zero
         problem = self._unaccounted(installed, plan)
         if problem and self._is_diff:
             self.session.notices.append(WarningNotice(f"apply would refuse: {problem.message}"))
@@ -102,7 +105,7 @@ class Update(Transaction):
             *(_entry(one, self.facts) for one in self.new),
         )
         specs = tuple(sorted(entries, key=lambda entry: entry.name))
-        stored = Stored(specs, self.session.backend, rule_ids(plan)) if specs else Stored()
+        stored = Stored(specs, self.session.backend, rule_ids(plan), self._probe_packets) if specs else Stored()
         namespace = self.session.namespace
         with store.Replacement(namespace, store.encode(namespace, stored)) as replacement:
             change_rules()

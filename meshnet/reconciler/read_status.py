@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from meshnet.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.compiler.pipeline import compile_specs
@@ -45,7 +45,7 @@ def read_status(session: Session) -> Status:
     except UnknownStateError as error:
         specs = tuple(_spec_status(update, entry, None, None) for entry in update.kept)
         return Status(name, session.backend, specs, unknown=error.message)
-    counts = _Counts(session, compile_specs(update.specs, update.facts))
+    counts = _Counts(session, compile_specs(update.specs, update.facts), update.before.probe_packets)
     specs = tuple(_spec_status(update, entry, changes.differences, counts) for entry in update.kept)
     return Status(name, session.backend, specs, changes.differences, warnings=changes.warnings)
 
@@ -53,10 +53,10 @@ def read_status(session: Session) -> Status:
 class _Counts:
     """The connections that each capture took. Its rules see only the first packet of one."""
 
-    def __init__(self, session: Session, program: Program) -> None:
+    def __init__(self, session: Session, program: Program, probe_packets: Mapping[str, int]) -> None:
         self._packets: Counter[str] = Counter()
         for rule_id, packets in sum_by_rule_id(session.counters()).items():
-            self._packets[rule_id.partition(":cgroup-")[0]] += packets
+            self._packets[rule_id.partition(":cgroup-")[0]] += max(packets - probe_packets.get(rule_id, 0), 0)
         self._sidecar_rules = [
             rule
             for rule in program.rules()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, get_args
 
 from meshnet.kernel.netfilter.detect import Backend
@@ -57,11 +58,15 @@ class StoredSpec:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The specs of a namespace, sorted by name. ``rule_ids`` are the ids of the rules that were loaded for them."""
+    """The specs of a namespace, sorted by name. ``rule_ids`` are the ids of the rules that were loaded for them.
+
+    ``probe_packets``: how many packets each of those rules has counted during ``verify``.
+    """
 
     specs: tuple[StoredSpec, ...] = ()
     backend: Backend | None = None
     rule_ids: frozenset[str] = frozenset()
+    probe_packets: Mapping[str, int] = field(default_factory=dict, compare=False)
 
 
 def encode(owner: Owner, stored: Stored) -> bytes:
@@ -79,7 +84,9 @@ def encode(owner: Owner, stored: Stored) -> bytes:
         }
         for entry in stored.specs
     ]
-    body = {"backend": stored.backend, "rule_ids": sorted(stored.rule_ids), "specs": specs}
+    body: dict[str, object] = {"backend": stored.backend, "rule_ids": sorted(stored.rule_ids), "specs": specs}
+    if stored.probe_packets:
+        body["probe_packets"] = stored.probe_packets
     return f"{json.dumps(header)}\n{json.dumps(body)}\n".encode()
 
 
@@ -117,7 +124,9 @@ def decode(data: bytes) -> Stored:
     try:
         body = json.loads(data.partition(b"\n")[2])
         specs = tuple(map(_decode_spec, _typed(body["specs"], list)))
-        stored = Stored(specs, body["backend"], frozenset(_typed(one, str) for one in _typed(body["rule_ids"], list)))
+        rule_ids = frozenset(_typed(one, str) for one in _typed(body["rule_ids"], list))
+        probe_packets = {rule_id: _typed(count, int) for rule_id, count in body.get("probe_packets", {}).items()}
+        stored = Stored(specs, body["backend"], rule_ids, probe_packets)
     except DAMAGE as error:
         raise ValueError(_describe(error)) from error
     if stored.backend not in get_args(Backend):

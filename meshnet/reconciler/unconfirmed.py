@@ -20,7 +20,7 @@ from meshnet.kernel.process.locks import LOCK_DIRECTORIES, acquire_lock
 from meshnet.kernel.process.run import find_program
 from meshnet.model.errors import BusyError, ToolError, UnsupportedError
 from meshnet.model.plan import Plan
-from meshnet.reconciler import store
+from meshnet.reconciler.probe_counts import store_for_rollback
 from meshnet.reconciler.restorable import rollback_plan
 from meshnet.reconciler.session import Session
 
@@ -110,7 +110,7 @@ def rollback_unless_confirmed(session: Session, seconds: float) -> Iterator[list
     if session.lock_warning:
         raise UnsupportedError([f"cannot wait for a confirmation while {session.lock_warning}"])
     previous = session.installed_plan()
-    previous_specs = store.read_bytes(session.namespace)
+    previous_specs = store_for_rollback(session.namespace)
     _, losses = rollback_plan(previous, Plan())
     warnings = [f"a rollback cannot restore {loss}" for loss in dict.fromkeys(losses)]
     path = record_path(session.namespace)

@@ -12,7 +12,7 @@ import meshnet
 from meshnet.kernel.netns import namespace_ref
 from meshnet.model.spec import Spec
 from meshnet.reconciler.session import Session
-from meshnet.reconciler.store import store_path
+from meshnet.reconciler.store import read_store, store_path
 from tests.netns.pods import Scratch
 from tests.netns.test_host_meaning import Router
 from tests.random_hosts import random_flow
@@ -74,6 +74,31 @@ def test_each_connection_is_counted_once(router, backend):
         (1053, True),
         (12345, True),
     }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["nftables", pytest.param("iptables-legacy", marks=pytest.mark.long)])
+def test_probes_are_not_counted(router, backend):
+    def counts():
+        return [rule.connections for spec in meshnet.status(netns=router.name).specs for rule in spec.rules]
+
+    def send():
+        random = Random(1)
+        for flow in (random_flow(random) for _ in range(40)):
+            if flow.interface != "lo":
+                router.send(flow)
+
+    apply(router, backend)
+    send()
+    real = counts()
+    assert any(real)
+    assert meshnet.verify(router.specs[1], netns=router.name).probes
+    assert counts() == real
+    apply(router, backend)  # changes nothing
+    assert counts() == real
+    inside(router, "nft flush ruleset" if backend == "nftables" else "iptables-legacy -t mangle -F")
+    apply(router, backend)
+    assert not read_store(router.host).probe_packets
 
 
 @pytest.mark.slow
