@@ -20,14 +20,15 @@ from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 @netns_options
 @click.option("--peer", metavar="NAME|PATH", help="Namespace to send inbound packets from.  [default: a temporary one]")
 @backend_option
+@click.option("-v", "--verbose", is_flag=True, help="Also list the probes that passed, and rules that none matched.")
 @output_option
 @clean_up_on_termination()
-def verify(spec: str, output_format: str, **options: Any) -> int:
+def verify(spec: str, output_format: str, verbose: bool, **options: Any) -> int:
     """Send test packets through a namespace, and check that each one goes where SPEC predicts.
 
     The application and the proxy don't have to be running: verify opens its own listeners, or traces the packets if the
-    ports are in use or SPEC is a Host. It cleans up afterwards, and lists any rules that no packet matched. The exit
-    code is 1 if a packet went to the wrong place.
+    ports are in use or SPEC is a Host. It cleans up afterwards, and lists the packets that went to the wrong place.
+    The exit code is 1 if there are any.
 
     \b
     Example:
@@ -42,5 +43,5 @@ def verify(spec: str, output_format: str, **options: Any) -> int:
 
         result = meshnet.verify(loaded_spec, **options, progress=progress)
     output.print_notes(result.notices)
-    output.print_result(result, output_format)
+    output.print_result(result, output_format, result.text(verbose=verbose))
     return EXIT_OK if result.ok else EXIT_NEGATIVE

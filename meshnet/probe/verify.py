@@ -117,13 +117,17 @@ class Verification:
         return all(probe.ok for probe in self.probes)
 
     def __str__(self) -> str:
+        return self.text(verbose=True)
+
+    def text(self, *, verbose: bool) -> str:
+        """Only ``verbose`` lists the probes that passed, and the rules that none matched."""
+        failed = [probe for probe in self.probes if not probe.ok]
         rows = []
-        for probe in self.probes:
+        for probe in self.probes if verbose else failed:
             predicted = f"port {probe.port}" if probe.port else probe.predicted
             observed, verdict = (predicted, "yes") if probe.ok else (probe.observed, "NO")
             rows.append((probe.name, f"IPv{probe.family}", predicted, observed, verdict))
-        lines = [table(("flow", "", "predicted", "observed", "ok"), rows), ""]
-        failed = [probe for probe in self.probes if not probe.ok]
+        lines = [table(("flow", "", "predicted", "observed", "ok"), rows), ""] if rows or verbose else []
         for probe in failed:
             port = f" on port {probe.port}" if probe.port else ""
             place = f" in {probe.blocked_by}" if probe.blocked_by else ""
@@ -134,7 +138,9 @@ class Verification:
             start = "not intercepted" if is_direct else "intercepted on the temporary interface"
             lines.append(f"{start}, but blocked by the firewall in {chain}: {count} of the probes")
         lines += [f"not probed: {skipped}" for skipped in self.not_probed]
-        for rule in self.rules_untouched:
+        if self.rules_untouched and not verbose:
+            lines.append(f"not exercised: {len(self.rules_untouched)} of the kernel's rules, which -v lists")
+        for rule in self.rules_untouched if verbose else ():
             family = rule.family if rule.family == "inet" else f"IPv{rule.family}"
             lines.append(f"rule not exercised: {family} {rule.table} {rule.rule}")
         passed = len(self.probes) - len(failed)

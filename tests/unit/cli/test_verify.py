@@ -24,5 +24,7 @@ def test_failed_probe_exits_with_1(
     exit_code, out, err = run_cli("verify", spec_file, "--netns", "pod")
     assert (exit_code, err) == (code, "note: rules differ\n")
     assert out.splitlines()[-1] == f"{1 - code} of 1 probes behaved as the spec predicts"
+    assert ("inbound " in out) == bool(code)
+    assert "inbound " in run_cli("verify", spec_file, "--netns", "pod", "-v")[1]
     report = parse_json(run_cli("verify", spec_file, "--netns", "pod", "-o", "json")[1])
     assert (report["ok"], report["probes"][0]["flow"]) == (not code, str(inbound_flow()))
