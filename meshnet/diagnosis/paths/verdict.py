@@ -133,9 +133,9 @@ class Verdict:
             return
         yield from omissions.missing_listeners(system)
         if not any(entry.question.upstream or entry.question.reply_table for entry in self.answers):
-            yield from self._idle_return_path()
+            yield from self._idle_return_path(other_family)
 
-    def _idle_return_path(self) -> Iterator[Cause]:
+    def _idle_return_path(self, other_family: Sequence[Answer]) -> Iterator[Cause]:
         system = self.system
         is_node = system.mesh is not None and system.mesh.name == "Cilium"
         marks = system.delivery_marks + (system.restored_marks if system.mesh and not is_node else [])
@@ -149,7 +149,7 @@ class Verdict:
             summary = "the rules route replies to a transparent proxy, but none is running"
             details = ("no listening process has CAP_NET_ADMIN or CAP_NET_RAW",)
             yield Cause("no-proxy", summary, details, "start the proxy with CAP_NET_ADMIN", severity="warning")
-        else:
+        elif not any(entry.question.upstream for entry in other_family):
             summary = "the proxy's connections to its servers, because it has none open"
             self.unseen.append(Unseen("connections", summary, "run doctor while a client is connecting"))
 
