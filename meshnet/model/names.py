@@ -115,6 +115,9 @@ UPSTREAM_PORTS = (1024, 32767)
 """The first and last source port that an application sees in TPROXY mode. Clients without NAT use higher ones: 32768
 and up on Linux (ip_local_port_range), and 49152 and up elsewhere (RFC 6335)."""
 
+PROBE_NETWORKS = {4: "198.18.109.0/24", 6: "fd6d:6573:686e:6574::/64"}
+"""The addresses of the temporary interfaces of ``verify``."""
+
 CLASH_RULE = ".clash."
 """Part of the id of every rule against the port clash."""
 

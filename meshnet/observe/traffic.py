@@ -16,6 +16,7 @@ from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import LOOPBACK, parse_cidr
 from meshnet.model.errors import ToolError
 from meshnet.model.host import NetworkConfig
+from meshnet.model.names import PROBE_NETWORKS
 from meshnet.model.sockets import Connection
 from meshnet.model.traffic import Attempt
 from meshnet.observe.host import conntrack_usage
@@ -29,6 +30,7 @@ POLL_SECONDS = 0.25
 REPEATED = 3
 FIRST_UNPRIVILEGED_PORT = 1024
 NO_REPLY_EXPECTED = tuple(map(parse_cidr, ("224.0.0.0/3", "0.0.0.0/8", "ff00::/8", "fe80::/10")))
+PROBE_SOURCES = {family: parse_cidr(text) for family, text in PROBE_NETWORKS.items()}
 
 
 def read_activity(namespace: Namespace, network: NetworkConfig, watch: float = 0) -> Programs:
@@ -104,6 +106,8 @@ def select_attempts(
     kinds: dict[object, list[Attempt]] = {}
     for attempt in _latest(attempts):
         family = attempt.family
+        if PROBE_SOURCES[family].contains(family, attempt.source):
+            continue  # conntrack remembers some of verify's probes
         is_from_host, is_to_host = (
             (family, address) in own or LOOPBACK[family].contains(family, address)
             for address in (attempt.source, attempt.destination)

@@ -19,6 +19,7 @@ from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family, format_address, parse_address
 from meshnet.model.errors import ToolError, UsageError
+from meshnet.model.names import PROBE_NETWORKS
 from meshnet.model.spec import Spec
 from meshnet.model.text import printable
 from meshnet.probe.cgroup_socket import own_cgroup
@@ -27,7 +28,7 @@ from meshnet.probe.layout import NetworkLayout, PodLink
 from meshnet.probe.listen import ADDRESS_FAMILY
 from meshnet.probe.samples import matches_interface
 
-VETH_BASE4, VETH_BASE6 = "198.18.109.0", "fd6d:6573:686e:6574::"
+VETH_BASES = {family: text.partition("/")[0] for family, text in PROBE_NETWORKS.items()}
 """Base addresses for temporary veth pairs: the benchmarking range (RFC 2544) and a unique local range."""
 
 OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
@@ -282,7 +283,7 @@ class ProbeTestbed:
         try:
             pod_addresses, peer_addresses, outside_addresses = {}, {}, {}
             for family in self.families:
-                _, veth_base = parse_address(VETH_BASE4 if family == 4 else VETH_BASE6)
+                _, veth_base = parse_address(VETH_BASES[family])
                 subnet = veth_base + 4 * index
                 pod_addresses[family] = subnet + 1
                 peer_addresses[family] = subnet + 2

@@ -17,6 +17,10 @@ def test_scans_multicast_and_late_replies_are_left_out():
     assert not select(attempt(FAR, HOST, 23, "unanswered"), attempt(CLIENT, "224.0.0.251", 5353, "unanswered"), late)
 
 
+def test_probes_of_verify_are_left_out():
+    assert not select(attempt("198.18.109.1", HOST, 80, "unanswered"))
+
+
 def test_the_later_of_a_failure_and_a_success_counts():
     for failure_age, progress in ((60, "answered"), (1, "unanswered")):
         failure = replace(attempt(CLIENT, HOST, 80, "unanswered", age=failure_age), source_port=41001)
