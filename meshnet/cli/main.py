@@ -130,6 +130,8 @@ def meshnet() -> None:
     """
     if not gc.isenabled():  # see __main__.py
         gc.freeze()
+        if click.get_current_context().invoked_subcommand in ("doctor", "explain"):
+            gc.set_threshold(500_000)  # they soon exit, and most of their objects live until then
         gc.enable()
 
 

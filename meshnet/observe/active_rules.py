@@ -90,15 +90,15 @@ def read_active_rules(namespace: Namespace) -> ActiveRules:
 def read_rule_dumps(namespace: Namespace) -> RuleDumps:
     """Run the tools in a namespace. Raises PermissionMissing without CAP_NET_ADMIN."""
     text = problem = ""
+    outlines: list[TableOutline] = []
     with namespace.entered():
-        states = detect.inspect_iptables()
-        outlines = nft_outline.read_outlines()
+        states = detect.inspect_iptables(while_waiting=lambda: outlines.extend(nft_outline.read_outlines()))
         for family in sorted({table.family for table in outlines if _needs_nft(table, states)}):
             try:
                 text += nft.list_family(family)
             except (MissingToolError, ToolError) as error:
                 problem = error.message
-        return RuleDumps(states, text, outlines, problem, read_interfaces())
+        return RuleDumps(states, text, tuple(outlines), problem, read_interfaces())
 
 
 def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:

@@ -25,6 +25,7 @@ OUTSIDE_IP = 1 << 33
 """An offset that puts a link-layer chain before or after all chains of an IP hook."""
 
 STRING_OR_REMARK = re.compile(r'("[^"\n]*"|# (?:handle|count) \d+$)|#', re.MULTILINE)
+OTHER_REMARK = re.compile(r"#(?! (?:handle|count) \d+$)", re.MULTILINE)
 LINK_LAYER_FIELD = re.compile(r"\b([io]if|ct\b|fib\b|mark\b)")
 
 
@@ -46,8 +47,9 @@ def find_listing(outline: TableOutline, text: str) -> ListedTable:
     body, end, _ = bodies[0].partition("\n}\n") if len(bodies) == 1 else ("", "", "")
     if not end:
         raise RulesError("nft cannot list this table")
-    # Some versions print an iptables extension as a remark, which would hide the rest of its rule.
-    body = STRING_OR_REMARK.sub(lambda match: match[1] or "xt ", body)
+    if OTHER_REMARK.search(body):
+        # Some versions print an iptables extension as a remark, which would hide the rest of its rule.
+        body = STRING_OR_REMARK.sub(lambda match: match[1] or "xt ", body)
     listings = parse_tables(f"table {outline.family} live {{{body}{end}", "line")
     counts = {chain.name: len(chain.rules) for chain in listings[0].table.chains if chain.base_declaration}
     if len(listings) != 1 or counts != {chain.name: chain.rule_count for chain in outline.base_chains}:

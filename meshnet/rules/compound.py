@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
+from meshnet.model.value import value
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.fields import Field, RangeSet
@@ -18,7 +19,7 @@ Key = tuple[Match, ...]
 MIN_KEYS_TO_INDEX = 16
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AnyOf(Match):
     keys: tuple[Key, ...]
     negated: bool = False
@@ -38,7 +39,7 @@ class AnyOf(Match):
         return next(filter(None, (match.unsimulated_feature() for key in self.keys for match in key)), "")
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Lookup(Target):
     """Applies the target of the first key that matches. If there is none, the rule doesn't match."""
 
@@ -54,7 +55,7 @@ class Lookup(Target):
             yield from target.parts()
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Steps(Target):
     """Runs from left to right. A match that fails ends the rule, but doesn't undo earlier statements."""
 
@@ -75,12 +76,15 @@ class Steps(Target):
 
 def build_search(keys: Sequence[Key], simulator: Simulator) -> Callable[[Packet], int | Unsure | None]:
     """Return a function that finds the position of the first key that a packet matches."""
-    tests = [all_of(key, simulator) for key in keys]
+    test_at = cache(lambda position: all_of(keys[position], simulator))  # a packet meets few of a node's keys
+    if simulator.is_exhaustive:  # compare numbers random choices in the order of the input
+        for position in range(len(keys)):
+            test_at(position)
     candidates = _build_index(keys, simulator)
 
     def find(packet: Packet) -> int | Unsure | None:
         for position in candidates(packet):
-            test = tests[position]
+            test = test_at(position)
             if matched := test is None or test(packet):
                 return matched if isinstance(matched, Unsure) else position
         return None

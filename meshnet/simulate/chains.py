@@ -7,7 +7,7 @@ entry) to the packet, and returns a verdict, or None to continue with the next r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeGuard
 
@@ -28,6 +28,7 @@ from meshnet.simulate.ties import Contender, order_matters
 from meshnet.simulate.world import SimulatedKernel
 
 RuleAction = Callable[[Packet, Any], str | None]
+CompiledRule = tuple["PacketTest | None", RuleAction]
 
 MIN_RULES_TO_INDEX = 16
 """Chain length at which a lookup by destination becomes faster than testing every rule."""
@@ -61,7 +62,7 @@ class Chain:
         self.policy = policy
         self.reroutes = False
         self.applies_to: PacketTest | None = None  # selects the interfaces of an ingress or egress chain
-        self.rules: list[tuple[PacketTest | None, RuleAction]] = []
+        self.rules: Sequence[CompiledRule] = ()
         # An optional index that speeds up long chains. See build_index.
         self.positions_by_destination: dict[int, list[int]] = {}  # destination address -> positions in self.rules
         self.unindexed_positions: list[int] = []  # positions of all other rules
@@ -87,7 +88,7 @@ class Chain:
             self.positions_by_destination = by_destination
             self.can_use_index = can_use_index
 
-    def _candidate_rules(self, packet: Packet) -> list[tuple[PacketTest | None, RuleAction]]:
+    def _candidate_rules(self, packet: Packet) -> Sequence[CompiledRule]:
         """Return the rules that could match the packet's destination, in chain order."""
         if not self.can_use_index(packet):
             return self.rules
@@ -141,6 +142,19 @@ class _OrderCheck(Chain):
         return UNDECIDED
 
 
+class _LazyRules(Sequence[CompiledRule]):
+    """Compiles each rule on first use, because an index skips most of them."""
+
+    def __init__(self, count: int, compile_rule: Callable[[int], CompiledRule]) -> None:
+        self._positions, self._compile_rule = range(count), cache(compile_rule)
+
+    def __len__(self) -> int:
+        return len(self._positions)
+
+    def __getitem__(self, position: Any) -> Any:
+        return self._compile_rule(self._positions[position])
+
+
 class _CompiledTable(dict[str, Chain]):
     """Compiles each chain on first use. A packet visits few of the chains on a node with thousands of Services."""
 
@@ -155,8 +169,15 @@ class _CompiledTable(dict[str, Chain]):
     def __missing__(self, name: str) -> Chain:
         source, kernel = self._sources[name], self._kernel
         chain = self[name] = Chain(self._name, name, source.policy)
-        chain.rules = [_compile_rule(chain, number, rule, self, kernel) for number, rule in enumerate(source.rules, 1)]
         chain.build_index(source.rules, kernel.can_use_index)
+
+        def compile_at(position: int) -> CompiledRule:
+            return _compile_rule(chain, position + 1, source.rules[position], self, kernel)
+
+        if chain.positions_by_destination and not kernel.is_exhaustive:
+            chain.rules = _LazyRules(len(source.rules), compile_at)
+        else:
+            chain.rules = list(map(compile_at, range(len(source.rules))))
         return chain
 
 
@@ -227,7 +248,12 @@ def _run_nat_chain(chain: Chain, packet: Packet) -> str | None:
 
 
 def jump_targets(rule: Rule) -> list[str]:
-    return [part.chain for part in rule.target.parts() if isinstance(part, Jump)]
+    target = rule.target
+    if isinstance(target, Jump):
+        return [target.chain]
+    if isinstance(target, (Lookup, Steps)):
+        return [part.chain for part in target.parts() if isinstance(part, Jump)]
+    return []
 
 
 def is_single_destination(match: Match) -> TypeGuard[Address]:
@@ -244,7 +270,7 @@ def _has_effect(chain: ruleset.Chain) -> bool:
 
 def _compile_rule(
     chain: Chain, number: int, rule: Rule, chains_by_name: _CompiledTable, kernel: SimulatedKernel
-) -> tuple[PacketTest | None, RuleAction]:
+) -> CompiledRule:
     """Compile a rule into a (test, action) pair.
 
     ``number`` is the rule's position in ``chain``, for the trace. ``chains_by_name`` is used to resolve jumps.
@@ -321,30 +347,6 @@ def validate_rules(rule_set: RuleSet, file: str = "") -> None:
         )
 
 
-def find_priority_ties(rule_set: RuleSet) -> Iterator[str]:
-    """Yield an error message for each base chain that has the same hook and priority as another.
-
-    The order of such chains depends on when they were created, which saved rules don't record.
-    """
-    chain_by_slot: dict[tuple[bool, str, int], str] = {}
-    for table in rule_set.tables:
-        for chain in table.chains:
-            base = table.base_chain_info(chain)
-            if base is None or not _has_effect(chain):
-                continue
-            name = f"{chain.name} of {table.name}"
-            # The kernel orders nat chains separately, so they can only tie with other nat chains.
-            slot = (base.kind == "nat", base.hook, base.priority)
-            tied_kernel_step = base.tied_with  # "NAT" or "conntrack", if the chain has the same priority as that step
-            tied_with = tied_kernel_step or chain_by_slot.get(slot, "")
-            if tied_with:
-                yield (
-                    f"ambiguous chain order: {name} and {tied_with} "
-                    f"have the same hook and priority ({base.hook}, priority {base.priority})"
-                )
-            chain_by_slot[slot] = name
-
-
 def _jump_errors(table: Table, file: str) -> Iterator[str]:
     """Yield an error message for each invalid jump target, and for jump loops or excessive nesting."""
     file_prefix = f"{file}: " if file else ""
@@ -363,9 +365,9 @@ def _jump_errors(table: Table, file: str) -> Iterator[str]:
                 yield f"{location}table {table.name}: {chain.name} {problem} chain {target}"
     level = set(callees)
     for _ in range(MAX_JUMP_DEPTH):
-        level = {target for name in level for target in callees.get(name, ())}
-    if not level:
-        return
+        level = set().union(*map(callees.__getitem__, callees.keys() & level))
+        if not level:
+            return
     try:
         TopologicalSorter(callees).prepare()
     except CycleError as error:

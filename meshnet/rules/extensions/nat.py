@@ -188,6 +188,16 @@ def dnat_from_iptables(options: dict[str, str], family: Family) -> Target:
     return _classify(_parse_translation(options["--to-destination"], "DNAT", family, _nat_flags(options)))
 
 
+def plain_dnat(endpoint: str, family: Family) -> Translate | None:
+    """Return DNAT to an IPv4 ``address:port``, which a node has for each endpoint, or None for any other text."""
+    host, _, port = endpoint.partition(":")
+    try:
+        address, number = parse_ip(host, family), parse_number(port, 65535)
+    except UnknownSyntax:
+        return None
+    return Translate("DNAT", (address, address), (number, number), None, ())
+
+
 @parses_iptables_target("SNAT")
 def snat_from_iptables(options: dict[str, str], family: Family) -> Target:
     options = _expand_abbreviation(options, "--to-source")

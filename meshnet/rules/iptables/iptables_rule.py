@@ -10,7 +10,9 @@ from itertools import pairwise
 from meshnet.model.cidr import Family
 from meshnet.model.text import split_tokens
 from meshnet.rules import registry as registry  # importing it registers the extension parsers
+from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.log import PASSIVE_TARGETS, passive_target
+from meshnet.rules.extensions.nat import plain_dnat
 from meshnet.rules.extensions.ports import PROTOCOLS_WITH_PORTS
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Drop, Jump, Return
@@ -18,14 +20,21 @@ from meshnet.rules.iptables.clauses import Clause as Clause
 from meshnet.rules.iptables.clauses import group_options as group_options
 from meshnet.rules.iptables.vocabulary import PROTOCOL_MATCHES, TARGETS
 from meshnet.rules.match import Match, Target
-from meshnet.rules.parsing import IPTABLES_MATCHES, IPTABLES_TARGETS, Option, RuleSyntaxError, UnknownSyntax
+from meshnet.rules.parsing import (
+    IPTABLES_MATCHES,
+    IPTABLES_TARGETS,
+    Option,
+    RuleSyntaxError,
+    UnknownSyntax,
+    parse_network,
+)
 from meshnet.rules.ruleset import Rule
 from meshnet.rules.ruleset import quote as quote
 from meshnet.rules.unread import Unread, UnreadTarget
 
 MAX_WORDS, MAX_EXPANDED_RULES = 1000, 10_000
 
-CLAUSE_START = re.compile(r" (?<!! )(?=-[sdiopmjg] |! -[sdiop] )")
+CLAUSE_START = re.compile(r" (?=-[sdiopmjg] |! -[sdiop] )(?<!! )")
 
 VERDICTS: dict[str, Target] = {"ACCEPT": Accept(), "DROP": Drop(), "RETURN": Return()}
 
@@ -84,11 +93,11 @@ def _parse_saved_clause(text: str, family: Family) -> tuple[Match, ...] | Target
     try:
         match text.split():
             case ["-s" | "-d" as flag, address] if "," not in address and address != "!":
-                return tuple(_parse_base_option(Option(flag, (address,), False), family))
+                return (Address("source" if flag == "-s" else "destination", (parse_network(address, family),)),)
             case ["-j", name] if name[0] not in "!-":
                 return _parse_target(Clause("-j", name, []), family)
             case ["-j", "DNAT", "--to-destination" as option, endpoint]:
-                return IPTABLES_TARGETS["DNAT"]({option: endpoint}, family)
+                return plain_dnat(endpoint, family) or IPTABLES_TARGETS["DNAT"]({option: endpoint}, family)
             case words:
                 base_options, clauses = group_options(words)
         if len(base_options) == 1 and all(clause.flag == "-p" and not clause.options for clause in clauses):

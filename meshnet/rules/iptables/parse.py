@@ -231,7 +231,7 @@ class IptablesParser:
 
     def _apply_command(self, table: _TableBuilder, line: str) -> None:
         """Apply one command, such as ``-A`` or ``-N``, to the table."""
-        command, chain, rest = [*line.split(maxsplit=2), "", ""][:3]  # missing parts become ""
+        command, chain, rest = [*line.split(None, 2), "", ""][:3]  # missing parts become ""
         command = SHORT_COMMANDS.get(command, command)
         if command not in CHANGES or command == "-E":
             raise RuleSyntaxError(UNKNOWN_LINE_MESSAGE)

@@ -132,11 +132,15 @@ def split_lines(text: str) -> Iterator[str]:
         line_end = text.find("\n", line_start)
         line_end = end if line_end < 0 else line_end
         line = text[line_start:line_end]
-        if line.startswith("[") and '"' in line:  # a rule that may have a quoted comment
+        if line.startswith("[") and '"' in line and not _has_one_plain_comment(line):
             line_end = _find_line_end(text, line_start, line_end)
             line = text[line_start:line_end]
         yield line
         line_start = line_end + 1
+
+
+def _has_one_plain_comment(line: str) -> bool:
+    return line.count('"') == 2 and "\\" not in line and line[line.find('"') - 1] == " "
 
 
 def _find_line_end(text: str, line_start: int, first_newline: int) -> int:

@@ -91,6 +91,11 @@ def _chances(generator: _Generator, keys: tuple[tuple[str, ...], ...]) -> tuple[
     return tuple(chances)
 
 
+def random_lookup(size: int, keys: Iterable[str], targets: Iterable[Target]) -> Lookup:
+    """Return ``numgen random mod SIZE vmap { KEY : TARGET, … }``."""
+    return Lookup(_chances(_Generator(0, size, False), tuple((key,) for key in keys)), tuple(targets))
+
+
 class Operand:
     """The left side of a comparison or lookup. The constructor reads it, and the methods read the right side."""
 

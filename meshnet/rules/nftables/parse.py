@@ -28,7 +28,7 @@ SET_TYPES: dict[str, SetType] = {
 XT_PREFIXES = ("recent:", "match-set ", "! match-set ", "statistic ", "nfacct-name ", "rpfilter", "policy match")
 EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
 TOKEN = re.compile(r'[^\S\n]*(?:#.*)?("[^"\n]*"|[{};\n]|[^\s{};"#]+|"|)')
-SEPARATORS = re.compile(r"(?:[\s;]+|#.*)*+")
+FIRST_TOKEN = re.compile(r'(?:[\s;]+|#.*)*+("[^"\n]*"|[^\s{};"#]+|.|)')
 WORDS = re.compile(r'(?:[^{};\n"#]+|"[^"\n]*"|")*+')
 NESTED_WORDS = re.compile(r'(?:[^{}"#]+|"[^"\n]*"|"|#.*)*+')
 HANDLE = re.compile(r"[ \t;]*# handle ([0-9]{1,20})\b")
@@ -161,7 +161,8 @@ class _Parser:
 
     def _skip_separators(self) -> bool:
         """Skip semicolons and line breaks, and return whether any tokens remain."""
-        return self._scan(SEPARATORS).end() < len(self._text)
+        self._position = self._scan(FIRST_TOKEN).start(1)
+        return self._position < len(self._text)
 
     def _block_keywords(self) -> Iterator[str]:
         """Yield the first token of each statement in a ``{ … }`` block.
@@ -169,11 +170,13 @@ class _Parser:
         The caller must consume the rest of the statement before requesting the next token.
         """
         self._expect_open_brace()
-        while self._skip_separators():
-            if self._text[self._position] == "}":
-                self._position += 1
+        while token := self._scan(FIRST_TOKEN)[1]:
+            if token == "}":
                 return
-            yield self._next("a chain, a set or '}'")
+            if token == "{":
+                self._position -= 1
+                raise RuleSyntaxError("expected a chain, a set or '}'")
+            yield token
         raise RuleSyntaxError("missing '}' at the end of the input; is the file truncated?")
 
     def _rest_of_statement(self) -> str:

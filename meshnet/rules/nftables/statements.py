@@ -8,13 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from typing import Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.value import replace
 from meshnet.rules.compound import Steps
-from meshnet.rules.extensions.addresses import SET_TYPES, Address
 from meshnet.rules.extensions.history import Constant, History
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.log import PASSIVE_TARGETS, PassiveTarget, passive_target
@@ -28,13 +26,14 @@ from meshnet.rules.extensions.tproxy import Tproxy
 from meshnet.rules.extensions.unknown import HiddenMatch, UnknownMatch, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept, Continue, Jump
 from meshnet.rules.match import Match, Target
-from meshnet.rules.nft_tokens import OPERATOR_TOKENS, NftTokens, parse_element
+from meshnet.rules.nft_tokens import OPERATOR_TOKENS, NftTokens
 from meshnet.rules.nftables.arithmetic import parse_assignment
 from meshnet.rules.nftables.implied import implied_by_fields, implied_by_statement
 from meshnet.rules.nftables.lookups import NamedSets, Operand
 from meshnet.rules.nftables.nft_rule import JUMPS, VERDICTS, find_parser, split_comment
 from meshnet.rules.nftables.numeric import name_constants
-from meshnet.rules.nftables.selectors import FAMILY_WORDS, NEVER, TRACKED, Selector, matches_for
+from meshnet.rules.nftables.plain import parse_plain_rule
+from meshnet.rules.nftables.selectors import NEVER, TRACKED, Selector
 from meshnet.rules.nftables.set_updates import parse_masked_lookup, parse_set_update
 from meshnet.rules.parsing import BIT_OPERATORS, NFT_MATCHES, NFT_STATEMENTS, UnknownSyntax
 from meshnet.rules.ruleset import Rule
@@ -76,6 +75,8 @@ ABSENT_FEATURE = re.compile(r"(?:rt type \d+|tcp option mptcp (?:exists|1)|ip fr
 
 def parse_for_family(text: str, sets: NamedSets, family: Family, line: int = 0, handle: int = 0) -> Rule | None:
     """Return the rule as it applies to one IP family, or None if it is only for the other. This never fails."""
+    if plain := parse_plain_rule(text, family):
+        return Rule(*plain, "", line, text, handle)
     words, comment = split_comment(name_constants(_separate_operators(text)))
     parser = _Parser(NftTokens(words, sets.simple), sets, family)
     matches: list[Match] = []
@@ -148,8 +149,6 @@ class _Parser:
     def _next_items(self) -> Items:
         tokens = self.tokens
         start = tokens.position
-        if common := self._common(tokens.items[start : start + 5]):
-            return common
         readers = (self._keyword, self._simple_match, self._statement, self._comparison, self._masked, self._phrase)
         for read in readers[2:] if tokens.items[start] in ("dnat", "numgen") else readers:
             try:
@@ -162,20 +161,6 @@ class _Parser:
                 return items
             tokens.position = start
         return self._unknown()
-
-    def _common(self, words: list[str]) -> Items | None:
-        """Read the phrases that kube-proxy repeats for each endpoint, without trying every reader."""
-        if len(words) == 2 and words[0] in JUMPS:
-            self.tokens.position += 2
-            return [_parse_verdict(words)]
-        length = 4 if words[2:3] == ["!="] else 3
-        if words[0] not in ("ip", "ip6", "meta", "tcp", "udp") or not CONTINUATIONS.isdisjoint(
-            words[length : length + 1]
-        ):
-            return None
-        matches = _plain_comparison(self._family, *words[:length])
-        self.tokens.position += length if matches else 0
-        return matches
 
     def _keyword(self) -> Items | None:
         tokens = self.tokens
@@ -321,19 +306,6 @@ class _Parser:
         tokens = self.tokens
         rest, tokens.position = tokens.items[tokens.position :], len(tokens.items)
         return UnknownTarget(self._sets.identify(rest)) if rest else Continue()
-
-
-@lru_cache(maxsize=1024)
-def _plain_comparison(family: Family, *words: str) -> Items | None:
-    if len(words) < 3 or FAMILY_WORDS.get(words[0], family) != family:
-        return None
-    with suppress(UnknownSyntax, IndexError):
-        if words[0] in FAMILY_WORDS and words[1] in ("saddr", "daddr"):
-            bounds = parse_element(SET_TYPES[family], words[-1])
-            return (Address("source" if words[1] == "saddr" else "destination", (bounds,), len(words) == 4),)
-        if len(words) == 3 and words[:2] in (("meta", "l4proto"), ("tcp", "dport"), ("udp", "dport")):
-            return matches_for(Selector(words[words[0] == "meta" : 2]), words[2], family)
-    return None
 
 
 def _starts_statement(words: Sequence[str]) -> bool:
