@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from meshnet.api.changes import diff as diff
     from meshnet.api.changes import remove as remove
     from meshnet.api.checkup import doctor as doctor
-    from meshnet.api.diagnose import compare as compare
+    from meshnet.api.comparison import compare as compare
     from meshnet.api.diagnose import explain as explain
     from meshnet.api.probes import trace as trace
     from meshnet.api.probes import verify as verify

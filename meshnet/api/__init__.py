@@ -12,7 +12,8 @@ from typing import Any
 _EXPORTS_BY_MODULE = {
     "api.specs": "load",
     "api.changes": "apply compile confirm diff remove",
-    "api.diagnose": "compare explain",
+    "api.diagnose": "explain",
+    "api.comparison": "compare",
     "api.checkup": "doctor",
     "api.state": "status",
     "api.probes": "trace verify watch",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshnet.api.diagnose import _open_for_inspection, _require_no_namespace, _require_no_overrides
 from meshnet.api.inputs import BACKENDS, with_container
+from meshnet.api.inspection import open_for_inspection, require_no_namespace, require_no_overrides
 from meshnet.diagnosis.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.finding import Diagnosis
 from meshnet.diagnosis.paths.container_report import with_host_side
@@ -14,14 +14,13 @@ from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.kernel.netns import open_namespace
 from meshnet.model import arguments
 from meshnet.model.errors import UsageError
+from meshnet.model.plan import BackendOption as Backend
 from meshnet.observe.container_host import is_container
 from meshnet.observe.files import File
 from meshnet.observe.namespace import observe_namespace, to_snapshot
 from meshnet.observe.processes import add_envoy_file
 from meshnet.observe.rule_files import Rules, load_source
-from meshnet.observe.saved.file import write_snapshot
 from meshnet.observe.symptom import parse_symptom
-from meshnet.reconciler.session import BackendOption as Backend
 
 
 def doctor(
@@ -69,18 +68,20 @@ def doctor(
     if save_path == "-":
         raise UsageError("cannot save to standard output, where the findings go", hint="pass the path of a file")
     if rules is not None:
-        _require_no_namespace(netns, pid)
+        require_no_namespace(netns, pid)
         saved = load_source(rules, backend=backend)
         if not isinstance(saved, Snapshot):
             if envoy_config is not None:
                 raise UsageError("--envoy-config needs a live namespace or a snapshot", hint="omit it, or the file")
             return diagnose(saved, pod, thorough=thorough, symptom=symptom)
-        _require_no_overrides(pod, "a snapshot")
+        require_no_overrides(pod, "a snapshot")
         snapshot = saved if envoy_config is None else add_envoy_file(saved, envoy_config)
         return diagnose_snapshot(replace(snapshot, symptom=symptom), pod, thorough=thorough)
-    with _open_for_inspection("doctor", netns, pid, pod) as namespace:
+    with open_for_inspection("doctor", netns, pid, pod) as namespace:
         observation = observe_namespace(namespace, envoy_config, watch or 0)
     if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it
+        from meshnet.observe.saved.file import write_snapshot
+
         write_snapshot(observation, save_path)
     diagnosis = diagnose_snapshot(replace(to_snapshot(observation), symptom=symptom), pod, thorough=thorough)
     if symptom or not is_container(namespace.ref):

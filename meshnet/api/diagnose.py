@@ -5,24 +5,24 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Sequence
 
-from meshnet.api.inputs import BACKENDS, as_namespace_ref, with_container
-from meshnet.diagnosis import comparison, explanation
-from meshnet.diagnosis.comparison import Comparison
+from meshnet.api.inputs import BACKENDS, with_container
+from meshnet.api.inspection import open_for_inspection, require_no_namespace, require_no_overrides
+from meshnet.diagnosis import explanation
 from meshnet.diagnosis.containers import Device
 from meshnet.diagnosis.explanation import Explanation
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.pod import PodSettings, parse_upstream
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.kernel.netlink.sockets import listening_sockets
-from meshnet.kernel.netns import Namespace, open_namespace, require_capabilities
+from meshnet.kernel.netns import Namespace
 from meshnet.model import arguments
-from meshnet.model.cidr import Family, parse_cidr
+from meshnet.model.cidr import parse_cidr
 from meshnet.model.containers import ContainerLink
 from meshnet.model.errors import StoreError, UsageError
 from meshnet.model.plan import BackendOption as Backend
 from meshnet.model.value import replace
-from meshnet.observe.files import File, read_text, reject_double_stdin
-from meshnet.observe.rule_files import Rules, load_rules, load_source
+from meshnet.observe.files import File, read_text
+from meshnet.observe.rule_files import Rules, load_source
 
 
 def explain(
@@ -57,12 +57,12 @@ def explain(
         raise UsageError("the upstream and the packet have different address families", hint="pass a matching --src")
     files = list(network) if isinstance(network, Sequence) and not isinstance(network, str) else [network]
     if rules is not None:
-        _require_no_namespace(netns, pid)
+        require_no_namespace(netns, pid)
         source = load_source(rules, (packet.family,), backend)
         if isinstance(source, Snapshot):
             if files:
                 raise UsageError("a snapshot already holds its network", hint="omit --network")
-            _require_no_overrides(pod, "a snapshot")
+            require_no_overrides(pod, "a snapshot")
             packet = _from_container(
                 packet, (one for owner in source.container_host.containers for one in owner.devices)
             )
@@ -75,7 +75,7 @@ def explain(
     else:
         from meshnet.observe.namespace import observe_namespace, read_namespace, to_snapshot
 
-        with _open_for_inspection("explain", netns, pid, pod) as namespace:
+        with open_for_inspection("explain", netns, pid, pod) as namespace:
             packet = _from_container(packet, _stored_links(namespace) if packet.src else ())
             if conversation:
                 source = to_snapshot(observe_namespace(namespace))
@@ -88,34 +88,6 @@ def explain(
     if isinstance(source, Snapshot):
         return explanation.explain(source.loaded_rules, packet, pod, source.known_sockets)
     return explanation.explain(source, packet, pod)
-
-
-def compare(
-    first: Rules,
-    second: Rules,
-    *,
-    family: Family | None = None,
-    backend: Backend = "auto",
-    pod: PodSettings | None = None,
-    outcomes: bool = False,
-) -> Comparison:
-    """Check whether two specs or rule files treat every packet alike. If not, the result has a counterexample.
-
-    ``family`` is the IP family to assume for saved rules if it can't be detected from the file. With ``outcomes``,
-    compare only what happens to connections, and not the marks, zones and routing tables that bring it about.
-
-        comparison = meshnet.compare("before.txt", "after.txt")
-        if not comparison.equal:
-            print(comparison)
-    """
-    pod = arguments.as_instance("pod", pod, PodSettings)
-    arguments.check_choice("family", family, (4, 6, None))
-    arguments.check_choice("backend", backend, BACKENDS)
-    arguments.check_flags(outcomes=outcomes)
-    reject_double_stdin(first, second)
-    first_rules = load_rules(first, backend=backend, file_family=family)
-    second_rules = load_rules(second, backend=backend, file_family=family)
-    return comparison.compare(first_rules, second_rules, pod, outcomes=outcomes)
 
 
 def _from_container(packet: Packet, devices: Iterable[Device | ContainerLink]) -> Packet:
@@ -138,37 +110,3 @@ def _stored_links(namespace: Namespace) -> list[ContainerLink]:
         current = look_up_senders(sender.name for sender in stored) if stored else ()
         return [link for now, earlier in zip(current, stored, strict=True) for link in now.keeping(earlier).links]
     return []
-
-
-def _open_for_inspection(command: str, netns: File | None, pid: int | None, pod: PodSettings) -> Namespace:
-    """Open a namespace for ``command`` to inspect, after checking for the required capabilities.
-
-    Raises UsageError if ``pod`` sets addresses, sysctls or policy routing, since the namespace's real values are used.
-    """
-    _require_no_overrides(pod, "a live namespace")
-    ref = as_namespace_ref(netns, pid)
-    capabilities = ("CAP_NET_ADMIN",) if ref.kind == "current" else ("CAP_NET_ADMIN", "CAP_SYS_ADMIN")
-    require_capabilities(capabilities, command)
-    return open_namespace(ref)
-
-
-def _require_no_overrides(pod: PodSettings, source: str) -> None:
-    overrides = {
-        "addresses": pod.addresses,
-        "route_localnet": pod.route_localnet is not None,
-        "src_valid_mark": pod.src_valid_mark,
-        "policy_route": not pod.policy_route,  # on by default, so turning it off is an override
-    }
-    conflicts = [name for name, is_set in overrides.items() if is_set]
-    if conflicts:
-        raise UsageError(
-            f"cannot set {' and '.join(conflicts)} for {source}: meshnet reads the actual values from it",
-            hint="omit these settings, or pass a spec or a rules file instead of a namespace",
-        )
-
-
-def _require_no_namespace(netns: File | None, pid: int | None) -> None:
-    if netns is not None or pid is not None:
-        raise UsageError(
-            "cannot read rules from both a file and a namespace", hint="omit the file, or omit --netns and --pid"
-        )

@@ -19,7 +19,6 @@ from meshnet.cli.options import (
     rules_backend_option,
     rules_options,
 )
-from meshnet.diagnosis.picture import draw_explanation
 from meshnet.model.errors import EXIT_NEGATIVE, EXIT_OK
 from meshnet.observe.files import read_text
 from meshnet.observe.rule_files import Rules, load_saved_rules
@@ -99,6 +98,8 @@ def explain(
     explanation = meshnet.explain(rule_source, pop_packet(options), pod=pop_pod_settings(options), **options)
     output.print_notes(explanation.notes)
     if svg is not None:
+        from meshnet.diagnosis.picture import draw_explanation
+
         _write_svg(svg, draw_explanation(explanation))
     # If there is only one step, repeat its fields at the top level of the JSON output.
     step_fields = output.to_json_value(explanation.steps[0]) if len(explanation.steps) == 1 else {}

@@ -6,8 +6,6 @@ import gc
 from collections.abc import Callable, Sequence
 
 from meshnet.compiler.intent.roles import StatedProxy, acting_captures, client_interfaces, stated_proxy
-from meshnet.compiler.pipeline import compile_spec, translate
-from meshnet.compiler.summary import container_notes
 from meshnet.model.cidr import Family
 from meshnet.model.errors import RulesError
 from meshnet.model.facts import Facts
@@ -17,14 +15,10 @@ from meshnet.model.intent import Intent
 from meshnet.model.names import parse_rule_id
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace, value
-from meshnet.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.render.nftables import base_rule_id
-from meshnet.render.plan import render
 from meshnet.rules.fields import InterfaceNames
 from meshnet.rules.iptables.parse import parse_iptables
-from meshnet.rules.nftables.nft_ruleset import parse_nftables
-from meshnet.rules.pasted.reader import read_pasted
-from meshnet.rules.pasted.shell.state import IpCall
+from meshnet.rules.pasted import IpCall
 from meshnet.rules.program import Program
 from meshnet.rules.ruleset import Rule, RuleSet, Table, merge_by_family
 from meshnet.rules.trace import ProxyPorts
@@ -99,6 +93,12 @@ def rules_from_spec(
     The rules are rendered and then parsed again, so the simulator sees exactly the text that iptables or nft would
     load. To save time, iptables rules are parsed only for ``families``.
     """
+    from meshnet.compiler.pipeline import compile_spec, translate
+    from meshnet.compiler.summary import container_notes
+    from meshnet.reconciler.reconcile import steps_for_empty_namespace
+    from meshnet.render.plan import render
+    from meshnet.rules.nftables.nft_ruleset import parse_nftables
+
     program, intent = compile_spec(spec, facts), translate((spec,), facts)
     name = spec.source.file or spec.name
     notes: tuple[str, ...] = (
@@ -146,6 +146,8 @@ def rules_from_text(text: str, name: str, family: Family | None = None) -> Loade
 
     ``family`` applies to iptables rules that don't show their own family.
     """
+    from meshnet.rules.pasted.reader import read_pasted
+
     check_size(text, name)
     was_collecting = gc.isenabled()
     gc.disable()  # a large node's rules are a million live objects, which the collector would scan again and again

@@ -15,6 +15,7 @@ from meshnet.rules.extensions.connmark import HasConnectionMark, SetConnectionMa
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
+from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import Match, Target
 from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 from meshnet.rules.trace import Hop, Trace
@@ -137,7 +138,8 @@ def find_selections(rules: RuleSet, captures: Sequence[Capture]) -> list[Capture
 
 
 def _serves(rule: Rule, family: Family, purpose: str) -> bool:
-    if is_clash_rule(rule.comment):  # it only takes another way to the proxy that TPROXY selected
+    # A clash rule only takes another way to the proxy that TPROXY selected.
+    if isinstance(rule.target, Jump) or is_clash_rule(rule.comment):
         return False
     if purpose == "proxy":
         return proxy_target(rule, family) is not None

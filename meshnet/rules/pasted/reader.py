@@ -12,7 +12,6 @@ from meshnet.model.value import replace, value
 from meshnet.rules.extensions.unknown import UnknownMatch, UnknownTarget
 from meshnet.rules.iptables.listing import CHAIN_HEADER
 from meshnet.rules.iptables.parse import UNKNOWN_LINE_MESSAGE, save_remedy
-from meshnet.rules.nftables.nft_ruleset import to_rule_sets
 from meshnet.rules.pasted.commands import RULE_OPTION
 from meshnet.rules.pasted.dumps import HINT
 from meshnet.rules.pasted.lines import clean_lines, original_lines
@@ -67,7 +66,11 @@ def read_pasted(text: str, name: str, family: Family | None = None) -> PastedRul
     firewall = sections.firewall
     with sections.located_errors():
         iptables = firewall.dumps.rule_sets()
-        nft = to_rule_sets(firewall.nft_tables(), name)
+        nft: tuple[RuleSet, ...] = ()
+        if nft_tables := firewall.nft_tables():
+            from meshnet.rules.nftables.nft_ruleset import to_rule_sets
+
+            nft = to_rule_sets(nft_tables, name)
     rule_sets = merge_by_family(_combine(iptables, nft, sections)) or (RuleSet(family or 4),)
     unread, notes = firewall.dumps.unread, [*firewall.dumps.notes, *sections.notes()]
     legacy_families = {parsed_family for parsed_family, is_legacy in iptables if is_legacy}

@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum
-from typing import NamedTuple
 
 from meshnet.model.errors import RuleSyntaxError
+from meshnet.rules.pasted import IpCall as IpCall
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.shell.tree import Command
 
@@ -96,14 +96,6 @@ class Jump(Exception):
 
 class CommandFailed(Exception):
     """The real program would reject the command and change nothing."""
-
-
-class IpCall(NamedTuple):
-    """A call of ``ip``. It is uncertain behind a condition, as in ``ip rule | grep -q x || ip rule add``."""
-
-    line: int
-    arguments: tuple[str, ...]
-    is_certain: bool
 
 
 class Run:

@@ -1,0 +1,33 @@
+import random
+
+from meshnet.rules.nftables import statements
+from meshnet.rules.nftables.lookups import NamedSets
+from meshnet.rules.nftables.parse import parse_tables
+from meshnet.rules.nftables.plain import parse_plain_rule
+
+COMPARISONS = (
+    "ip saddr 10.0.0.1", "ip daddr != 10.0.0.0/8", "ip daddr 10.0.0.1-10.0.0.9", "ip6 saddr fd00::1", "ip saddr fd00::1",
+    "ip6 daddr != fd00::/8", "ip saddr host", "meta l4proto tcp", "meta l4proto 17", "meta l4proto icmp",
+    "meta l4proto ipv6-icmp", "tcp dport 80", "tcp dport 80-90", "tcp dport https", "udp dport 53", "tcp dport 99999",
+)  # fmt: skip
+ENDINGS = (
+    "jump a-b/c_1.2", "goto x", "jump", "goto x y", "accept", "dnat to 10.0.0.1:80", "dnat to 10.0.0.1",
+    "dnat to 10.0.0.1:080", "dnat to 10.0.0.1:80-90", "dnat to [fd00::1]:80", "dnat to 10.0.0.1:80 random",
+    "numgen random mod 2 vmap { 0 : goto a, 1 : goto b- }", "numgen random mod 3 vmap { 1 : goto a, 7 : goto b }",
+    "numgen random mod 2 vmap { 0 : goto a, 1 : drop }", "numgen random mod 2 vmap { 01 : goto a }",
+)  # fmt: skip
+
+
+def test_the_shortcut_agrees_with_the_full_parser(monkeypatch):
+    monkeypatch.setattr(statements, "parse_plain_rule", lambda *_: None)
+    sets = NamedSets(parse_tables("table inet t { }")[0])
+    generator, plain_count = random.Random(1), 0
+    for _ in range(3000):
+        text = " ".join((*generator.choices(COMPARISONS, k=generator.randrange(4)), generator.choice(ENDINGS)))
+        family = generator.choice((4, 6))
+        if plain := parse_plain_rule(text, family):
+            rule = statements.parse_for_family(text, sets, family)
+            assert rule is not None, text
+            assert plain == (rule.matches, rule.target), text
+            plain_count += 1
+    assert plain_count > 300
