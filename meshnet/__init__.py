@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from meshnet.api.changes import diff as diff
     from meshnet.api.changes import remove as remove
     from meshnet.api.checkup import doctor as doctor
-    from meshnet.api.comparison import compare as compare
     from meshnet.api.diagnose import explain as explain
+    from meshnet.api.equivalence import compare as compare
     from meshnet.api.probes import trace as trace
     from meshnet.api.probes import verify as verify
     from meshnet.api.probes import watch as watch

@@ -13,7 +13,7 @@ _EXPORTS_BY_MODULE = {
     "api.specs": "load",
     "api.changes": "apply compile confirm diff remove",
     "api.diagnose": "explain",
-    "api.comparison": "compare",
+    "api.equivalence": "compare",
     "api.checkup": "doctor",
     "api.state": "status",
     "api.probes": "trace verify watch",

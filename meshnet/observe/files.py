@@ -18,10 +18,6 @@ from meshnet.model.errors import SpecError, UsageError
 from meshnet.model.host_spec import AnySpec, HostSpec, ListFile
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
-from meshnet.observe.address_list import parse_list
-from meshnet.spec.host import map_lists, validate_host
-from meshnet.spec.host_fields import MAX_LIST_BYTES
-from meshnet.spec.load import load_any, validate
 
 File = str | PathLike[str]
 BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
@@ -91,6 +87,8 @@ def reject_double_stdin(first: object, second: object) -> None:
 
 def parse_spec(text: str, name: str) -> AnySpec:
     """Load a spec of either kind from the result of ``read_text``. List files are relative to the file ``name``."""
+    from meshnet.spec.load import load_any
+
     return load_any(text, name, partial(read_list, _spec_directory(name)), _find_id)
 
 
@@ -109,6 +107,9 @@ def _spec_directory(name: str) -> Path:
 
 def read_list(directory: Path, path: str) -> ListFile:
     """Read a list file of a spec in ``directory``. Raises UsageError if it is unreadable, SpecError if invalid."""
+    from meshnet.observe.address_list import parse_list
+    from meshnet.spec.host_fields import MAX_LIST_BYTES
+
     file = str(directory / path)
     try:
         # Without O_NONBLOCK, opening a FIFO would wait for a writer.
@@ -128,6 +129,8 @@ def read_list(directory: Path, path: str) -> ListFile:
 
 def with_absolute_lists(spec: AnySpec) -> AnySpec:
     """Return a spec that names the same list files wherever it is saved."""
+    from meshnet.spec.host import map_lists
+
     if isinstance(spec, Spec):
         return spec
     directory = _spec_directory(spec.source.file).absolute()
@@ -136,6 +139,9 @@ def with_absolute_lists(spec: AnySpec) -> AnySpec:
 
 def as_spec(spec: AnySpec | File) -> AnySpec:
     """Return a valid spec. In a HostSpec built in Python, a ListFile with only a path is read from that path."""
+    from meshnet.spec.host import validate_host
+    from meshnet.spec.load import validate
+
     if isinstance(spec, Spec):
         checked = validate(spec)  # a loaded spec may have been changed since
         return spec if spec.source.file else checked

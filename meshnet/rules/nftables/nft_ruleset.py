@@ -16,6 +16,7 @@ from meshnet.model.nft import NftChain, NftTable
 from meshnet.model.value import replace
 from meshnet.rules.extensions.unknown import OnBridge, UnknownTarget
 from meshnet.rules.extensions.verdicts import Accept
+from meshnet.rules.nftables.hooks import DEVICE_HOOKS, PRIORITIES, UNKNOWN_DEVICE
 from meshnet.rules.nftables.lookups import NamedSets
 from meshnet.rules.nftables.parse import ListedTable, RuleLocations, parse_tables
 from meshnet.rules.nftables.statements import parse_for_family
@@ -33,15 +34,6 @@ FAMILIES: dict[str, tuple[Family, ...]] = {
 }
 HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
 CHAIN_TYPES: dict[str, Kind] = {"filter": "filter", "route": "route", "nat": "nat"}
-PRIORITIES = {"raw": -300, "mangle": -150, "dstnat": -100, "filter": 0, "security": 50, "srcnat": 100, "out": 100}
-"""The named priorities for the ip, ip6 and inet families (src/rule.c in nftables)."""
-
-DEVICE_HOOKS = {"ingress": ("PREROUTING", -(1 << 34)), "egress": ("POSTROUTING", 1 << 34)}
-"""The nearest IP hook, and an offset that puts a chain before or after all of that hook's chains."""
-
-UNKNOWN_DEVICE = "(devices-not-listed)"
-"""Stands for the devices that a listing omits. It is too long to be the name of one."""
-
 CHAIN_HEADER = re.compile(
     r"type (?P<type>\w+) hook (?P<hook>\w+)(?: devices?(?P<devices>[^;]+?))? "
     r"priority (?P<priority>-?\w+)(?: ?(?P<sign>[+-]) ?(?P<offset>\d{1,10}))?;"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshnet.model.errors import RuleSyntaxError
-from meshnet.rules.nftables.nft_ruleset import DEVICE_HOOKS, UNKNOWN_DEVICE
+from meshnet.rules.nftables.hooks import DEVICE_HOOKS, UNKNOWN_DEVICE
 
 WORD = re.compile(r"[\w@.:/*+-]+")
 INTERFACE_KEYS = ("iif", "oif", "iifname", "oifname")

@@ -1,12 +1,15 @@
 import random
 
+import pytest
+
 from meshnet.rules.nftables import statements
 from meshnet.rules.nftables.lookups import NamedSets
 from meshnet.rules.nftables.parse import parse_tables
 from meshnet.rules.nftables.plain import parse_plain_rule
+from meshnet.rules.pasted.tools.nft_script import is_listing
 
 COMPARISONS = (
-    "ip saddr 10.0.0.1", "ip daddr != 10.0.0.0/8", "ip daddr 10.0.0.1-10.0.0.9", "ip6 saddr fd00::1", "ip saddr fd00::1",
+    "ip saddr 10.0.0.1", "ip daddr != 10.0.0.0/8", "ip daddr 10.0.0.1-10.0.0.9", "ip6 saddr fd00::1", "ip saddr ::1",
     "ip6 daddr != fd00::/8", "ip saddr host", "meta l4proto tcp", "meta l4proto 17", "meta l4proto icmp",
     "meta l4proto ipv6-icmp", "tcp dport 80", "tcp dport 80-90", "tcp dport https", "udp dport 53", "tcp dport 99999",
 )  # fmt: skip
@@ -31,3 +34,18 @@ def test_the_shortcut_agrees_with_the_full_parser(monkeypatch):
             assert plain == (rule.matches, rule.target), text
             plain_count += 1
     assert plain_count > 300
+
+
+@pytest.mark.parametrize(
+    ("more", "is_plain"),
+    [
+        ([], True),
+        (["chain c0 {", "}"], False),
+        (["set s {", "elements = { 2 }", "}"], False),
+        (["set t {", "elements = { 2 }", "type inet_service", "elements = { 3 }", "}"], False),
+    ],
+)
+def test_a_large_listing_is_followed_as_a_script_only_if_it_repeats_a_definition(more, is_plain):
+    chains = [line for number in range(3000) for line in (f"chain c{number} {{", "}")]
+    lines = ["table ip t {", "set s {", "type inet_service", "elements = { 1 }", "}", *chains, *more, "}"]
+    assert is_listing(list(enumerate(lines, 1))) == is_plain

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from meshnet.model.errors import RuleSyntaxError
 from meshnet.model.value import value
-from meshnet.rules.nftables.nft_ruleset import PRIORITIES
+from meshnet.rules.nftables.hooks import PRIORITIES
 from meshnet.rules.pasted.lines import Line
 from meshnet.rules.pasted.shell.state import CommandFailed, Run
 

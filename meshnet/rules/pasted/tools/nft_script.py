@@ -19,7 +19,10 @@ KINDS = ("ruleset", "table", "chain", "rule", "set", "map", "element")
 DEFINE = re.compile(r"(?:re)?define +(\w+) *= *(.*)")
 NESTED_SET = re.compile(r"(?<=[{,]) *+\{([^{}]*+)\}(?= *[,}])")
 SCRIPT_SYNTAX = re.compile(r"\n(?:add|create|insert|replace|rename|delete|destroy|flush|(?:re|un)?define|include) ")
-VERBLESS = re.compile(r"\n(?:rule|element|(?:chain|set|map) [^\s{]++ ++[^\s{])")
+VERBLESS = re.compile(r"\n(?:rule|element(?!s = )|(?:chain|set|map) [^\s{]++ ++[^\s{])")
+BLOCK_NAME = re.compile(r"\n(?:chain|set|map) ++([^\s{]++)")
+REPEATED_ELEMENTS = re.compile(r"\nelements[^}]*+\}[^}]*\nelements")
+MAX_HANDWRITTEN_LINES = 5_000
 REMOVAL = re.compile(r"\b(?:flush|delete|destroy|replace) ")
 FLAGS_ONLY = re.compile(r"(?:add )?table \S++(?: ++[^\s{]++)?(?: ++\{(?: flags \w++)? \})?")
 UNTERMINATED = re.compile(r"\b(?:hook \w++ priority [^;{}]{1,40}+|policy (?:accept|drop) *+)\}")
@@ -48,8 +51,15 @@ def is_listing(lines: list[Line]) -> bool:
     """Return whether the lines only define distinct tables, so that there is nothing to work out."""
     text = "".join(f"\n{line}" for _, line in lines)
     headers = re.findall(r"\ntable ([^{\n]*)(\{?)", text)
+    if "\nelements" in text and (len(lines) <= MAX_HANDWRITTEN_LINES or _has_repeated_definition(text)):
+        return False  # people define sets piece by piece, and make mistakes that only the slower NftScript reports
     are_distinct_blocks = len({name for name, brace in headers if brace}) == len(headers)
     return are_distinct_blocks and "$" not in text and not SCRIPT_SYNTAX.search(text) and not VERBLESS.search(text)
+
+
+def _has_repeated_definition(text: str) -> bool:
+    names_by_table = map(BLOCK_NAME.findall, text.split("\ntable "))
+    return any(len(set(names)) < len(names) for names in names_by_table) or bool(REPEATED_ELEMENTS.search(text))
 
 
 def _statements(lines: Iterable[Line]) -> Iterator[Line]:

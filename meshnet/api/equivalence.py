@@ -1,4 +1,4 @@
-"""``meshnet.compare``."""
+"""Compare two rule sets. This is apart from ``diagnose`` so that ``explain`` doesn't load the search."""
 
 from __future__ import annotations
 
