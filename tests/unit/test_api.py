@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import meshnet
-from meshnet.api import diagnose, probes
+from meshnet.api import diagnose, inspection, probes
 from meshnet.kernel.netfilter import detect
 from meshnet.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.kernel.netns import namespace_ref
@@ -58,7 +58,8 @@ class FakePod(FakeNamespace):
         self.watch_args: list[Any] = []
         self.sockets = (ListeningSocket("tcp", 4, None, 15006),)
 
-    def inspect_iptables(self) -> tuple[FamilyState, ...]:
+    def inspect_iptables(self, while_waiting) -> tuple[FamilyState, ...]:
+        while_waiting()
         assert self.inside
         return tuple(
             FamilyState(family, tuple(VariantState(name, True, text=self.saved[name][family]) for name in VARIANTS))
@@ -76,7 +77,7 @@ class FakePod(FakeNamespace):
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     fake = FakePod()
-    for module in (diagnose, probes):
+    for module in (inspection, probes):
         monkeypatch.setattr(module, "require_capabilities", lambda *_: None)
         monkeypatch.setattr(module, "open_namespace", fake.open)
     monkeypatch.setattr(detect, "inspect_iptables", fake.inspect_iptables)

@@ -38,7 +38,8 @@ class FakePod(FakeNamespace):
         self.tables: Tables = {}
         self.variants: dict[int, tuple[VariantState, ...]] = {4: (), 6: ()}
 
-    def inspect_iptables(self) -> tuple[FamilyState, ...]:
+    def inspect_iptables(self, while_waiting) -> tuple[FamilyState, ...]:
+        while_waiting()
         assert self.inside
         return tuple(FamilyState(family, self.variants[family]) for family in (4, 6))
 
