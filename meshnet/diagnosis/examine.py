@@ -13,20 +13,20 @@ from meshnet.diagnosis.checks.two_backends import check_backends
 from meshnet.diagnosis.checks.unreachable_rule import check_unreachable_rules
 from meshnet.diagnosis.finding import SEVERITIES, Diagnosis, Finding
 from meshnet.diagnosis.known_proxies import traits_of
-from meshnet.diagnosis.mesh import detect_mesh
 from meshnet.diagnosis.paths.assumed import assume_systems, localnet_values
-from meshnet.diagnosis.paths.captures import proxy_target
+from meshnet.diagnosis.paths.captures import of_kind, proxy_target
 from meshnet.diagnosis.paths.causes import running_proxies
 from meshnet.diagnosis.paths.container_report import container_findings, with_containers
 from meshnet.diagnosis.paths.mapping import build_map
 from meshnet.diagnosis.paths.proxy import describe_proxy
 from meshnet.diagnosis.paths.published import Publications
-from meshnet.diagnosis.paths.system import System
+from meshnet.diagnosis.paths.system import System, live_systems
 from meshnet.diagnosis.paths.verdict import Verdict
-from meshnet.diagnosis.pod import FAMILIES, PodSettings
+from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.diagnosis.tunnels import check_tunnels, correct_paths, merge_findings
+from meshnet.model.sockets import Process
 from meshnet.model.symptom import Symptom
 from meshnet.rules.extensions.nat import Translate
 
@@ -59,7 +59,7 @@ def diagnose(
 def diagnose_snapshot(
     snapshot: Snapshot, settings: PodSettings, *, thorough: bool = False, with_map: bool = True
 ) -> Diagnosis:
-    loaded_rules, counts = snapshot.loaded_rules, snapshot.interception_counts
+    counts = snapshot.interception_counts
     findings = list(check_conntrack_usage(snapshot))
     unreadable = sorted({name for backends in counts.values() for name, count in backends.items() if count is None})
     if unreadable:  # any unread rule could cause or cure what the others show
@@ -69,10 +69,7 @@ def diagnose_snapshot(
         findings.append(Finding("unreadable-rules", None, summary, details, fix, severity="unknown"))
     if unreadable or any(entry.kind == "sockets" for entry in snapshot.unseen):
         return _build_diagnosis(snapshot, [], findings, thorough)
-    mesh = detect_mesh(loaded_rules)
-    verdicts = [
-        Verdict(System(snapshot, loaded_rules.ruleset(family), snapshot.network, settings, mesh)) for family in FAMILIES
-    ]
+    verdicts = list(map(Verdict, live_systems(snapshot, settings)))
     publications = Publications([verdict.survey for verdict in verdicts])
     findings += () if snapshot.symptom else container_findings(publications)
     for verdict, other in zip(verdicts, reversed(verdicts), strict=True):
@@ -86,15 +83,13 @@ def diagnose_snapshot(
 
 
 def _family_findings(verdict: Verdict, other: Verdict) -> list[Finding]:
-    cgroup_results = list(check_cgroups(verdict.system))
-    stale = [result for result in cgroup_results if isinstance(result, Finding)]
-    verdict.unseen += [result for result in cgroup_results if isinstance(result, Unseen)]
+    system = verdict.system
+    cgroups, tunnels = list(check_cgroups(system)), [] if system.snapshot.symptom else list(check_tunnels(system))
+    stale = of_kind(cgroups, Finding)
     symptoms = ("not-redirected", "half-rules", "earlier-rule", "one-family") if stale else ()
     own = [finding for finding in verdict.findings(other) if finding.kind not in symptoms]
-    tunnel_results = [] if verdict.system.snapshot.symptom else list(check_tunnels(verdict.system))
-    verdict.unseen += [result for result in tunnel_results if isinstance(result, Unseen)]
-    own = merge_findings(own, [result for result in tunnel_results if isinstance(result, Finding)])
-    return [*stale, *own, *check_marks(verdict.system)]
+    verdict.unseen += of_kind((*cgroups, *tunnels), Unseen)
+    return [*stale, *merge_findings(own, of_kind(tunnels, Finding)), *check_marks(system)]
 
 
 def _identity(finding: Finding) -> object:
@@ -147,8 +142,8 @@ def _build_diagnosis(
 
 
 def _host_assumptions(verdicts: Sequence[Verdict]) -> list[str]:
-    steps = (step for verdict in verdicts for entry in verdict.answers for step in entry.conversation.steps)
-    return sorted({assumption for step in steps for assumption in step.trace.assumptions})
+    traces = (trace for verdict in verdicts for entry in verdict.answers for trace in entry.traces)
+    return sorted({assumption for trace in traces for assumption in trace.assumptions})
 
 
 def _describe_assumption(verdict: Verdict) -> str:
@@ -160,19 +155,24 @@ def _describe_assumption(verdict: Verdict) -> str:
 
 def _describe_setup(verdicts: Sequence[Verdict]) -> str:
     """Return a line such as ``Istio sidecar, REDIRECT, proxy envoy (uid 1337)``, or "" if nothing is proxied."""
-    mesh = verdicts[0].system.mesh
-    answers = [entry for verdict in verdicts for entry in verdict.answers]
-    targets = [proxy_target(entry.question.hop.rule, entry.first.family) for entry in answers if entry.question.hop]
-    modes = dict.fromkeys(target.kind if isinstance(target, Translate) else "TPROXY" for target in targets)
-    processes = [entry.proxy.process for entry in answers if entry.proxy]
-    processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]
-    if mesh is None and not modes and not processes:
-        return ""
-    processes.sort(key=lambda process: traits_of(process).is_resolver)
-    names = (f"proxy {process.name} (uid {process.uid})" for process in processes if process)
-    proxy = next(names, "proxy outside of the pod" if processes else "no proxy running")
     system = verdicts[0].system
-    unserved = set(system.proxy_ports) - {socket.port for socket in system.snapshot.sockets}
-    if processes and unserved and all(traits_of(process).is_resolver for process in processes):
-        proxy = f"no proxy on port {min(unserved)}"
-    return ", ".join((mesh.name if mesh else "no known mesh", " and ".join(modes) or "no redirection", proxy))
+    answers = [entry for verdict in verdicts for entry in verdict.answers]
+    targets = [proxy_target(entry.question.rule, entry.first.family) for entry in answers if entry.question.hop]
+    modes = dict.fromkeys(target.kind if isinstance(target, Translate) else "TPROXY" for target in targets)
+    processes = [entry.owner for entry in answers if entry.proxy]
+    processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]
+    if system.mesh is None and not modes and not processes:
+        return ""
+    mesh = system.mesh.name if system.mesh else "no known mesh"
+    return ", ".join((mesh, " and ".join(modes) or "no redirection", _name_proxy(system, processes)))
+
+
+def _name_proxy(system: System, processes: list[Process | None]) -> str:
+    """None stands for the unseen owner of a socket. A resolver is named only if nothing else is missing."""
+    if not processes:
+        return "no proxy running"
+    unserved = system.proxy_ports - {socket.port for socket in system.snapshot.sockets}
+    if unserved and all(traits_of(process).is_resolver for process in processes):
+        return f"no proxy on port {min(unserved)}"
+    process = min(filter(None, processes), key=lambda one: traits_of(one).is_resolver, default=None)
+    return f"proxy {process.name} (uid {process.uid})" if process else "proxy outside of the pod"

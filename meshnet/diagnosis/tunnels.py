@@ -8,12 +8,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice, product
 
-from meshnet.diagnosis.finding import CheckedPath, Finding
+from meshnet.diagnosis.finding import CheckedPath, Finding, Severity
 from meshnet.diagnosis.mesh import OWN_PROTOCOLS
-from meshnet.diagnosis.paths.captures import of_kind
+from meshnet.diagnosis.paths import edits
+from meshnet.diagnosis.paths.captures import is_own, of_kind, source_nat
 from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.snapshot import Unseen
-from meshnet.model.cidr import Cidr, enclosing_cidr, format_address, parse_cidr
+from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.flow import Flow, FlowTransport
 from meshnet.model.host import FORWARDING_SYSCTLS
 from meshnet.model.intent import Addresses
@@ -24,7 +25,8 @@ from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.stops import Stop
-from meshnet.rules.trace import Hop, Trace
+from meshnet.rules.trace import Trace
+from meshnet.simulate.classes import contains
 from meshnet.simulate.conversation import simulate_connection
 
 REPLY_RULE = re.compile(r"meshnet:mangle\.in\.reply-link\.([0-7])\.remember")
@@ -47,8 +49,8 @@ def check_tunnels(system: System) -> Results:
             yield from _visitors_allowed(system, route.device, is_stated=is_own)
             if is_own and route.gateway and route.table not in LINK_TABLES and route.device in system.snapshot.tunnels:
                 yield from _reply_via(system, route.device, route.table)
-    if links or system.has_own_rule(FORWARD_RULE):
-        for flow in _visits(system, [*links, *system.addresses] if system.has_own_rule(FORWARD_RULE) else [*links]):
+    if entries := [*links, *(system.addresses if system.has_own_rule(FORWARD_RULE) else ())]:
+        for flow in _visits(system, entries, [*_nat_ports(system), 8765]):
             yield from _forwarded(system, flow, is_reply_link=flow.interface in links)
 
 
@@ -87,13 +89,14 @@ def _reply_link(system: System, name: str, slot: Slot) -> Results:
         summary = f"replies to connections from {name} don't leave through it"
         yield Finding("no-policy-rule", family, summary, ("its route or policy rule is gone",), again)
     back = system.routing.find(system.remote, own, 0, "lo")
-    if family == 4 and link.rp_filter == 1 and (back is None or back.link not in (name, "")):
-        summary = f"rp_filter drops the clients that arrive on {name}, because the route to them uses another interface"
-        yield _sysctl(system, "rp-filter", summary, f"net.ipv4.conf.{name.replace('.', '/')}.rp_filter=2")
-    strict = (one.name for one in system.network.links if one.rp_filter == 1 and one.src_valid_mark and one.is_bridge)
-    for bridge in strict if family == 4 else ():
-        summary = f"rp_filter with src_valid_mark drops the replies from {bridge} to the clients of {name}"
-        yield _sysctl(system, "rp-filter", summary, f"net.ipv4.conf.{bridge.replace('.', '/')}.rp_filter=2")
+    for strict in (one for one in system.network.links if one.rp_filter == 1 and family == 4):
+        setting = f"net.ipv4.conf.{strict.name.replace('.', '/')}.rp_filter=2"
+        if strict is link and (back is None or back.link not in (name, "")):
+            reason = "because the route to them uses another interface"
+            yield _sysctl(system, "rp-filter", f"rp_filter drops the clients that arrive on {name}, {reason}", setting)
+        if strict.src_valid_mark and strict.is_bridge:
+            summary = f"rp_filter with src_valid_mark drops the replies from {strict.name} to the clients of {name}"
+            yield _sysctl(system, "rp-filter", summary, setting)
 
 
 def _sysctl(system: System, kind: str, summary: str, setting: str) -> Finding:
@@ -110,7 +113,7 @@ def _allowed(system: System, name: str) -> Addresses | Unseen | None:
 
 
 def _visitors_allowed(system: System, name: str, *, is_stated: bool) -> Results:
-    allowed, family, own = _allowed(system, name), system.family, system.addresses[name]
+    allowed, family = _allowed(system, name), system.family
     if not isinstance(allowed, Addresses):
         yield from [allowed] if allowed and is_stated else ()
         return
@@ -118,7 +121,7 @@ def _visitors_allowed(system: System, name: str, *, is_stated: bool) -> Results:
     missing = sum(last - first for first, last in (Addresses.of([internet]) - allowed).ranges(family))
     if missing < (internet.last - internet.network) // 2:
         return
-    subnet = Addresses.of([enclosing_cidr(family, own.number, own.prefix)])
+    subnet = Addresses.of([system.subnet(name)])
     has_other_clients = any(first < last for first, last in (allowed - subnet).ranges(family))
     yield Finding(
         ALLOWED_IPS,
@@ -133,12 +136,12 @@ def _visitors_allowed(system: System, name: str, *, is_stated: bool) -> Results:
 def _reply_via(system: System, name: str, table: int) -> Results:
     """``replyVia`` selects this host's own replies by their port, whoever the client is."""
     fix = f"replace routing.replyVia with routing: {{replyInterfaces: [{name}]}} in a spec of kind: Host"
-    ranges = [rule.source_ports for rule in system.policy_rules if rule.table == table and rule.source_ports]
-    ports = [port for port in _nat_ports(system) if any(first <= port <= last for first, last in ranges)]
+    ranges = tuple(rule.source_ports for rule in system.policy_rules if rule.table == table and rule.source_ports)
+    ports = [port for port in _nat_ports(system) if contains(ranges, port)]
     if any(system.pod.walk(flow).end == "forwarded" for flow in _visits(system, [name], ports)):
         summary = f"replies from a published port don't return through {name}, so its clients time out"
         yield Finding(REPLY_VIA, system.family, summary, ("routing.replyVia covers only this host's sockets",), fix)
-    served = (one for one in system.sockets if any(first <= one.port <= last for first, last in ranges))
+    served = (one for one in system.sockets if contains(ranges, one.port))
     if len(system.addresses) > 1 and any(one.address != system.addresses[name].number for one in served):
         summary = f"direct and LAN clients time out, because routing.replyVia sends their replies through {name} too"
         yield Finding(REPLY_VIA, system.family, summary, (), fix, severity="warning")
@@ -151,53 +154,53 @@ def _nat_ports(system: System) -> list[int]:
     return list(dict.fromkeys(first for match in matches for first, _ in match.ranges[:2]))
 
 
-def _visits(system: System, links: list[str], ports: Sequence[int] | None = None) -> Iterator[Flow]:
-    own_rules = (rule for rule in system.general_rules if "nat.in.rule:" in rule.comment)
+def _visits(system: System, links: list[str], ports: Sequence[int]) -> Iterator[Flow]:
+    own_rules = system.own_rules("nat.in.rule:")
     sources = (one for rule in own_rules for one in of_kind(rule.matches, Address) if one.side == "source")
     named = (min(first + 9, last) for match in sources for first, last in match.ranges[:1] if first)
     clients = list(islice(dict.fromkeys((system.remote, *named)), MAX_CLIENTS))
-    ports = [*_nat_ports(system), 8765] if ports is None else ports
     for link in [name for name in dict.fromkeys(links) if name in system.addresses][:MAX_LINKS]:
         for client, port, transport in product(clients, ports[:MAX_PORTS], TRANSPORTS):
-            yield Flow("in", system.family, transport, client, system.addresses[link].number, port, link)
+            yield system.inbound_flow(transport, client, None, port, link)
 
 
 def _forwarded(system: System, flow: Flow, *, is_reply_link: bool) -> Results:
     """Follow a connection that ``action: forward`` takes, or that enters a published port from a reply interface."""
     first = system.pod.walk(flow)
     is_stated = any(hop.rule and hop.rule.comment.startswith(FORWARD_RULE) for hop in first.hops)
-    is_passed_on = first.redirected and not system.routing.is_local(first.destination)
-    if not (is_passed_on and (is_stated or is_reply_link)):
-        return
-    server, family = format_address(system.family, first.destination), system.family
+    if first.redirected and not system.routing.is_local(first.destination) and (is_stated or is_reply_link):
+        yield from filter(None, [_obstacle(system, flow, first, is_stated=is_stated)])
+        yield from _server_allowed(system, first) if is_stated else ()
+
+
+def _obstacle(system: System, flow: Flow, first: Trace, *, is_stated: bool) -> Finding | None:
+    server, family = system.format(first.destination), system.family
     last = simulate_connection(system.pod, flow, None).steps[-1].trace
-    subject = f"connections to {server}"
     if last.stop is Stop.NOT_FORWARDED:
-        setting = f"{FORWARDING_SYSCTLS[family]}=1"
-        finding = _sysctl(system, "not-forwarded", f"IPv{family} forwarding is off, so {subject} are dropped", setting)
+        summary = f"IPv{family} forwarding is off, so connections to {server} are dropped"
+        finding = _sysctl(system, "not-forwarded", summary, f"{FORWARDING_SYSCTLS[family]}=1")
         caution = ". If the uplink gets its route from router advertisements, first set its accept_ra to 2"
-        yield replace(finding, fix=finding.fix + caution) if family == 6 else finding
-    elif last.stop is Stop.RULE and not _is_own(last.hops[-1]):
-        yield _firewall(system, last, server, is_stated=is_stated)
-    elif is_stated and (first.stop is Stop.NO_ROUTE or _takes_default_route(system, first, flow)):
-        summary = f"{subject} have no route, or leave where they came in"
-        yield Finding(
-            "no-route", family, summary, (), "bring the tunnel up, or correct the address", severity="warning"
-        )
-    elif first.end == "forwarded" and first.source != flow.source:
-        culprit = next((hop for hop in reversed(first.hops) if isinstance(hop.target, Translate)), None)
+        return replace(finding, fix=finding.fix + caution) if family == 6 else finding
+    if last.stop is Stop.RULE and not is_own(last.hops[-1].rule):
+        return _firewall(system, last, first.destination, "error" if is_stated else "warning")
+    if is_stated and (first.stop is Stop.NO_ROUTE or _takes_default_route(system, first, flow)):
+        summary = f"connections to {server} have no route, or leave where they came in"
+        fix = "bring the tunnel up, or correct the address"
+        return Finding("no-route", family, summary, (), fix, severity="warning")
+    if first.end == "forwarded" and first.source != flow.source:
         summary = f"another program's NAT rule comes before meshnet's, so {server} doesn't see its clients"
-        yield Finding("masqueraded", family, summary, (), "apply with --backend nftables", system.locate(culprit))
-    allowed = _allowed(system, first.link) if is_stated else None
+        culprit = system.locate(source_nat(first))
+        return Finding("masqueraded", family, summary, (), "apply with --backend nftables", culprit)
+    return None
+
+
+def _server_allowed(system: System, first: Trace) -> Results:
+    allowed, server = _allowed(system, first.link), system.format(first.destination)
     if isinstance(allowed, Unseen):
         yield allowed
-    elif allowed and not any(low <= first.destination <= high for low, high in allowed.ranges(family)):
-        summary = f"WireGuard drops {subject}, because no peer of {first.link} has it in AllowedIPs"
-        yield Finding(ALLOWED_IPS, family, summary, (), f"add {server} to the AllowedIPs of the server's peer")
-
-
-def _is_own(hop: Hop) -> bool:
-    return hop.rule is not None and hop.rule.comment.startswith("meshnet:")
+    elif allowed and not contains(allowed.ranges(system.family), first.destination):
+        summary = f"WireGuard drops connections to {server}, because no peer of {first.link} has it in AllowedIPs"
+        yield Finding(ALLOWED_IPS, system.family, summary, (), f"add {server} to the AllowedIPs of the server's peer")
 
 
 def _takes_default_route(system: System, trace: Trace, flow: Flow) -> bool:
@@ -205,17 +208,11 @@ def _takes_default_route(system: System, trace: Trace, flow: Flow) -> bool:
     return route is not None and trace.link == flow.interface == route.link and trace.gateway == route.gateway
 
 
-def _firewall(system: System, trace: Trace, server: str, *, is_stated: bool) -> Finding:
-    hop, is_ipv4 = trace.hops[-1], system.family == 4
-    variant = system.snapshot.iptables_variants.get((system.family, hop.table))
-    if " " in hop.table:  # such as "inet filter"
-        start = f"nft insert rule {shlex.join([*hop.table.split(), hop.chain])} ct status dnat"
-        commands = [f"{start} {'ip' if is_ipv4 else 'ip6'} {side} {server} accept" for side in ("daddr", "saddr")]
-    else:
-        tool = ("iptables" if is_ipv4 else "ip6tables") + (f"-{variant}" if variant else "")
-        start = f"{tool} -t {shlex.quote(hop.table)} -I {shlex.quote(hop.chain)} -m conntrack --ctstate DNAT"
-        commands = [f"{start} {side} {server} -j ACCEPT" for side in ("-d", "-s")]
-    fix = "; ".join(system.snapshot.command_prefix + command for command in commands)
-    summary = f"the firewall stops connections to {server}: a packet {trace.reason}"
-    finding = Finding("dropped", system.family, summary, (), f"allow them: `{fix}`", system.locate(hop))
-    return finding if is_stated else replace(finding, severity="warning")
+def _firewall(system: System, trace: Trace, server: int, severity: Severity) -> Finding:
+    hop = trace.hops[-1]
+    rules = ([edits.REDIRECTED, edits.address_clause(system, side, server), edits.ACCEPT] for side in "ds")
+    to, back = (edits.insert_rule(system, edits.start_of(hop.table, hop.chain), one, "allow them") for one in rules)
+    both = to.then(back)
+    fix = f"allow them: `{'; '.join(both.commands)}`" if both.commands else both.description
+    summary = f"the firewall stops connections to {system.format(server)}: a packet {trace.reason}"
+    return Finding("dropped", system.family, summary, (), fix, system.locate(hop), severity=severity)

@@ -27,7 +27,7 @@ def check_marks(system: System) -> Iterator[Finding]:
 
 def _check_collisions(system: System) -> Iterator[Finding]:
     """Yield a finding if the mesh overwrites mark bits that another tool, such as Calico, uses in this namespace."""
-    chains = [chain for table in system.rules.tables for chain in table.chains]
+    chains = [chain for _, chain in system.chains]
     foreign_prefixes = {prefix for prefix in FOREIGN_MARKS if any(chain.name.startswith(prefix) for chain in chains)}
     mesh_targets = [
         rule.target for chain in chains if not chain.name.startswith(tuple(FOREIGN_MARKS)) for rule in chain.rules

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 from meshnet.diagnosis.cgroups import StaleCgroup, cgroup_number, has_generation
 from meshnet.diagnosis.finding import Finding, Severity
-from meshnet.diagnosis.paths.captures import every_hop, is_own
+from meshnet.diagnosis.paths.captures import is_own
 from meshnet.diagnosis.paths.questions import ask, sent_by
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import is_external, outbound_flow
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.sockets import Connection
 from meshnet.model.value import replace
 from meshnet.rules.extensions.cgroup import InCgroup
+from meshnet.rules.ruleset import Rule
 from meshnet.rules.trace import Hop
 
 ADVICE = "{}; to survive restarts, select the service's slice, or reload the rules in ExecStartPre"
@@ -24,18 +24,23 @@ MAX_CONNECTIONS = 40
 def check_cgroups(system: System) -> Iterator[Finding | Unseen]:
     cgroups = system.snapshot.cgroups
     doubtful = {one.path for one in cgroups.existing if one.may_be_recreated and not one.path.endswith(".slice")}
-    for hop in every_hop(system.rules):
-        if hop.rule is None or "cgroup" not in hop.rule.text:
-            continue
-        for match in hop.rule.matches:
-            is_iptables = isinstance(match, InCgroup) and "cgroupv2" not in hop.rule.text
+    for hop, rule in _cgroup_rules(system):
+        for match in rule.matches:
+            is_iptables = isinstance(match, InCgroup) and "cgroupv2" not in rule.text
             if isinstance(match, StaleCgroup):
                 yield _stale(system, hop, match)
             elif not cgroups.is_visible and (is_iptables or cgroup_number(match)):
                 remedy = "run doctor on the host with --netns or --pid; `ip netns exec` and containers hide its cgroups"
                 yield Unseen("cgroups", "cannot see whether the cgroups in the rules still exist", remedy)
-            elif isinstance(match, InCgroup) and is_iptables and not has_generation(hop.rule):
+            elif isinstance(match, InCgroup) and is_iptables and not has_generation(rule):
                 yield from _judge_by_connections(system, hop, match.path, match.path in doubtful)
+
+
+def _cgroup_rules(system: System) -> Iterator[tuple[Hop, Rule]]:
+    for table, chain in system.chains:
+        for number, rule in enumerate(chain.rules, 1):
+            if "cgroup" in rule.text:
+                yield Hop("", table.name, chain.name, number, rule, "", 0), rule
 
 
 def _finding(system: System, hop: Hop, summary: str, details: tuple[str, ...], severity: Severity) -> Finding:
@@ -80,8 +85,8 @@ def _judge_by_connections(system: System, hop: Hop, path: str, is_doubtful: bool
 
 
 def _should_be_captured(system: System, entry: Connection, path: str) -> bool:
-    is_open = (entry.transport, entry.state) == ("tcp", "established") and is_external(system, entry.peer_address)
+    is_open = (entry.transport, entry.state) == ("tcp", "established") and system.is_external(entry.peer_address)
     if not (is_open and system.addresses and system.is_in_cgroup(entry.process, path)):
         return False
-    flow = sent_by(system, outbound_flow(system, "tcp", entry.peer_address, entry.peer_port), entry.process)
+    flow = sent_by(system, system.outbound_flow("tcp", entry.peer_address, entry.peer_port), entry.process)
     return ask(system, replace(flow, mark=entry.mark)).hop is not None

@@ -6,14 +6,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshnet.diagnosis.known_proxies import traits_of
-from meshnet.diagnosis.paths.captures import capturing_hop, conditions, of_kind, proxy_target, target_ports
+from meshnet.diagnosis.paths.captures import capturing_hop, conditions, of_kind, position, proxy_target, target_ports
 from meshnet.diagnosis.paths.proxy import is_privileged, listener_mode, proxy_models
 from meshnet.diagnosis.paths.questions import Question
-from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import APPLICATION_ID
-from meshnet.model.cidr import format_address
+from meshnet.diagnosis.paths.system import APPLICATION_ID, System
+from meshnet.model.flow import Flow
 from meshnet.model.host import Listener
-from meshnet.model.sockets import ListeningSocket
+from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
 from meshnet.rules.conversation import ConversationTrace, ProxyModel
 from meshnet.rules.extensions.nat import Translate
@@ -39,6 +38,32 @@ class Answer:
     has_wrong_mode: bool = False  # the proxy's port can't learn the destination from this kind of capture
 
     @property
+    def flow(self) -> Flow:
+        return self.question.flow
+
+    @property
+    def traces(self) -> list[Trace]:
+        return [step.trace for step in self.conversation.steps]
+
+    @property
+    def onward(self) -> list[Trace]:
+        """The first packet of each connection that the proxy opens."""
+        return [step.trace for step in self.conversation.steps if step.by_sidecar]
+
+    @property
+    def spoofs(self) -> bool:
+        """Whether the proxy connects from its client's address."""
+        return self.way is not None and self.way.uses_client_address
+
+    @property
+    def proxy_port(self) -> int | None:
+        return self.proxy.port if self.proxy else None
+
+    @property
+    def owner(self) -> Process | None:
+        return self.proxy.process if self.proxy else None
+
+    @property
     def first(self) -> Trace:
         return self.conversation.steps[0].trace
 
@@ -48,7 +73,7 @@ class Answer:
 
     @property
     def last_request(self) -> Trace:
-        return next((step.trace for step in reversed(self.conversation.steps) if step.by_sidecar), self.first)
+        return next(reversed(self.onward), self.first)
 
     @property
     def server_sees(self) -> int | None:
@@ -59,8 +84,8 @@ class Answer:
     @property
     def hides_client(self) -> bool:
         """Whether source NAT undoes the proxy's use of its client's address."""
-        flow, spoofs = self.question.flow, self.way is not None and self.way.uses_client_address
-        return spoofs and self.result == "works" and flow.direction == "in" and self.last_request.source != flow.source
+        is_replaced = self.flow.direction == "in" and self.last_request.source != self.flow.source
+        return self.spoofs and self.result == "works" and is_replaced
 
     @property
     def misroutes_replies(self) -> bool:
@@ -96,14 +121,12 @@ class Answer:
 
     @property
     def blocker_position(self) -> tuple[str, str, int] | None:
-        hop = self.blocker
-        return (hop.table, hop.chain, hop.number) if hop else None
+        return position(self.blocker) if self.blocker else None
 
     @property
     def recaptured(self) -> Trace | None:
         """The proxy's own first packet, if a rule captures it."""
-        traces = (step.trace for step in self.conversation.steps if step.by_sidecar)
-        return next((trace for trace in traces if capturing_hop(trace)), None)
+        return next(filter(capturing_hop, self.onward), None)
 
 
 def answer(system: System, question: Question) -> Answer:
@@ -181,7 +204,7 @@ def with_plain_udp_replies(system: System, working: Answer) -> Answer:
 def _follow(system: System, question: Question, proxy: ListeningSocket | None, way: ProxyModel | None) -> Answer:
     if way and way.bind and not way.is_observed and not system.routing.is_local(way.bind):
         unbound = _follow(system, question, proxy, replace(way, bind=None))
-        address = format_address(system.family, way.bind)
+        address = system.format(way.bind)
         doubt = f"the proxy's source address: the rules expect {address}, which the namespace lacks"
         return replace(unbound, result="unknown", doubt=doubt) if unbound.recaptured else unbound
     conversation = simulate_connection(system.pod, question.flow, way, fwmark_accept=system.snapshot.tcp_fwmark_accept)
@@ -194,16 +217,14 @@ def _follow(system: System, question: Question, proxy: ListeningSocket | None, w
 def _check_completed(system: System, failure: Answer) -> Answer:
     """Look for what breaks a conversation although all of its packets arrive in the simulator."""
     proxy, upstream, miss = failure.proxy, failure.question.upstream, failure.first.tproxy_miss
-    if proxy and system.snapshot.is_loopback_down and _crosses_loopback(failure.conversation):
+    if proxy and system.snapshot.is_loopback_down and any(map(_crosses_loopback, failure.traces)):
         return replace(failure, needs_loopback=True)
     if miss and miss.stop is not Stop.BRIDGE_NETFILTER and not proxy:
         return failure  # an nft tproxy statement without a suitable socket lets the packet pass
-    needs_capability = failure.way and failure.way.uses_client_address and not (upstream and upstream.port)
-    if needs_capability and proxy and not is_privileged(proxy.process):
+    if failure.spoofs and not (upstream and upstream.port) and not is_privileged(failure.owner):
         return replace(failure, lacks_capability=True)
     return failure if failure.misroutes_replies else replace(failure, result="works")
 
 
-def _crosses_loopback(conversation: ConversationTrace) -> bool:
-    traces = (step.trace for step in conversation.steps)
-    return any(trace.end == "delivered" and any(hop.hook == "OUTPUT" for hop in trace.hops[:1]) for trace in traces)
+def _crosses_loopback(trace: Trace) -> bool:
+    return trace.end == "delivered" and any(hop.hook == "OUTPUT" for hop in trace.hops[:1])

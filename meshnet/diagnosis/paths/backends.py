@@ -10,7 +10,6 @@ from meshnet.diagnosis.paths.captures import of_kind
 from meshnet.diagnosis.paths.questions import Question, application_sockets, ask
 from meshnet.diagnosis.paths.system import System
 from meshnet.model.cidr import LOOPBACK
-from meshnet.model.flow import Flow
 from meshnet.model.names import LINK_TABLES
 from meshnet.model.routing import MAIN_TABLE, PolicyRule, Route
 from meshnet.model.value import replace
@@ -28,10 +27,10 @@ def reply_questions(system: System) -> Iterator[Question]:
     served_ports = list(dict.fromkeys(one.port for one in application_sockets(system) if one.transport == "tcp"))
     for table in _reply_tables(routes, rules, bool(by_mac)):
         links = (route.device for route in routes if route.table == table and route.device in system.addresses)
-        link = next(links, next(iter(system.addresses)))
+        link = next(links, system.first_link)
         selected = [(rule.source_ports, "") for rule in rules if rule.table == table and rule.source_ports] or by_mac
         for port, mac in _reply_ports(selected, served_ports):
-            flow = Flow("in", system.family, "tcp", system.remote, system.addresses[link].number, port, link)
+            flow = system.inbound_flow("tcp", system.remote, None, port, link)
             yield replace(ask(system, flow), reply_table=table, source_mac=mac or None)
 
 

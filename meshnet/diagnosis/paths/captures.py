@@ -42,6 +42,12 @@ class Capture:
     def matches(self) -> list[Match]:
         return [match for hop in self.hops for match in conditions(hop)]
 
+    def requires(self, kind: type[Part]) -> list[Part]:
+        return required(self.matches, kind)
+
+
+NO_CAPTURE = Capture("", ())
+
 
 def of_kind(parts: Iterable[object], kind: type[Part]) -> list[Part]:
     return [part for part in parts if isinstance(part, kind)]
@@ -62,15 +68,6 @@ def is_own(rule: Rule | None) -> bool:
 
 def has_target(rule: Rule | None, kind: type | UnionType) -> bool:
     return any(isinstance(target, kind) for target in targets(rule))
-
-
-def every_hop(rules: RuleSet) -> Iterator[Hop]:
-    """Yield each rule with its position."""
-    for table in rules.tables:
-        for chain in table.chains:
-            yield from (
-                Hop("", table.name, chain.name, number, one, "", 0) for number, one in enumerate(chain.rules, 1)
-            )
 
 
 def unused_chains(table: Table) -> Iterator[tuple[Chain, list[Rule]]]:
@@ -110,6 +107,18 @@ def target_ports(target: Tproxy | Translate | None) -> range:
 
 def capturing_hop(trace: Trace) -> Hop | None:
     return next((hop for hop in trace.hops if proxy_target(hop.rule, trace.family)), None)
+
+
+def hops_with(hops: Iterable[Hop], kind: type | UnionType) -> list[Hop]:
+    return [hop for hop in hops if has_target(hop.rule, kind)]
+
+
+def position(hop: Hop) -> tuple[str, str, int]:
+    return hop.table, hop.chain, hop.number
+
+
+def source_nat(trace: Trace) -> Hop | None:
+    return next(filter(changes_source, trace.hops), None)
 
 
 def changes_source(hop: Hop) -> bool:

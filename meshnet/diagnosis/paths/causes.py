@@ -10,12 +10,11 @@ from meshnet.diagnosis.known_proxies import traits_of
 from meshnet.diagnosis.mesh import ADMIN_PORTS, INBOUND_PORT_FOR, PROXY_NAMES
 from meshnet.diagnosis.paths import edits, fixes
 from meshnet.diagnosis.paths.answers import Answer
-from meshnet.diagnosis.paths.captures import capturing_hop, has_target, of_kind, proxy_target, target_ports
+from meshnet.diagnosis.paths.captures import capturing_hop, hops_with, of_kind, proxy_target, target_ports
 from meshnet.diagnosis.paths.edits import Edit
 from meshnet.diagnosis.paths.proxy import envoy_listener, is_privileged, listener_mode, own_connections
 from meshnet.diagnosis.paths.questions import is_public_in_other_family
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import is_external, outbound_flow
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.mark import HasMark, SetMark
@@ -64,8 +63,8 @@ def find_cause(system: System, failure: Answer) -> Cause:
     if failure.misroutes_replies:
         return _misrouted_replies(system, failure)
     if failure.lacks_capability:
-        assert failure.proxy and failure.proxy.process
-        process, advice = failure.proxy.process, "add NET_ADMIN to the capabilities of the proxy"
+        assert failure.owner
+        process, advice = failure.owner, "add NET_ADMIN to the capabilities of the proxy"
         summary = f"{process} lacks CAP_NET_ADMIN, which it needs to preserve client IP addresses"
         details = ("the rules expect the proxy to connect from the client's address",)
         return _curable("no-net-admin", summary, details, edits.restart(system, process, advice, net_admin=True))
@@ -83,7 +82,7 @@ def _before_proxy(system: System, failure: Answer) -> Cause | None:
             return Cause("dropped", summary, (miss.text,), "turn off bridge-nf-call-iptables", question.hop)
     elif miss or failure.first.stop is Stop.NO_LISTENER:
         return _proxy_socket(system, failure, question.hop)
-    miss, process = failure.last_request.tproxy_miss, failure.proxy.process if failure.proxy else None
+    miss, process = failure.last_request.tproxy_miss, failure.owner
     if miss and miss.stop is not Stop.BRIDGE_NETFILTER and traits_of(process).is_resolver:
         summary = f"the queries of {process} are captured, but no proxy takes them"
         return Cause("no-listener", summary, (miss.text,), "start the proxy; check its log for errors")
@@ -124,7 +123,7 @@ def _misrouted_replies(system: System, failure: Answer) -> Cause:
 
 
 def _proxy_socket(system: System, failure: Answer, hop: Hop) -> Cause:
-    target, flow = proxy_target(hop.rule, system.family), failure.question.flow
+    target, flow = proxy_target(hop.rule, system.family), failure.flow
     is_tproxy = isinstance(target, Tproxy)
     port = next(iter(target_ports(target)), flow.port) if is_tproxy else failure.first.port
     uid = next((number for field, number in system.owner_ids if field == "uid"), 0)
@@ -229,9 +228,8 @@ def _envoy_mark(system: System, failure: Answer) -> Cause | None:
 
 def _other_listener(system: System, failure: Answer) -> Cause | None:
     """A sidecar's outbound listener dials the pod in a way that the rules capture again."""
-    proxy, question = failure.proxy, failure.question
-    port = INBOUND_PORT_FOR.get(proxy.port) if proxy and question.is_for_host else None
-    if port in system.proxy_ports or port not in [one.port for one in system.sockets]:
+    question, port = failure.question, INBOUND_PORT_FOR.get(failure.first.port)
+    if not question.is_for_host or port in system.proxy_ports or port not in [one.port for one in system.sockets]:
         return None
     summary = f"inbound traffic loops through the proxy's outbound listener, while port {port} gets none"
     return Cause("wrong-port", summary, (), f"redirect inbound traffic to port {port}", question.hop)
@@ -239,7 +237,7 @@ def _other_listener(system: System, failure: Answer) -> Cause | None:
 
 def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
     assert failure.proxy and failure.way
-    behaviour, process = failure.way, failure.proxy.process
+    behaviour, process = failure.way, failure.owner
     name = f"the sidecar (uid {behaviour.uid}, gid {behaviour.gid})"
     if system.is_live:
         name = f"the proxy {process}" if process else f"the proxy (uid {behaviour.uid})"
@@ -254,7 +252,7 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
     ]
     if not system.owner_ids and system.matched_marks and not is_privileged(process):
         details.append("the proxy lacks CAP_NET_ADMIN, so it cannot set a mark")
-    severity = _loop_severity(system, failure)
+    severity = _loop_severity(system, failure, trace)
     if severity != "error":
         details.append("only if the proxy makes such a connection, which was not observed")
     hop = _hop_to_blame(system, trace)
@@ -265,7 +263,7 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
     return Cause(kind, summary, tuple(details), advice, hop, fixes.for_loop(system, failure, hop), severity)
 
 
-def _loop_severity(system: System, failure: Answer) -> Severity:
+def _loop_severity(system: System, failure: Answer, trace: Trace) -> Severity:
     """A proxy that only dials a fixed upstream server doesn't loop, so an error needs a reason to think otherwise."""
     assert failure.proxy and failure.way
     envoy, behaviour = envoy_listener(system, failure.proxy), failure.way
@@ -274,36 +272,34 @@ def _loop_severity(system: System, failure: Answer) -> Severity:
     if failure.question.is_for_host:
         return "error" if failure.way.is_observed or system.owner_ids or system.return_marks else "warning"
     flows = [
-        outbound_flow(system, entry.transport, entry.peer_address, entry.peer_port, behaviour.uid, behaviour.gid)
+        system.outbound_flow(entry.transport, entry.peer_address, entry.peer_port, behaviour.uid, behaviour.gid)
         for entry in own_connections(system, failure.proxy)[:32]
-        if is_external(system, entry.peer_address)
+        if system.is_external(entry.peer_address)
     ]
     if flows:
         return "error" if any(capturing_hop(system.pod.walk(flow)) for flow in flows) else "unknown"
-    return _idle_loop_severity(system, failure)
+    return _idle_loop_severity(system, failure, trace)
 
 
-def _idle_loop_severity(system: System, failure: Answer) -> Severity:
+def _idle_loop_severity(system: System, failure: Answer, trace: Trace) -> Severity:
     """Without a connection to go by, an exemption in the rules shows what the proxy was expected to do."""
-    chains = {(hop.table, hop.chain) for hop in (failure.recaptured or failure.first).hops if hop.rule}
-    matches = [m for key in chains if (chain := system.chain(*key)) for rule in chain.rules for m in rule.matches]
+    rules = (rule for hop in trace.hops if hop.rule for rule in system.rules_beside(hop))
+    matches = [match for rule in rules for match in rule.matches]
     if any(isinstance(match, Owner | HasMark) for match in matches):
         return "error"
     spans = (span for match in of_kind(matches, Address) for span in match.ranges)
-    has_exempt_server = any(is_external(system, first) for first, _ in spans)
-    return "unknown" if has_exempt_server or failure.question.flow.port == 53 else "warning"
+    has_exempt_server = any(system.is_external(first) for first, _ in spans)
+    return "unknown" if has_exempt_server or failure.flow.port == 53 else "warning"
 
 
 def _hop_to_blame(system: System, trace: Trace) -> Hop:
     """A chain such as ISTIO_REDIRECT captures all that enters it, so the jump to it is to blame."""
     hop = capturing_hop(trace)
     assert hop is not None
-    chain = system.chain(hop.table, hop.chain)
-    if chain and all(isinstance(match, Protocol) for rule in chain.rules for match in rule.matches):
-        jumps = [one for one in trace.hops if isinstance(one.target, Jump) and one.target.chain == hop.chain]
-        jumps = [jump for jump in jumps if jump.table == hop.table]
-        return jumps[-1] if jumps else hop
-    return hop
+    if not all(isinstance(match, Protocol) for rule in system.rules_beside(hop) for match in rule.matches):
+        return hop
+    jumps = (one for one in reversed(trace.hops) if isinstance(one.target, Jump) and one.target.chain == hop.chain)
+    return next((jump for jump in jumps if jump.table == hop.table), hop)
 
 
 def _blocked(failure: Answer, blocker: Hop) -> Cause:
@@ -313,28 +309,29 @@ def _blocked(failure: Answer, blocker: Hop) -> Cause:
     kind, traffic = "dropped", f"{question.direction} traffic is"
     if failure.is_reply_lost:
         kind, traffic = "lost-reply", "replies are"
-    elif question.capture and not question.hop and blocker.hook == question.capture.last.hook:
+    elif question.purpose and not question.hop and blocker.hook == question.capture.last.hook:
         kind = "earlier-rule"
     details = (failure.conversation.summary,)
     return Cause(kind, f"{traffic} {verb} by {place}", details, f"accept this traffic before {place}", blocker)
 
 
 def _lost_packet(system: System, failure: Answer) -> Cause:
-    question, last = failure.question, failure.last
+    last = failure.last
     details: tuple[str, ...] = (failure.conversation.summary,)
-    is_reply = failure.is_reply_lost
     is_meant_for_proxy = any(mark.matches(last.mark) for mark in (*system.delivery_marks, *system.restored_marks))
     if is_meant_for_proxy and not system.delivers_locally(last.mark):
         marks = [rule.mark for rule in system.policy_rules if rule.mark]
         near = [m.number for m in marks if not m.matches(last.mark) and last.mark & m.number == m.number]
-        if not (is_reply and near):
+        if not (failure.is_reply_lost and near):
             return unrouted_mark(system, last.mark, details)
         details += (f"the reply has mark {last.mark:#x} but the policy rule matches {near[0]:#x}",)
     if last.stop is Stop.SOURCE_CHECK and any(link.src_valid_mark for link in system.network.links):
         details += ("src_valid_mark=1 makes the kernel use the packet's mark when it checks the source address",)
-    if is_reply:
-        late = late_mark(system, last)
-        return replace(late, kind="lost-reply", must_capture=False) if late else _lost_reply(system, failure, details)
+    return (_lost_reply if failure.is_reply_lost else _lost_request)(system, failure, details)
+
+
+def _lost_request(system: System, failure: Answer, details: tuple[str, ...]) -> Cause:
+    question, last = failure.question, failure.last
     is_tproxied = isinstance(proxy_target(question.rule, system.family), Tproxy)
     if is_tproxied and last is failure.first and last.stop is Stop.KERNEL and not system.delivers_locally(last.mark):
         summary = f"TPROXY leaves {question.direction} traffic with mark {last.mark:#x}, which isn't routed locally"
@@ -348,7 +345,9 @@ def _lost_packet(system: System, failure: Answer) -> Cause:
 
 def _lost_reply(system: System, failure: Answer, details: tuple[str, ...]) -> Cause:
     question = failure.question
-    if failure.way and failure.way.uses_client_address:
+    if late := late_mark(system, failure.last):
+        return replace(late, kind="lost-reply", must_capture=False)
+    if failure.spoofs:
         details += ("the proxy connects from its client's address, so replies must be routed back to it",)
         if system.mesh is None and question.upstream:
             details += ("`meshnet apply` sets that up for a spec with `routing: {returnPath: true}`",)
@@ -362,7 +361,7 @@ def _lost_reply(system: System, failure: Answer, details: tuple[str, ...]) -> Ca
 
 def _unknown_to_return_path(system: System, failure: Answer, details: tuple[str, ...]) -> Cause | None:
     """Find a proxy that runs as another user than meshnet's return path is for."""
-    process = failure.proxy.process if failure.proxy else None
+    process = failure.owner
     matches = (match for rule in system.own_rules(".return-path.") for match in rule.matches)
     owners = [(str(match.field), match.ranges[0][0]) for match in of_kind(matches, Owner)]
     if not process or not owners or {("uid", process.uid), ("gid", process.gid)} & set(owners):
@@ -376,19 +375,19 @@ def _unknown_to_return_path(system: System, failure: Answer, details: tuple[str,
 def late_mark(system: System, trace: Trace) -> Cause | None:
     """Find a local packet that left although its mark leads to a local route."""
     route = system.routing.find(trace.destination, trace.source, trace.mark, "lo")
-    hop = next((hop for hop in reversed(trace.hops) if has_target(hop.rule, SetMark)), None)
-    if not (hop and trace.end == "left" and route and route.kind == "local"):
+    hops = hops_with(trace.hops, SetMark)
+    if not (hops and trace.end == "left" and route and route.kind == "local"):
         return None
     summary = f"packets for the proxy get mark {trace.mark:#x} where it doesn't change their route"
     advice = "set the mark in mangle OUTPUT, or in an nftables output chain of type route"
-    return Cause("no-policy-rule", summary, ("they leave the host instead",), advice, hop, must_capture=True)
+    return Cause("no-policy-rule", summary, ("they leave the host instead",), advice, hops[-1], must_capture=True)
 
 
 def unrouted_mark(system: System, mark: int, details: tuple[str, ...] = ()) -> Cause:
     table = next((rule.table for rule in system.policy_rules if rule.mark and rule.mark.matches(mark)), None)
     missing = "no policy rule routes them to it" if table is None else f"table {table} doesn't deliver them locally"
     has_route = (table, "local") in [(route.table, route.kind) for route in system.routes]
-    winner = system.routing.find(system.remote, 0, mark, next(iter(system.addresses), "lo"))
+    winner = system.routing.find(system.remote, 0, mark, system.first_link)
     if has_route and winner and winner.table != table:
         missing = f"policy {winner.selected_by} blocks them"
         if winner.table:

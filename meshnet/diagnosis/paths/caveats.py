@@ -7,17 +7,31 @@ from collections.abc import Sequence
 from meshnet.diagnosis.finding import Severity
 from meshnet.diagnosis.packet import ECHO_REQUEST
 from meshnet.diagnosis.paths.answers import Answer, with_plain_udp_replies
-from meshnet.diagnosis.paths.captures import changes_destination, changes_source, required
+from meshnet.diagnosis.paths.captures import changes_destination, conditions, source_nat
 from meshnet.diagnosis.paths.causes import Cause
+from meshnet.diagnosis.paths.escapes import half_excluded, real_bypass
 from meshnet.diagnosis.paths.proxy import envoy_listener
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import egress
 from meshnet.model import value
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.ports import Port
+from meshnet.rules.trace import Hop, Trace
 
 
-def unanswered(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
+def find_caveat(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
+    return (
+        half_excluded(system, answer)
+        or _client_address(system, answer)
+        or _relayed_service(system, answer)
+        or _lost_destination(system, answer)
+        or wrong_reply_address(system, answer)
+        or _captured_relay(system, answer)
+        or real_bypass(system, answer, answers)
+        or _unanswered(system, answer, answers)
+    )
+
+
+def _unanswered(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
     """Find a real connection that failed although the rules pass it. One dead server among many is no finding."""
     question, attempt = answer.question, answer.question.attempt
     if not (attempt and attempt.has_failed and (attempt.transport == "tcp" or attempt.port == 53)):
@@ -55,62 +69,58 @@ def _route_of(answer: Answer) -> object:
     return question.direction, question.flow.transport, question.flow.interface, request.link, server
 
 
-def captured_relay(system: System, answer: Answer) -> Cause | None:
+def _captured_relay(system: System, answer: Answer) -> Cause | None:
     """Find a proxy that hands its connections to a local program, whose own connections are captured in turn."""
     question, request = answer.question, answer.last_request
     ends_here = answer.way and answer.way.connect_to and request.end == "delivered" and question.direction == "outbound"
-    servers = {(socket.process, socket.port) for socket in system.sockets if socket.process}
-    if not ends_here or (question.sender, request.port) not in servers:
-        return None
     relay = question.sender
-    assert relay is not None
+    if not (ends_here and relay and (relay, request.port) in ((one.process, one.port) for one in system.sockets)):
+        return None
     summary = f"redirect loop: the proxy connects through {relay}, whose connections are redirected to the proxy"
     advice = f"exempt {relay.name} from this rule, by its user or by the address of its server"
     return Cause("loop", summary, (f"real connection: {question.flow}",), advice, question.hop)
 
 
-def unmasqueraded_client(system: System, answer: Answer) -> Cause | None:
-    """Find a gateway whose return path overrides the source NAT that its clients otherwise get."""
-    flow = answer.question.flow
-    if answer.question.direction != "forwarded" or answer.server_sees != flow.source or not answer.way:
-        return None
-    ping = system.pod.walk(value.replace(flow, transport="icmp", port=ECHO_REQUEST[flow.family]))
-    for hop in (hop for hop in ping.hops if changes_source(hop) and ping.source != flow.source):
+def _client_address(system: System, answer: Answer) -> Cause | None:
+    """Find source NAT that undoes, or is undone by, an effort to keep the client's address."""
+    flow, hop = answer.flow, source_nat(answer.last_request)
+    details: tuple[str, ...] = ()
+    if answer.hides_client and hop and not answer.rests_on_guess:
+        summary = "the proxy connects from its client's address, but source NAT replaces it"
+        advice = "if the server should see the client, exempt the proxy's connections from this rule"
+    elif hop and _is_unconditional(hop, answer.first) and _is_published_inward(system, answer):
+        summary = "source NAT for all traffic hides the clients of published ports from their servers"
+        details = (f"example connection: {flow}",)
+        advice = "if the servers route their replies through this host, limit the rule to the outside interface"
+    elif answer.spoofs and answer.server_sees == flow.source and (hop := _usual_source_nat(system, answer)):
         summary = "the proxy's connections keep the client's address, although this rule hides it for other traffic"
         details = ("they time out unless the servers have a route back to the clients through this host",)
         advice = "add that route, or let the proxy connect from its own address (outbound.originalSource: false)"
-        return Cause("client-address", summary, details, advice, hop, severity="warning")
-    return None
-
-
-def hidden_client(answer: Answer) -> Cause | None:
-    """Find source NAT that undoes the proxy's use of its client's address."""
-    way, flow = answer.way, answer.question.flow
-    if not (way and way.is_observed and way.uses_client_address) or flow.direction != "in":
+    else:
         return None
-    traces = (step.trace for step in answer.conversation.steps if step.by_sidecar and step.trace.source != flow.source)
-    for hop in (hop for trace in traces for hop in trace.hops if changes_source(hop)):
-        summary = "the proxy connects from its client's address, but source NAT replaces it"
-        advice = "if the server should see the client, exempt the proxy's connections from this rule"
-        return Cause("client-address", summary, (), advice, hop, severity="warning")
-    return None
+    return Cause("client-address", summary, details, advice, hop, severity="warning")
 
 
-def masqueraded_visitor(system: System, answer: Answer) -> Cause | None:
-    """Find source NAT for all traffic that also hides the clients of a published port."""
-    trace, flow = answer.first, answer.question.flow
-    is_published = answer.question.direction == "inbound" and trace.redirected and trace.link
-    if not is_published or trace.link in (flow.interface, egress(system, system.remote)):
-        return None  # there, the replies come back only because of it
-    hop = next((hop for hop in trace.hops if hop.hook == "POSTROUTING" and hop.rule), None)
-    if not (hop and hop.rule and changes_source(hop)) or hop.rule.matches:
-        return None
-    summary = "source NAT for all traffic hides the clients of published ports from their servers"
-    advice = "if the servers route their replies through this host, limit the rule to the outside interface"
-    return Cause("client-address", summary, (f"example connection: {flow}",), advice, hop, severity="warning")
+def _is_unconditional(hop: Hop, trace: Trace) -> bool:
+    """A rule before it may have selected the traffic, as in kube-proxy's chain."""
+    return not conditions(hop) and hop is next(
+        (one for one in trace.hops if one.hook == "POSTROUTING" and one.rule), None
+    )
 
 
-def relayed_service(system: System, answer: Answer) -> Cause | None:
+def _is_published_inward(system: System, answer: Answer) -> bool:
+    """Towards the uplink or back to the client's network, the replies return only because of source NAT."""
+    is_published = answer.question.direction == "inbound" and answer.first.redirected
+    return is_published and answer.first.link not in ("", answer.flow.interface, system.uplink)
+
+
+def _usual_source_nat(system: System, answer: Answer) -> Hop | None:
+    """Return the rule that hides a gateway's client from servers where no proxy is involved."""
+    ping = system.pod.walk(value.replace(answer.flow, transport="icmp", port=ECHO_REQUEST[system.family]))
+    return source_nat(ping) if answer.question.direction == "forwarded" and ping.source != answer.flow.source else None
+
+
+def _relayed_service(system: System, answer: Answer) -> Cause | None:
     """Find connections to a server on this host that a proxy sends to its relay instead."""
     question, proxy = answer.question, answer.proxy
     if not (proxy and question.listener and question.direction == "inbound") or question.flow.port in (53, proxy.port):
@@ -124,12 +134,12 @@ def relayed_service(system: System, answer: Answer) -> Cause | None:
     return Cause("dropped", summary, details, advice, question.hop, severity="warning")
 
 
-def lost_destination(system: System, answer: Answer) -> Cause | None:
+def _lost_destination(system: System, answer: Answer) -> Cause | None:
     """Find UDP for any port that is redirected to a program which doctor knows nothing about."""
     question, hop, proxy = answer.question, answer.question.hop, answer.proxy
-    if not (system.is_live and proxy and hop and question.capture and proxy.transport == "udp"):
+    if not (system.is_live and proxy and hop and question.purpose and proxy.transport == "udp"):
         return None
-    is_general = not required(question.capture.matches, Port)
+    is_general = not question.capture.requires(Port)
     is_unknown = not system.mesh and not envoy_listener(system, proxy) and question.direction != "inbound"
     if not (is_general and is_unknown and hop.rule is question.capture.last.rule and isinstance(hop.target, Translate)):
         return None
@@ -140,12 +150,12 @@ def lost_destination(system: System, answer: Answer) -> Cause | None:
 
 def wrong_reply_address(system: System, answer: Answer) -> Cause | None:
     """Find a wildcard UDP socket whose replies arrive only if its program chooses their source address."""
-    if not system.is_live or answer.question.flow.transport != "udp":
+    if not system.is_live or answer.flow.transport != "udp":
         return None
     plain = with_plain_udp_replies(system, answer)
     if plain.result == "works":
         return None
-    received = [step.trace for step in plain.conversation.steps if step.trace.end == "delivered"]
+    received = [trace for trace in plain.traces if trace.end == "delivered"]
     wildcards = {socket.port for socket in system.sockets if socket.transport == "udp" and socket.address is None}
     request = next((trace for trace in reversed(received) if trace.port in wildcards), answer.first)
     address = system.endpoint(request.destination, request.port)

@@ -7,15 +7,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from meshnet.diagnosis.finding import SEVERITIES, Diagnosis, Finding
-from meshnet.diagnosis.mesh import detect_mesh
 from meshnet.diagnosis.paths import cures
 from meshnet.diagnosis.paths.published import MAX_PORTS, Arrival, Publications, Service
 from meshnet.diagnosis.paths.survey import Survey
-from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.pod import FAMILIES, PodSettings
+from meshnet.diagnosis.paths.system import System, live_systems
+from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.traffic_map import MapClient, MapListener, group_by
-from meshnet.model.cidr import format_address
 from meshnet.rules.extensions.nat import Translate
 
 MAX_PORTS_SHOWN = 8
@@ -25,24 +23,19 @@ def with_containers(diagnosis: Diagnosis, publications: Publications) -> Diagnos
     """Replace the map's rows for docker-proxy and for DNAT rules, which end at this host, with whole paths."""
     if not publications.services:
         return diagnosis
-    earlier = {_key(one): one for one in diagnosis.map.listeners}
-    rows = [_listener(publications, service) for service in publications.services]
-    rows = [replace(row, name=earlier[_key(row)].name) if _key(row) in earlier else row for row in rows]
+    names = {_key(one): one.name for one in diagnosis.map.listeners}
+    rows = [replace(row, name=names.get(_key(row), "")) for row in map(_listener, publications.services)]
     followed = set(map(_key, rows))
     listeners = (*rows, *(one for one in diagnosis.map.listeners if _key(one) not in followed))
     relayed: dict[object, Arrival] = {
-        (
-            one.flow.family,
-            one.flow.transport,
-            _system(publications, one).endpoint(one.flow.destination, one.flow.port),
-        ): one
+        (one.flow.transport, service.system.endpoint(one.flow.destination, one.flow.port)): one
         for service in publications.services
         for one in service.arrivals
         if one.relay and one.relay.listens
     }
     checked = (
         replace(path, app_sees=None, server_sees=one.sees, remark="relayed by docker-proxy")
-        if path.app_sees and (one := relayed.get((path.family, path.transport, path.destination)))
+        if path.app_sees and (one := relayed.get((path.transport, path.destination)))
         else path
         for path in diagnosis.checked
     )
@@ -56,10 +49,8 @@ def with_host_side(diagnosis: Diagnosis, host: Snapshot, netns: int) -> Diagnosi
     if container is None or any(gap.kind in ("rules", "sockets") for gap in host.unseen):
         gap = Unseen("host", "what happens to the container's clients on its host", "run meshnet doctor on the host")
         return replace(diagnosis, unseen=(*diagnosis.unseen, gap))
-    rules = host.loaded_rules
-    systems = (System(host, rules.ruleset(one), host.network, PodSettings(), detect_mesh(rules)) for one in FAMILIES)
-    publications = Publications([Survey(system) for system in systems], container)
-    rows = (_listener(publications, service) for service in publications.services)
+    publications = Publications(list(map(Survey, live_systems(host, PodSettings()))), container)
+    rows = map(_listener, publications.services)
     listeners = (*(replace(row, address=row.address.replace("*", "host")) for row in rows), *diagnosis.map.listeners)
     findings = (*diagnosis.findings, *container_findings(publications))
     return replace(
@@ -72,10 +63,6 @@ def with_host_side(diagnosis: Diagnosis, host: Snapshot, netns: int) -> Diagnosi
 
 def _key(one: MapListener) -> object:
     return one.family, one.transport, one.address, one.port
-
-
-def _system(publications: Publications, arrival: Arrival) -> System:
-    return publications.surveys[arrival.flow.family].system
 
 
 def _gaps(publications: Publications) -> Iterator[Unseen]:
@@ -91,10 +78,8 @@ def _gaps(publications: Publications) -> Iterator[Unseen]:
             yield Unseen("paths", summary, "send a real packet with meshnet trace")
 
 
-def _listener(publications: Publications, service: Service) -> MapListener:
-    port = service.port
-    system = publications.surveys[port.family].system
-    address = system.endpoint(port.address, 0).removesuffix(":0") if port.address else "*"
+def _listener(service: Service) -> MapListener:
+    port, address = service.port, service.system.bound_to(service.port.address)
     clients = (MapClient(one.sender, one.result, one.sees, _hop(one), one.uplink) for one in service.arrivals)
     return MapListener(port.family, port.transport, address, port.port, "", tuple(dict.fromkeys(clients)), service.name)
 
@@ -118,7 +103,7 @@ def container_findings(publications: Publications) -> Iterator[Finding]:
         (finding, f"{service.port.port}/{service.port.transport}")
         for service in publications.services
         for one in service.arrivals
-        if one.uplink and (finding := _judge(_system(publications, one), service, one))
+        if one.uplink and (finding := _judge(service, one))
     )
     # One rule or route is one finding, however many containers it affects.
     for group in group_by(((one.family, one.culprit or one.summary), one) for one in causes).values():
@@ -129,8 +114,8 @@ def container_findings(publications: Publications) -> Iterator[Finding]:
         yield replace(first, details=(f"on port {listed}", *first.details, *list(others)[:MAX_PORTS_SHOWN]))
 
 
-def _judge(system: System, service: Service, arrival: Arrival) -> Finding | None:
-    family, link, relay = arrival.flow.family, arrival.uplink, arrival.relay
+def _judge(service: Service, arrival: Arrival) -> Finding | None:
+    system, family, link, relay = service.system, arrival.flow.family, arrival.uplink, arrival.relay
     if arrival.is_misrouted:
         return _misrouted(system, arrival)
     if arrival.is_refused and arrival.target:
@@ -142,14 +127,9 @@ def _judge(system: System, service: Service, arrival: Arrival) -> Finding | None
     loss = f"{_title(service)} sees {arrival.sees} instead of"
     if relay and not relay.listens:
         cure = cures.HEADER_CURE if relay.sends_header else cures.RELAY_CURES.get(relay.program, "publish the port")
-        fix = cure.format(
-            container=shlex.quote(service.container.name) if service.container else "NAME", port=arrival.target[2]
-        )
-        fix = (
-            fix.replace("meshnet unwrap", "meshnet unwrap --udp --udp-headers first")
-            if relay.transport == "udp"
-            else fix
-        )
+        name = shlex.quote(service.container.name) if service.container else "NAME"
+        udp = " --udp --udp-headers first" if relay.transport == "udp" else ""
+        fix = cure.format(container=name, port=arrival.target[2], udp=udp)
         details = ("it passes their addresses on in a PROXY header",) * relay.sends_header
         is_told = relay.sends_header or relay.program in cures.REVERSE_PROXIES
         summary = f"{loss} the clients of {relay.program}, which opens its own connections"
@@ -171,18 +151,12 @@ def _judge(system: System, service: Service, arrival: Arrival) -> Finding | None
 def _misrouted(system: System, arrival: Arrival) -> Finding:
     """Many tunnels only bring their own peers, so it takes a real connection to make this a warning."""
     flow, link = arrival.flow, arrival.uplink
-    attempts = [
-        one
-        for one in system.snapshot.traffic
-        if (one.family, one.destination, one.port) == (flow.family, flow.destination, flow.port) and one.has_failed
-    ]
-    details = (
-        f"real connection from {format_address(flow.family, attempts[0].source)}"
-        if attempts
-        else "if the other end uses source NAT instead, containers see its address for every client",
-    )
-    summary = (
-        f"distant clients that come through {link} get no replies from containers, because those leave another way"
-    )
-    fix = cures.REPLY_INTERFACES.format(link=link)
-    return Finding("lost-reply", flow.family, summary, details, fix, severity="warning" if attempts else "note")
+    failed = (one for one in system.snapshot.traffic if one.has_failed)
+    server = (flow.family, flow.destination, flow.port)
+    attempt = next((one for one in failed if (one.family, one.destination, one.port) == server), None)
+    detail = "if the other end uses source NAT instead, containers see its address for every client"
+    if attempt:
+        detail = f"real connection from {system.format(attempt.source)}"
+    clients, fix = f"distant clients that come through {link}", cures.REPLY_INTERFACES.format(link=link)
+    summary = f"{clients} get no replies from containers, because those leave another way"
+    return Finding("lost-reply", flow.family, summary, (detail,), fix, severity="warning" if attempt else "note")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 UNWRAP = (
-    "meshnet unwrap --container {container} --listen 127.0.0.1:PORT --to 127.0.0.1:{port} --to '[::1]:{port}'"
+    "meshnet unwrap{udp} --container {container} --listen 127.0.0.1:PORT --to 127.0.0.1:{port} --to '[::1]:{port}'"
     " --trust 127.0.0.1"
 )
 BEHIND_HAPROXY = f"put HAProxy with send-proxy-v2 before the tunnel, and end the tunnel at {UNWRAP}"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshnet.diagnosis.paths.system import System
 from meshnet.model import value
@@ -22,7 +22,27 @@ from meshnet.rules.trace import Hop
 PLAIN_NAME = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
 """nft parses its arguments again, so shell quoting is not enough for a name that the namespace chose."""
 
-RuleText = tuple[str, str]  # in iptables and in nft syntax
+
+class Clause(NamedTuple):
+    """A part of a rule, in both syntaxes and in words."""
+
+    iptables: str
+    nft: str
+    words: str = ""
+
+
+ACCEPT, RETURN = Clause("-j ACCEPT", "accept"), Clause("-j RETURN", "return")
+REDIRECTED = Clause("-m conntrack --ctstate DNAT", "ct status dnat", "what is redirected to")
+
+
+def joined(clauses: Iterable[Clause]) -> Clause:
+    return Clause(*(" ".join(filter(None, parts)) for parts in zip(*clauses, strict=True)))
+
+
+def address_clause(system: System, side: str, address: int) -> Clause:
+    """``side`` is s for the source, and d for the destination."""
+    text = system.format(address)
+    return Clause(f"-{side} {text}", f"{'ip' if system.family == 4 else 'ip6'} {side}addr {text}", f"of {text}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +78,7 @@ def _command(system: System, *words: object) -> tuple[str, ...]:
     return (line,) if line.isprintable() else ()
 
 
-def _rule_command(system: System, table: str, chain: str, verbs: RuleText, *words: object) -> tuple[str, ...]:
+def _rule_command(system: System, table: str, chain: str, verbs: tuple[str, str], *words: object) -> tuple[str, ...]:
     if not all(map(PLAIN_NAME.fullmatch, (*table.split(" ", 1), chain))):
         return ()
     if is_nft(table):
@@ -87,26 +107,24 @@ def _edit_chain(
     return Edit(description, edited, commands, frozenset(numbered))
 
 
-def position(table: str, chain: str, number: int = 1) -> Hop:
-    return Hop("", table, chain, number, None, "", 0)
+def start_of(table: str, chain: str) -> Hop:
+    return Hop("", table, chain, 1, None, "", 0)
 
 
-def insert_rule(system: System, place: Hop, texts: RuleText, purpose: str) -> Edit:
+def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: str) -> Edit:
     """Insert a rule before ``place``. Rule number 0 is the chain's policy, so the rule is appended."""
-    number = place.number
+    number, (text, nft, _) = place.number, joined(clauses)
     words: list[object]
     if is_nft(place.table):
-        text = f"meta nfproto ipv{system.family} {texts[1]}" if place.table.startswith("inet ") else texts[1]
+        text = f"meta nfproto ipv{system.family} {nft}" if place.table.startswith("inet ") else nft
         _, rule = nft_rule.parse_rule(text, {})
-        handle = place.rule.handle if place.rule else 0
-        words = ["position", handle, text] if handle else [text]
-        number = number if handle else min(number, 1)
+        words = ["position", place.rule.handle, text] if place.rule and place.rule.handle else [text]
+        number = number if words[1:] else min(number, 1)
     else:
-        text = texts[0]
         rule = parse_rule(text, system.family)
         words = [number, *text.split()] if number else [*text.split()]
-    commands = _rule_command(system, place.table, place.chain, ("-I", "insert") if number else ("-A", "add"), *words)
-    where = f"before rule {number} of" if number else "at the end of"
+    verbs, where = (("-I", "insert"), f"before rule {number} of") if number else (("-A", "add"), "at the end of")
+    commands = _rule_command(system, place.table, place.chain, verbs, *words)
     description = purpose if commands else f"{purpose} with '{text}' {where} {place.table} {place.chain}"
     return _edit_chain(
         system, place, description, commands, lambda rules: rules.insert(number - 1 if number else len(rules), rule)
@@ -128,8 +146,7 @@ def in_other_family(edit: Edit, other: System) -> Edit | None:
     twin = None
     for hop in (hop for hop in edit.deleted if hop.table.startswith("inet ")):
         system = twin.system if twin else other
-        chain = system.chain(hop.table, hop.chain)
-        for number, rule in enumerate(chain.rules if chain else (), 1):
+        for number, rule in enumerate(system.rules_beside(hop), 1):
             if hop.rule and (rule.handle, rule.line) == (hop.rule.handle, hop.rule.line):
                 twin = delete_rule(system, value.replace(hop, number=number, rule=rule))
                 break

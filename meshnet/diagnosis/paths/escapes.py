@@ -7,12 +7,11 @@ from collections.abc import Iterator, Sequence
 from meshnet.diagnosis.finding import Severity
 from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.answers import Answer
-from meshnet.diagnosis.paths.captures import conditions, of_kind, proxy_target, required, targets
+from meshnet.diagnosis.paths.captures import conditions, of_kind, proxy_target, targets
 from meshnet.diagnosis.paths.causes import Cause, late_mark, unrouted_mark
 from meshnet.diagnosis.paths.questions import Question, ask, is_application
-from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import APPLICATION_ID, egress
-from meshnet.model.cidr import format_address
+from meshnet.diagnosis.paths.system import APPLICATION_ID, System
+from meshnet.model.sockets import Process
 from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.interfaces import Interface
@@ -32,10 +31,10 @@ def find_escape(system: System, answer: Answer, is_total: bool) -> Cause | None:
     """Explain why a packet misses its capture rule. ``is_total`` means that every packet for that rule does."""
     question, trace = answer.question, answer.first
     capture = question.capture
-    if capture is None or capture.purpose in ("publish", "share"):
+    if capture.purpose not in ("proxy", "mark"):
         return None
     if question.sender:
-        return _exempt_application(system, answer)
+        return _exempt_application(system, question.sender)
     if capture.purpose == "mark":
         return _unrouted(system, answer)
     target = proxy_target(capture.last.rule, system.family)
@@ -64,24 +63,24 @@ def _unrouted(system: System, answer: Answer) -> Cause | None:
 
 def real_bypass(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
     """Find a real connection that goes direct, although the same one from another client is captured."""
-    question, flow = answer.question, answer.question.flow
+    question, flow = answer.question, answer.flow
     is_real = question.attempt or question.is_symptom
     if not is_real or question.is_for_host or answer.first.redirected:
         return None
     twin = _captured_twin(system, question, answers)
     if twin is None or question.direction == "outbound":
-        is_exempt = twin and question.sender and is_application(system, question.sender)
-        cause = _exempt_application(system, answer) if is_exempt else None
+        sender = question.sender
+        cause = _exempt_application(system, sender) if twin and sender and is_application(system, sender) else None
         return replace(cause, severity="warning") if cause and cause.severity == "error" else cause
     is_exempt = any(
         isinstance(hop.target, Accept | Return) and hop.hook == "PREROUTING" and _selectors(hop)
         for hop in answer.first.hops
     )
-    if is_exempt or egress(system, flow.destination) != egress(system, system.remote) or system.has_own_rule(".rule:"):
+    if is_exempt or system.egress(flow.destination) != system.uplink or system.has_own_rule(".rule:"):
         return None
     served = "local programs" if twin.flow.direction == "out" else f"other clients on {twin.flow.interface}"
     summary = f"connections that arrive on {flow.interface} bypass the proxy, which serves {served}"
-    advice = f"if they should use it, capture {format_address(flow.family, flow.source)} in PREROUTING too"
+    advice = f"if they should use it, capture {system.format(flow.source)} in PREROUTING too"
     return Cause("bypass", summary, (f"real connection: {flow}",), advice, twin.hop, (), "warning", True)
 
 
@@ -103,7 +102,7 @@ def _selectors(hop: Hop) -> list[Match]:
 def _selected_in_vain(answer: Answer, is_total: bool) -> Cause | None:
     """Report a connection that got the mark for the proxy, but never reaches the rule that delivers it."""
     question = answer.question
-    if answer.blocker or not question.capture or not (is_total or question.flow.port in (80, 443)):
+    if answer.blocker or not (is_total or question.flow.port in (80, 443)):
         return None
     summary = f"{question.direction} {question.flow.transport} traffic is selected for the proxy, but isn't sent to it"
     advice, hop = "load the complete rules again", question.capture.last
@@ -116,7 +115,6 @@ def _deletion(system: System, hop: Hop) -> Iterator[edits.Edit]:
 
 def diverting_hop(answer: Answer) -> Hop | None:
     capture = answer.question.capture
-    assert capture is not None
     on_path = {hop.chain: hop.number for hop in capture.hops}
     for hop in answer.first.hops:
         if hop.rule and hop.hook == capture.last.hook:
@@ -130,7 +128,7 @@ def diverting_hop(answer: Answer) -> Hop | None:
 
 def _exclusion_severity(system: System, answer: Answer, hop: Hop, is_total: bool) -> Severity | None:
     question, selectors = answer.question, _selectors(hop)
-    assert hop.rule and question.capture
+    assert hop.rule
     if not selectors and isinstance(hop.rule.target, Accept | Return):
         return "error" if is_total else None
     if system.snapshot.loaded_rules.spec or hop.rule.comment.startswith(("meshnet", "kuma/")):
@@ -140,7 +138,7 @@ def _exclusion_severity(system: System, answer: Answer, hop: Hop, is_total: bool
     if question.direction != "forwarded" and not system.is_live:
         return None  # the pod's real addresses and interfaces are unknown
     # A rule for some ports or addresses may be overridden on purpose.
-    is_narrow = any(required(question.capture.matches, kind) for kind in (Address, Owner))
+    is_narrow = bool(question.capture.requires(Address)) or bool(question.capture.requires(Owner))
     is_inverted = any(match.negated for match in of_kind(selectors, Owner))
     return None if is_narrow and not is_inverted else "warning"
 
@@ -148,7 +146,7 @@ def _exclusion_severity(system: System, answer: Answer, hop: Hop, is_total: bool
 def _foreign_exclusion(system: System, question: Question, hop: Hop) -> Severity | None:
     """A mesh keeps its exclusions in its own chains."""
     mesh, capture, kinds = system.mesh, question.capture, {type(match) for match in _selectors(hop)}
-    if not (capture and mesh and (mesh.is_in_pod or mesh.on_host)) or kinds <= {Interface}:
+    if not (mesh and (mesh.is_in_pod or mesh.on_host)) or kinds <= {Interface}:
         return None
     is_outside = len(capture.hops) > 1 and hop.chain == capture.hops[0].chain
     if not is_outside and not (hop.table != capture.last.table and mesh.is_in_pod):
@@ -156,16 +154,13 @@ def _foreign_exclusion(system: System, question: Question, hop: Hop) -> Severity
     return "error" if question.listener and Address not in kinds else "warning"
 
 
-def _exempt_application(system: System, answer: Answer) -> Cause | None:
-    process = answer.question.sender
-    assert process is not None
+def _exempt_application(system: System, process: Process) -> Cause | None:
     own = {("uid", process.uid), ("gid", process.gid), *(("gid", group) for group in process.groups)}
     exempt = [owner for owner in system.owner_ids if owner in own and owner not in system.selected_owners]
-    reserved = {owner for proxy in system.proxies for owner in (("uid", proxy.uid), ("gid", proxy.gid))}
     is_selected = not system.named_cgroups or any(system.is_in_cgroup(process, path) for path in system.named_cgroups)
     if not (exempt and is_selected):
         return None
-    is_shared = bool(reserved & set(exempt)) or exempt[0][1] in {number for _, number in reserved}
+    is_shared = any(number in (proxy.uid, proxy.gid) for proxy in system.proxies for _, number in exempt)
     is_pod = system.is_pod
     advice = f"run {process.name} as a user and group that the rules don't exempt"
     return Cause(
@@ -181,7 +176,7 @@ def _exempt_application(system: System, answer: Answer) -> Cause | None:
 
 def half_excluded(system: System, answer: Answer) -> Cause | None:
     """Find an interface that a mesh excludes in one table and captures in another."""
-    hop, interface = answer.question.hop, answer.question.flow.interface
+    hop, interface = answer.question.hop, answer.flow.interface
     if not hop or not system.mesh or answer.question.direction != "inbound":
         return None
     for other in answer.first.hops:

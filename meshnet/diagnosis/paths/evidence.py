@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 from meshnet.diagnosis.paths.captures import changes_destination
 from meshnet.diagnosis.paths.questions import Question, ask, behind_front, front_questions, sent_by
-from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import APPLICATION_ID, egress, is_external, outbound_flow
+from meshnet.diagnosis.paths.system import APPLICATION_ID, System
 from meshnet.model.flow import Flow
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.symptom import Symptom
@@ -19,12 +18,10 @@ def evidence_questions(system: System) -> Iterator[Question]:
     symptom, traffic = system.snapshot.symptom, system.snapshot.traffic if system.addresses else ()
     attempts = [attempt for attempt in traffic if attempt.family == system.family]
     # A connection in a client's name is the second half of that client's.
-    fronts = {
-        (one.upstream.peer_address, one.upstream.peer_port): one for one in front_questions(system) if one.upstream
-    }
+    fronts = {one.backend: one for one in front_questions(system)}
     real = []
     for attempt in attempts:
-        front = fronts.get((attempt.destination, attempt.port)) if is_external(system, attempt.source) else None
+        front = fronts.get((attempt.destination, attempt.port)) if system.is_external(attempt.source) else None
         if front and not front.is_presumed:
             real += [replace(front, attempt=attempt)] if not system.routing.is_local(attempt.destination) else []
         elif question := _about_attempt(system, attempt):
@@ -39,10 +36,8 @@ def evidence_questions(system: System) -> Iterator[Question]:
 
 def _is_same_path(stated: Question, real: Question) -> bool:
     def path(question: Question) -> object:
-        flow, upstream = question.flow, question.upstream
-        if upstream:
-            return upstream.peer_address, upstream.peer_port
-        return flow.transport, flow.source, flow.destination, flow.port, bool(question.hop)
+        flow = question.flow
+        return question.backend or (flow.transport, flow.source, flow.destination, flow.port, bool(question.hop))
 
     return path(stated) == path(real)
 
@@ -53,14 +48,14 @@ def _about_symptom(system: System, symptom: Symptom) -> Question:
         link = _arrival_link(system, symptom.source)
         return ask(system, Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link))
     uid, gid = (APPLICATION_ID if number is None else number for number in (symptom.uid, symptom.gid))
-    flow = outbound_flow(system, *server, uid, gid)
+    flow = system.outbound_flow(*server, uid, gid)
     programs = [one for one in system.snapshot.processes if one.uid == uid and uid and one not in system.proxies]
     sender = programs[0] if len({(one.gid, system.cgroup_of(one)) for one in programs}) == 1 else None
     return ask(system, sent_by(system, replace(flow, source=symptom.source or flow.source), sender), sender=sender)
 
 
 def _arrival_link(system: System, client: int) -> str:
-    return egress(system, client) or next(iter(system.addresses), "lo")
+    return system.egress(client) or system.first_link
 
 
 def _about_attempt(system: System, attempt: Attempt) -> Question | None:
@@ -69,7 +64,7 @@ def _about_attempt(system: System, attempt: Attempt) -> Question | None:
     socket = next((one for one in system.dialled if (one.transport, one.address, one.port) == key), None)
     server = (attempt.destination, attempt.port)
     if system.routing.is_local(attempt.source):
-        flow = outbound_flow(system, attempt.transport, *server)
+        flow = system.outbound_flow(attempt.transport, *server)
         sender = socket.process if socket else None
         flow = replace(sent_by(system, flow, sender), source=attempt.source, mark=socket.mark if socket else 0)
         question = ask(system, flow, sender=sender)
@@ -82,8 +77,8 @@ def _about_attempt(system: System, attempt: Attempt) -> Question | None:
 
 def _is_stray(system: System, attempt: Attempt, question: Question) -> bool:
     """An entry between two hosts beyond the default route is left from an address or interface that is gone."""
-    is_hairpin = question.flow.interface == egress(system, system.remote) == egress(system, attempt.destination)
-    is_unroutable = is_hairpin or not egress(system, attempt.source)
+    is_hairpin = question.flow.interface == system.uplink == system.egress(attempt.destination)
+    is_unroutable = is_hairpin or not system.egress(attempt.source)
     was_seen = attempt.interface or system.is_from_neighbour(question.flow)
     return question.direction == "forwarded" and is_unroutable and not was_seen
 
@@ -109,7 +104,7 @@ def observed_relay(system: System, socket: ListeningSocket) -> tuple[int, int] |
     servers = {
         (one.destination, one.port)
         for one in attempts
-        if system.routing.is_local(one.source) and is_external(system, one.destination) and not one.is_redirected
+        if system.routing.is_local(one.source) and system.is_external(one.destination) and not one.is_redirected
         if one.source_port not in strangers and any(abs(one.age - client.age) <= 1 for client in clients)
     }
     is_relay = len(servers) == 1 and servers.isdisjoint((client.destination, client.port) for client in clients)

@@ -7,11 +7,18 @@ from itertools import islice
 
 from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.answers import Answer, answer
-from meshnet.diagnosis.paths.captures import has_target, of_kind, proxy_target, targets, unused_chains
-from meshnet.diagnosis.paths.edits import Edit, RuleText, insert_rule, position
+from meshnet.diagnosis.paths.captures import (
+    has_target,
+    hops_with,
+    of_kind,
+    position,
+    proxy_target,
+    targets,
+    unused_chains,
+)
+from meshnet.diagnosis.paths.edits import ACCEPT, REDIRECTED, RETURN, Clause, Edit, address_clause, insert_rule
 from meshnet.diagnosis.paths.proxy import is_privileged
 from meshnet.diagnosis.paths.system import System
-from meshnet.model.cidr import format_address
 from meshnet.model.marks import Mark
 from meshnet.model.routing import LOCAL_TABLE, MAIN_TABLE
 from meshnet.rules.conversation import ProxyModel
@@ -28,16 +35,16 @@ from meshnet.rules.stops import Stop
 from meshnet.rules.trace import Hop
 
 MAX_STEPS = 6
+REPLIES = Clause("-m conntrack --ctdir REPLY", "ct direction reply")
 
 
 def for_any_failure(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
     """Yield changes to whatever the conversation passed through, the least invasive first."""
     failure = failures[0]
-    hops = [hop for step in reversed(failure.conversation.steps) for hop in step.trace.hops if hop.rule]
-    hops = list({(hop.table, hop.chain, hop.number): hop for hop in hops}.values())
+    hops = {position(hop): hop for trace in reversed(failure.traces) for hop in trace.hops if hop.rule}.values()
     if failure.blocker:
         yield from _unblock(system, failure, failure.blocker)
-    if failure.last.stop is Stop.LOCALNET and failure.way and failure.way.uses_client_address:
+    if failure.last.stop is Stop.LOCALNET and failure.spoofs:
         yield edits.route_loopback_replies(system)  # route_localnet would expose localhost to the network
     yield from _sysctls(system, failures)
     yield from _routing(system, failure)
@@ -81,14 +88,13 @@ def _gets_further(edit: Edit, before: Answer) -> bool:
 
 def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
     if proxy_target(hop.rule, system.family):
-        yield insert_rule(system, hop, _skip("-m conntrack --ctdir REPLY", "ct direction reply"), "exempt replies")
+        yield insert_rule(system, hop, [REPLIES, RETURN], "exempt replies")
         return
     is_specific = failure.is_blocked_by(Port)
     if is_specific:
         yield edits.delete_rule(system, hop)
-    for parts in _exceptions(system, failure, hop):
-        iptables, nft, traffic = (" ".join(filter(None, words)) for words in zip(*parts, strict=True))
-        yield insert_rule(system, hop, (f"{iptables} -j ACCEPT", f"{nft} accept"), f"accept {traffic}")
+    for clauses in _exceptions(system, failure, hop):
+        yield insert_rule(system, hop, [*clauses, ACCEPT], f"accept {edits.joined(clauses).words}")
     if is_stray(system, failure) and not is_specific:
         yield edits.delete_rule(system, hop)
 
@@ -98,51 +104,50 @@ def is_stray(system: System, failure: Answer) -> bool:
     hop = failure.blocker
     if hop is None or hop.rule is None:
         return False
-    chain = system.chain(hop.table, hop.chain)
-    has_exceptions = chain and any(isinstance(rule.target, Accept | Jump) for rule in chain.rules[: hop.number])
+    has_exceptions = any(isinstance(rule.target, Accept | Jump) for rule in system.rules_beside(hop)[: hop.number])
     return failure.is_blocked_by(Port) or not (has_exceptions and hop.hook in ("INPUT", "FORWARD"))
 
 
-def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[tuple[str, str, str]]]:
-    """Yield matches for the blocked packet, the narrowest first: each in iptables syntax, in nft's and in words."""
-    flow, steps = failure.question.flow, failure.conversation.steps
-    if len(steps) > 1 and not steps[-1].by_sidecar:
+def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[Clause]]:
+    """Yield matches for the blocked packet, the narrowest first."""
+    flow, is_first = failure.flow, failure.last is failure.first
+    if failure.last is not failure.last_request:
         states = ("-m conntrack --ctstate ESTABLISHED,RELATED", "ct state established,related")
-        yield [(*states, "established connections")]
+        yield [Clause(*states, "established connections")]
         return
-    link = flow.interface if len(steps) == 1 and flow.direction == "in" else "lo"
+    link = flow.interface if is_first and flow.direction == "in" else "lo"
     is_arriving = hop.hook in ("PREROUTING", "INPUT", "FORWARD") and edits.PLAIN_NAME.fullmatch(link)
-    arrival = [(f"-i {link}", f'iifname "{link}"', f"on {link}")] if is_arriving else []
-    port = _service(system, failure, hop)
-    marked = [(f"-m mark --mark {hop.mark:#x}", f"meta mark {hop.mark:#x}", "the marked packets")]
-    for selector in (marked, port) if hop.mark else (port,):
+    arrival = [Clause(f"-i {link}", f'iifname "{link}"', f"on {link}")] if is_arriving else []
+    for selector in [[_marked(hop.mark)]] * bool(hop.mark) + [_service(system, failure, hop)]:
         yield from ([selector + arrival, selector] if arrival else [selector])
-    if failure.way and hop.hook == "OUTPUT" and steps[-1].by_sidecar and failure.way.uid:
-        yield [(f"-m owner --uid-owner {failure.way.uid}", f"meta skuid {failure.way.uid}", "the proxy's connections")]
+    if failure.way and failure.way.uid and hop.hook == "OUTPUT" and not is_first:
+        yield [_owned_by(failure.way.uid)]
     if arrival and link == "lo":
-        yield [("", "", "traffic"), *arrival]
+        yield [Clause("", "", "traffic"), *arrival]
 
 
-def _service(system: System, failure: Answer, hop: Hop) -> list[tuple[str, str, str]]:
-    last, flow = failure.last, failure.question.flow
+def _service(system: System, failure: Answer, hop: Hop) -> list[Clause]:
+    last, flow = failure.last, failure.flow
     name, number = flow.transport, last.port
-    port = [(f"-p {name} --dport {number}", f"{name} dport {number}", f"{name} port {number}")]
+    clauses = [Clause(f"-p {name} --dport {number}", f"{name} dport {number}", f"{name} port {number}")]
     if last.redirected and (last.destination, last.port) != (flow.destination, flow.port):
-        port.insert(0, ("-m conntrack --ctstate DNAT", "ct status dnat", "what is redirected to"))
-    if hop.hook == "FORWARD" and last.redirected:
-        server = format_address(system.family, last.destination)
-        port.append((f"-d {server}", f"{'ip' if system.family == 4 else 'ip6'} daddr {server}", f"of {server}"))
-    return port
+        clauses.insert(0, REDIRECTED)
+    if last.redirected and hop.hook == "FORWARD":
+        clauses.append(address_clause(system, "d", last.destination))
+    return clauses
 
 
-def _skip(iptables: str, nft: str) -> RuleText:
-    return f"{iptables} -j RETURN", f"{nft} return"
+def _marked(mark: int) -> Clause:
+    return Clause(f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}", "the marked packets")
+
+
+def _owned_by(uid: int) -> Clause:
+    return Clause(f"-m owner --uid-owner {uid}", f"meta skuid {uid}", "the proxy's connections")
 
 
 def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
     stop, links = failures[0].last.stop, system.network.links
-    used = {failure.question.flow.interface for failure in failures}
-    used |= {step.trace.link for failure in failures for step in failure.conversation.steps}
+    used = {failure.flow.interface for failure in failures} | {one.link for entry in failures for one in entry.traces}
     used &= set(system.addresses)
     if stop is Stop.SOURCE_CHECK:
         yield from _relax_source_check(system, used)
@@ -182,12 +187,11 @@ def _routing(system: System, failure: Answer) -> Iterator[Edit]:
 
 
 def _mangle_chain(system: System, hook: str) -> Hop:
-    for table in system.rules.tables:
-        for chain in table.chains:
-            base = chain.base
-            if base and (base.hook, base.stage) == (hook, "before_nat") and (hook != "OUTPUT" or base.kind == "route"):
-                return position(table.name, chain.name)
-    return position("mangle", hook)
+    for table, chain in system.chains:
+        base = chain.base
+        if base and (base.hook, base.stage) == (hook, "before_nat") and (hook != "OUTPUT" or base.kind == "route"):
+            return edits.start_of(table.name, chain.name)
+    return edits.start_of("mangle", hook)
 
 
 def _reattach(system: System) -> Iterator[Edit]:
@@ -198,49 +202,38 @@ def _reattach(system: System) -> Iterator[Edit]:
         name, parts = chain.name, {type(part) for rule in rules for part in (*rule.matches, *targets(rule))}
         is_accepted = parts.isdisjoint((Tproxy, HasSocket))  # OUTPUT refuses those two
         if SetConnectionMark in parts and is_accepted and edits.PLAIN_NAME.fullmatch(name):
-            yield insert_rule(system, output, (f"-j {name}", f"jump {name}"), f"jump to {name} again")
+            yield insert_rule(system, output, [Clause(f"-j {name}", f"jump {name}")], f"jump to {name} again")
 
 
 def _return_path(system: System, mark: int) -> Iterator[Edit]:
     """Yield ways to hand replies to a proxy that connects from its client's address."""
-
-    def routed(edit: Edit, number: int) -> Edit:
-        return edit if system.delivers_locally(number) else edit.then(edits.route_locally(edit.system, Mark(number)))
-
     yield from _reattach(system)
-    output = _mangle_chain(system, "OUTPUT")
+    output, prerouting = _mangle_chain(system, "OUTPUT"), _mangle_chain(system, "PREROUTING")
     policy_marks = (rule.mark.number for rule in system.network.policy_rules if rule.mark)
     number = next(filter(system.delivers_locally, policy_marks), mark or 1)
-    set_mark = (f"-j MARK --set-mark {number:#x}", f"meta mark set {number:#x}")
-    divert = (f"-m socket --transparent {set_mark[0]}", f"socket transparent 1 {set_mark[1]}")
-    purpose = "mark packets for the proxy's transparent sockets"
-    yield routed(insert_rule(system, _mangle_chain(system, "PREROUTING"), divert, purpose), number)
-    selector = (f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}")
-    if not mark:
-        selector = ("-o lo -m addrtype ! --src-type LOCAL", "oifname lo fib saddr type != local")
-    save = (f"{selector[0]} -j CONNMARK --set-mark {number:#x}", f"{selector[1]} ct mark set {number:#x}")
-    restore = (
-        f"-m connmark --mark {number:#x} -m conntrack --ctdir REPLY -j CONNMARK --restore-mark",
-        f"ct mark {number:#x} ct direction reply meta mark set ct mark",
-    )
-    saving = insert_rule(system, output, save, "mark the proxy's connections")
-    purpose = "restore the connection's mark on replies"
-    yield routed(saving, number)
-    yield routed(insert_rule(system, output, restore, purpose), number)
-    yield routed(saving.then(insert_rule(saving.system, output, restore, purpose)), number)
-    foreign = (
-        f"-m conntrack --ctstate NEW -m addrtype ! --src-type LOCAL -j CONNMARK --set-mark {number:#x}",
-        f"ct state new fib saddr type != local ct mark set {number:#x}",
-    )
-    complete = insert_rule(system, output, foreign, "mark connections from other hosts' addresses")
-    for place, text in ((output, purpose), (_mangle_chain(system, "PREROUTING"), "on those from other hosts")):
-        complete = complete.then(insert_rule(complete.system, place, restore, text))
-    yield routed(complete, number)
+    transparent = Clause("-m socket --transparent", "socket transparent 1")
+    foreign = Clause("-m addrtype ! --src-type LOCAL", "fib saddr type != local")
+    selector = [_marked(mark)] if mark else [Clause("-o lo", "oifname lo"), foreign]
+    set_mark = Clause(f"-j MARK --set-mark {number:#x}", f"meta mark set {number:#x}")
+    remember = Clause(f"-j CONNMARK --set-mark {number:#x}", f"ct mark set {number:#x}")
+    remembered = Clause(f"-m connmark --mark {number:#x}", f"ct mark {number:#x}")
+    recall = [remembered, REPLIES, Clause("-j CONNMARK --restore-mark", "meta mark set ct mark")]
+    new = Clause("-m conntrack --ctstate NEW", "ct state new")
+    divert = (prerouting, [transparent, set_mark], "mark packets for the proxy's transparent sockets")
+    save = (output, [*selector, remember], "mark the proxy's connections")
+    save_all = (output, [new, foreign, remember], "mark connections from other hosts' addresses")
+    restore = (output, recall, "restore the connection's mark on replies")
+    restore_remote = (prerouting, recall, "on those from other hosts")
+    for first, *others in ([divert], [save], [restore], [save, restore], [save_all, restore, restore_remote]):
+        edit = insert_rule(system, *first)
+        for other in others:
+            edit = edit.then(insert_rule(edit.system, *other))
+        yield edit if system.delivers_locally(number) else edit.then(edits.route_locally(edit.system, Mark(number)))
 
 
 def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
-    assert failure.way and failure.proxy and failure.recaptured
-    behaviour, process = failure.way, failure.proxy.process
+    assert failure.way and failure.recaptured
+    behaviour, process = failure.way, failure.owner
     if process and system.settings.sidecar_uid is None and system.settings.sidecar_gid is None:
         for field, number in sorted(system.owner_ids, key=lambda owner: owner[0] != "uid"):
             yield edits.restart(system, process, f"run the proxy as {field} {number}", **{field: number})
@@ -248,7 +241,7 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
             advice = "give the proxy CAP_NET_ADMIN, so that it can set the mark that the rules exempt"
             yield edits.restart(system, process, advice, net_admin=True)
     hops = failure.recaptured.hops
-    marking = [hop for hop in hops if hop.hook == "OUTPUT" and has_target(hop.rule, SetMark)]
+    marking = [hop for hop in hops_with(hops, SetMark) if hop.hook == "OUTPUT"]
     for hop in (*marking[:1], culprit):
         entry = next(other for other in hops if (other.hook, other.table) == (hop.hook, hop.table))
         yield from _exemptions(system, behaviour, hop, entry)
@@ -257,17 +250,16 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
 def _exemptions(system: System, proxy: ProxyModel, hop: Hop, entry: Hop) -> Iterator[Edit]:
     """Yield rules that let the proxy's connections skip ``hop``. ``entry`` is the first rule on the way to it."""
     if mark := proxy.onward_mark:
-        texts = _skip(f"-m mark --mark {mark:#x}", f"meta mark {mark:#x}")
-        yield insert_rule(system, hop, texts, "exempt the proxy's mark")
+        yield insert_rule(system, hop, [_marked(mark), RETURN], "exempt the proxy's mark")
     if proxy.bind:
-        source = format_address(system.family, proxy.bind)
-        texts = _skip(f"-s {source}", f"{'ip' if system.family == 4 else 'ip6'} saddr {source}")
-        yield insert_rule(system, hop, texts, "exempt the proxy's source address")
+        source = address_clause(system, "s", proxy.bind)
+        yield insert_rule(system, hop, [source, RETURN], "exempt the proxy's source address")
     if hop.hook != "OUTPUT":
-        yield insert_rule(system, hop, _skip("-i lo", "iifname lo"), "exempt traffic on lo")
+        yield insert_rule(system, hop, [Clause("-i lo", "iifname lo"), RETURN], "exempt traffic on lo")
     elif proxy.uid:  # exempting root would let other programs escape
         # The kernel refuses an owner match in a chain that PREROUTING can reach.
         arriving = (step for path in system.captures for step in path.hops if step.hook != "OUTPUT")
         is_shared = any((step.table, step.chain) == (hop.table, hop.chain) for step in arriving)
-        texts = _skip(f"-m owner --uid-owner {proxy.uid}", f"meta skuid {proxy.uid}")
-        yield insert_rule(system, entry if is_shared else hop, texts, "exempt the proxy's user")
+        yield insert_rule(
+            system, entry if is_shared else hop, [_owned_by(proxy.uid), RETURN], "exempt the proxy's user"
+        )

@@ -44,9 +44,7 @@ class Reviewer:
         changes = list(self._map_changes(Survey(edit.system), may_capture))
         pairs = ((before, answer(edit.system, before.question)) for before in self._answers)
         asked = [
-            Change("the connection", str(old.question.flow), "", old, new)
-            for old, new in pairs
-            if _state(old) != _state(new)
+            Change("the connection", str(old.flow), "", old, new) for old, new in pairs if _state(old) != _state(new)
         ]
         harms = [
             one
@@ -92,7 +90,7 @@ class Reviewer:
         return not is_opened or is_exempt or any(_is_same_traffic(one, before, after) for one in self._failures)
 
     def _is_from_proxy(self, entry: Answer) -> bool:
-        flow, ways = entry.question.flow, (failure.way for failure in self._failures)
+        flow, ways = entry.flow, (failure.way for failure in self._failures)
         return any(way and (way.uid == flow.uid or way.gid == flow.gid) for way in ways)
 
     def _describe(self, changes: list[Change]) -> tuple[str, ...]:
@@ -112,7 +110,7 @@ def _state(entry: Answer) -> object:
     if entry.result != "works":
         return entry.result, _is_refused(entry)
     last = entry.last_request
-    return entry.proxy and entry.proxy.port, last.source, last.destination, last.port, last.link
+    return entry.proxy_port, last.source, last.destination, last.port, last.link
 
 
 def _is_reconnected(edit: Edit, before: Answer) -> bool:
@@ -133,11 +131,11 @@ def _is_same_traffic(failure: Answer, before: Answer, after: Answer) -> bool:
     """Return whether a connection that a fix lets in has the origin, the obstacle and the service of a failure."""
 
     def origin(entry: Answer) -> object:
-        flow = entry.question.flow
+        flow = entry.flow
         return flow.direction == "in" and flow.interface, entry.last.stop, entry.blocker_position
 
     def service(entry: Answer) -> object:
-        return entry.question.direction, entry.question.flow.transport, entry.question.flow.port
+        return entry.question.direction, entry.flow.transport, entry.flow.port
 
     is_for_proxy = failure.question.hop or failure.question.purpose not in ("", "publish")
     is_alike = after.is_intercepted if is_for_proxy else service(failure) == service(before)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from meshnet.diagnosis.paths.answers import Answer
-from meshnet.diagnosis.paths.survey import Group, Sender, Server, Survey
+from meshnet.diagnosis.paths.survey import MAX_INTERFACES, Group, Sender, Server, Survey
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import MAX_INTERFACES
 from meshnet.diagnosis.traffic_map import BLOCKED, MapCase, MapClient, MapEntry, MapListener, TrafficMap
 from meshnet.model.cidr import format_address
 from meshnet.model.ranges import Ranges, format_range, merge_ranges
@@ -52,7 +51,7 @@ def _telling(survey: Survey, entries: list[MapEntry]) -> list[MapEntry]:
 
 
 def outcome(system: System, entry: Answer) -> MapCase:
-    port = entry.proxy.port if entry.proxy else None
+    port = entry.proxy_port
     if entry.result == "works":
         return MapCase("proxied" if entry.proxy else "direct", port)
     may_dial_elsewhere = entry.rests_on_guess and not system.is_pod
@@ -114,7 +113,7 @@ def _listener(survey: Survey, server: Server) -> MapListener:
     usual = clients["local users"]
     special = [sender.name for sender in survey.senders if sender.flow.direction == "out"][1:]
     shown = (one for name, one in clients.items() if name not in special or one.result != usual.result)
-    address = system.endpoint(server.address, 0).removesuffix(":0") if server.address else "*"
+    address = system.bound_to(server.address)
     return MapListener(system.family, server.transport, address, server.port, server.name, tuple(shown))
 
 
@@ -126,6 +125,6 @@ def _client(survey: Survey, server: Server, sender: Sender) -> MapClient:
     for trace in (entry.first, entry.last_request):
         is_delivered = trace.port == server.port and server.address in (None, trace.destination)
         if is_delivered or (server.is_published and trace.redirected):
-            seen = None if trace.source == entry.question.flow.source else format_address(trace.family, trace.source)
+            seen = None if trace.source == entry.flow.source else format_address(trace.family, trace.source)
             return MapClient(sender.name, "direct" if trace is entry.first else "proxied", seen)
     return MapClient(sender.name, "dropped", None)

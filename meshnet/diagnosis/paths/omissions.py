@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from meshnet.diagnosis.mesh import ADMIN_PORTS, MESH_PORTS
 from meshnet.diagnosis.paths.answers import Answer
-from meshnet.diagnosis.paths.captures import of_kind, proxy_target, required, target_ports, unused_chains
-from meshnet.diagnosis.paths.causes import Cause, running_proxies
+from meshnet.diagnosis.paths.captures import of_kind, proxy_target, target_ports, unused_chains
+from meshnet.diagnosis.paths.causes import Cause, running_proxies, unrouted_mark
 from meshnet.diagnosis.paths.escapes import BYPASSES, diverting_hop
-from meshnet.diagnosis.paths.proxy import envoy_listener, listener_mode
+from meshnet.diagnosis.paths.proxy import envoy_listener, is_privileged, listener_mode
 from meshnet.diagnosis.paths.questions import Question, is_same_program
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import neighbours, outbound_flow
+from meshnet.diagnosis.snapshot import Unseen
+from meshnet.model import value
 from meshnet.model.sockets import ListeningSocket
-from meshnet.model.value import replace
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.mac import FromMac
 from meshnet.rules.extensions.owner import Owner
@@ -23,19 +24,51 @@ from meshnet.rules.extensions.verdicts import Accept, Return
 from meshnet.rules.stops import Stop
 
 
-def captured_directions(answers: Sequence[Answer]) -> set[str]:
+def find_omissions(system: System, answers: Sequence[Answer], other: Sequence[Answer]) -> Iterator[Cause | Unseen]:
+    """``other`` has the answers for the other family."""
+    if system.snapshot.loaded_rules.unread or any(entry.first.end == "undecided" for entry in answers):
+        return
+    is_unrouted = any(entry.first.end == "unsent" for entry in answers if entry.question.purpose)
+    if is_unrouted and "outbound" not in _captured_directions(answers):
+        return  # without a route, no packet shows what the rules would capture
+    yield from _missing_captures(system, answers, other)
+    if system.captures:
+        return
+    yield from _missing_listeners(system)
+    if not any(entry.question.upstream or entry.question.reply_table for entry in answers):
+        yield from _idle_return_path(system, other)
+
+
+def _idle_return_path(system: System, other: Sequence[Answer]) -> Iterator[Cause | Unseen]:
+    is_node = system.mesh is not None and system.mesh.name == "Cilium"
+    marks = system.delivery_marks + (system.restored_marks if system.mesh and not is_node else [])
+    for mark in marks:
+        if not system.delivers_locally(mark.number):
+            details = ("a proxy that connects from its client's address gets no replies",)
+            yield replace(unrouted_mark(system, mark.number, details), severity="warning")
+    if not (marks or any(system.delivers_locally(mark.number) for mark in system.restored_marks)):
+        return
+    if not is_node and not any(is_privileged(socket.process) for socket in system.snapshot.sockets):
+        summary = "the rules route replies to a transparent proxy, but none is running"
+        details = ("no listening process has CAP_NET_ADMIN or CAP_NET_RAW",)
+        yield Cause("no-proxy", summary, details, "start the proxy with CAP_NET_ADMIN", severity="warning")
+    elif not any(entry.question.upstream for entry in other):
+        summary = "the proxy's connections to its servers, because it has none open"
+        yield Unseen("connections", summary, "run doctor while a client is connecting")
+
+
+def _captured_directions(answers: Sequence[Answer]) -> set[str]:
     questions = (answer.question for answer in answers)
-    return {one.direction for one in questions if one.hop and one.capture and one.flow.port != 53}
+    return {one.direction for one in questions if one.hop and one.purpose and one.flow.port != 53}
 
 
 def _is_general(question: Question) -> bool:
     """A rule for certain addresses says nothing about the other family."""
-    capture = question.capture if question.hop else None
-    return capture is not None and not required(capture.matches, Address)
+    return bool(question.hop and question.purpose) and not question.capture.requires(Address)
 
 
 def _container_lacks_family(system: System, question: Question) -> bool:
-    macs = {match.address for match in required(question.capture.matches, FromMac)} if question.capture else set()
+    macs = {match.address for match in question.capture.requires(FromMac)}
     devices = (device for one in system.snapshot.container_host.containers for device in one.devices)
     families = {address.family for device in devices if device.mac in macs for address in device.addresses}
     return bool(families) and system.family not in families
@@ -43,23 +76,23 @@ def _container_lacks_family(system: System, question: Question) -> bool:
 
 def _is_blocked(system: System, other: Answer) -> bool:
     """Return whether this family's version of a connection to another host can't leak: it is stopped or impossible."""
-    flow = other.question.flow
+    flow = other.flow
     if _container_lacks_family(system, other.question):
         return True
     if other.question.direction == "outbound":
-        twin = outbound_flow(system, flow.transport, system.remote, flow.port, flow.uid or 0, flow.gid or 0)
-        return system.pod.walk(replace(twin, cgroup=flow.cgroup)).stop is Stop.RULE
-    clients = neighbours(system, flow.interface) if flow.interface in system.addresses else []
-    twins = (replace(flow, family=system.family, source=one, destination=system.remote) for one in clients[:1])
+        twin = system.outbound_flow(flow.transport, system.remote, flow.port, flow.uid or 0, flow.gid or 0)
+        return system.pod.walk(value.replace(twin, cgroup=flow.cgroup)).stop is Stop.RULE
+    clients = system.neighbours(flow.interface) if flow.interface in system.addresses else []
+    twins = (value.replace(flow, family=system.family, source=one, destination=system.remote) for one in clients[:1])
     return other.question.direction == "forwarded" and any(system.pod.walk(twin).stop is Stop.RULE for twin in twins)
 
 
-def missing_captures(system: System, answers: Sequence[Answer], other_family: Sequence[Answer]) -> Iterator[Cause]:
+def _missing_captures(system: System, answers: Sequence[Answer], other_family: Sequence[Answer]) -> Iterator[Cause]:
     """Yield what the other family, an unused chain or an idle proxy listener shows to be missing."""
     is_pod, family = system.is_pod, system.family
-    directions = captured_directions(answers)
+    directions = _captured_directions(answers)
     leaking = [answer for answer in other_family if _is_general(answer.question) and not _is_blocked(system, answer)]
-    missing = captured_directions(leaking) - directions
+    missing = _captured_directions(leaking) - directions
     if not is_pod and not system.is_forwarding and "forwarded" in missing:
         missing &= {"outbound"}
     if missing:
@@ -76,7 +109,7 @@ def missing_captures(system: System, answers: Sequence[Answer], other_family: Se
         yield Cause("dropped", summary, lost, f"enable IPv{family} forwarding", severity="warning")
     yield from itertools.islice(_traffic_of_one_family(system, answers, other_family), 1 if directions else 0)
     yield from _unrouted_clients(system, [*answers, *other_family])
-    yield from _unused_parts(system, [*answers, *other_family], directions, is_pod)
+    yield from _unused_parts(system, [*answers, *other_family], directions)
 
 
 def _unrouted_clients(system: System, answers: Sequence[Answer]) -> Iterator[Cause]:
@@ -95,8 +128,8 @@ def _unrouted_clients(system: System, answers: Sequence[Answer]) -> Iterator[Cau
             return
 
 
-def _unused_parts(system: System, answers: Sequence[Answer], directions: set[str], is_pod: bool) -> Iterator[Cause]:
-    idle, orphan = _idle_listeners(system, answers), _orphan_chain(system)
+def _unused_parts(system: System, answers: Sequence[Answer], directions: set[str]) -> Iterator[Cause]:
+    idle, orphan, is_pod = _idle_listeners(system, answers), _orphan_chain(system), system.is_pod
     advice = "load the complete rules again" + (", for example by recreating the pod" if is_pod else "")
     evidence = tuple(f"{s.process or 'a proxy'} listens on port {s.port}, but gets no traffic" for s in idle[:1])
     evidence += (f"nothing jumps to {orphan}",) if orphan else ()
@@ -130,20 +163,22 @@ def _traffic_of_one_family(system: System, answers: Sequence[Answer], others: Se
     for answer in answers:
         question = answer.question
         if traffic(question) in expected and answer.result == "works" and not question.sender:
-            hop = diverting_hop(answer) if question.capture else None
+            hop = diverting_hop(answer) if question.purpose else None
             summary = f"{traffic(question)} is redirected only for IPv{10 - system.family}"
             details = (f"over IPv{system.family}, it bypasses the proxy",)
             yield Cause("one-family", summary, details, "use the same rules for both families", hop, severity="warning")
 
 
-def stranded_rules(system: System) -> Cause:
-    summary = f"the rules capture only IPv{system.family}, in which this host has no address"
-    details = ("without a route, a connection fails before any rule sees it",)
-    advice = f"add an IPv{system.family} address and a default route, if only on a dummy interface"
-    return Cause("one-family", summary, details, advice, system.captures[0].last, severity="warning")
+def stranded_rules(system: System, other: System) -> Iterator[Cause]:
+    """Find that only this family is captured, although the host has addresses only in the other."""
+    if other.addresses and not other.captures and any(capture.last.hook == "OUTPUT" for capture in system.captures):
+        summary = f"the rules capture only IPv{system.family}, in which this host has no address"
+        details = ("without a route, a connection fails before any rule sees it",)
+        advice = f"add an IPv{system.family} address and a default route, if only on a dummy interface"
+        yield Cause("one-family", summary, details, advice, system.captures[0].last, severity="warning")
 
 
-def missing_listeners(system: System) -> Iterator[Cause]:
+def _missing_listeners(system: System) -> Iterator[Cause]:
     """Yield the ports that a dual-stack front proxy serves only in the other family."""
     public = [socket for socket in system.snapshot.sockets if socket.address is None and socket.transport == "tcp"]
     owners = {socket.process for socket in public if system.family in socket.families}
@@ -179,7 +214,7 @@ def _is_exempt_in_vain(system: System, socket: ListeningSocket) -> bool:
     uid = socket.process.uid if socket.process else socket.uid
     if not uid or socket.transport != "tcp" or any(path.last.hook == "OUTPUT" for path in system.captures):
         return False
-    chains = ((table.base_chain_info(chain), chain) for table in system.rules.tables for chain in table.chains)
+    chains = ((table.base_chain_info(chain), chain) for table, chain in system.chains)
     rules = (rule for base, chain in chains if base and base.kind == "nat" for rule in chain.rules)
     exempt = (match for rule in rules if isinstance(rule.target, Accept | Return) for match in rule.matches)
     return any((uid, uid) in match.ranges for match in of_kind(exempt, Owner))

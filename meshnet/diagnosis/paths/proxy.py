@@ -10,8 +10,7 @@ from meshnet.diagnosis.paths.captures import conditions, of_kind
 from meshnet.diagnosis.paths.evidence import observed_relay
 from meshnet.diagnosis.paths.questions import Question, is_same_program
 from meshnet.diagnosis.paths.system import LOCALHOST, System, parse_own_family
-from meshnet.diagnosis.paths.witnesses import is_external
-from meshnet.model.cidr import LOOPBACK, format_address
+from meshnet.model.cidr import LOOPBACK
 from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace
@@ -23,7 +22,7 @@ from meshnet.rules.extensions.ports import Port
 
 
 def describe_proxy(system: System, proxy: ProxyModel) -> str:
-    source = format_address(system.family, proxy.bind) if proxy.bind else "the default address"
+    source = system.format(proxy.bind) if proxy.bind else "the default address"
     if proxy.uses_client_address:
         source = "the client's address and port" if proxy.uses_client_port else "the client's address"
     basis = "assumed for --upstream" if system.is_live and system.settings.upstream else proxy.evidence.value
@@ -156,7 +155,7 @@ def _as_observed(system: System, identity: ProxyModel, entry: Connection) -> Pro
         identity = replace(identity, uid=entry.process.uid, gid=entry.process.gid, groups=entry.process.groups)
     return replace(
         identity,
-        uses_client_address=is_external(system, entry.address),
+        uses_client_address=system.is_external(entry.address),
         bind=entry.address if _is_bound(system, entry) else None,
         mark=entry.mark,
         default_mark=entry.mark,
@@ -171,7 +170,7 @@ def _as_observed(system: System, identity: ProxyModel, entry: Connection) -> Pro
 def _is_bound(system: System, entry: Connection) -> bool:
     """Return whether a connection to this host comes from a local address that the kernel wouldn't choose."""
     routing = system.routing
-    is_internal = routing.is_local(entry.peer_address) and not is_external(system, entry.address)
+    is_internal = routing.is_local(entry.peer_address) and not system.is_external(entry.address)
     return is_internal and entry.address != routing.default_source(entry.peer_address, entry.mark, 0)
 
 
@@ -242,16 +241,16 @@ def _on_gateway(system: System, socket: ListeningSocket, models: list[ProxyModel
 
 def _external_connections(system: System, question: Question, socket: ListeningSocket) -> list[Connection]:
     """Return the proxy's connections to other hosts that show what it does for this kind of client."""
-    external = [entry for entry in own_connections(system, socket) if is_external(system, entry.peer_address)]
-    spoofed = [entry for entry in external if is_external(system, entry.address)]
+    external = [entry for entry in own_connections(system, socket) if system.is_external(entry.peer_address)]
+    spoofed = [entry for entry in external if system.is_external(entry.address)]
     if question.direction == "outbound":
-        return [entry for entry in external if not is_external(system, entry.address)]
+        return [entry for entry in external if not system.is_external(entry.address)]
     if spoofed or not system.has_own_rule(".return-path."):
         return spoofed[:1] or external
     dialled_by_clients = {  # for its own host's programs, a gateway uses its own address
         (entry.address, entry.port)
         for entry in system.snapshot.connections
-        if not entry.outgoing and entry.state == "established" and is_external(system, entry.peer_address)
+        if not entry.outgoing and entry.state == "established" and system.is_external(entry.peer_address)
     }
     return [entry for entry in external if (entry.peer_address, entry.peer_port) in dialled_by_clients]
 

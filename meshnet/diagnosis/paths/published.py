@@ -7,13 +7,14 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from meshnet.diagnosis.containers import Container, PublishedPort, Relay
-from meshnet.diagnosis.paths.answers import Answer
-from meshnet.diagnosis.paths.captures import changes_source
+from meshnet.diagnosis.paths.captures import source_nat
+from meshnet.diagnosis.paths.mapping import outcome
 from meshnet.diagnosis.paths.survey import Survey
-from meshnet.diagnosis.paths.witnesses import APPLICATION_ID, egress, neighbours, outbound_flow
+from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.traffic_map import Result
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.flow import Flow
+from meshnet.model.ports import Transport
 from meshnet.model.sockets import ListeningSocket
 from meshnet.rules.trace import Hop, Trace
 
@@ -31,14 +32,14 @@ class Arrival:
 
     ``uplink``: the interface or program that brings the client, or "" for a sender on this host.
     ``target``: the container's (family, address, port), if the connection gets there.
-    ``sees``: the source address there, unless it is the client's. ``relay`` or ``rule`` replaced it first.
+    ``sees``: the source address there, unless it is the client's. ``relay`` replaced it first, or else ``rule``.
     ``is_misrouted``: the replies don't take the way that the client came. ``is_refused``: nothing listens there.
     """
 
     sender: str
     uplink: str
     flow: Flow
-    result: Result
+    result: Result = "direct"
     target: tuple[Family, int, int] | None = None
     sees: str | None = None
     relay: Relay | None = None
@@ -51,6 +52,7 @@ class Arrival:
 class Service:
     """A container's port. ``name`` is the container's, or else its address."""
 
+    system: System
     port: PublishedPort
     name: str
     container: Container | None
@@ -73,23 +75,29 @@ class Publications:
         for relay in self.host.relays:
             if relay.listens:
                 ports.setdefault(relay.listens, self.host.owner(relay.family, relay.address))
-        for family, survey in self.surveys.items():
-            known = {(port.transport, port.port) for port in ports if port.family == family}
-            for server in survey.servers:
-                if server.is_published and (server.transport, server.port) not in known:
-                    first = survey.ask(server.flow_from(survey.system, survey.senders[0])).first
-                    if _is_published_by_engine(first):
-                        port = PublishedPort(
-                            "udp" if server.transport == "udp" else "tcp", family, server.address, server.port
-                        )
-                        ports[port] = self.host.owner(family, first.destination)
-        held = {(one.transport, one.port) for one in self.surveys[6].system.sockets if _is_reservation(one)}
-        for port, container in list(ports.items()):  # podman lists only IPv4 for a port in both families
-            has_ipv6 = container is not None and any(one.family == 6 for one in container.addresses)
-            if port.address is None and (has_ipv6 or (port.transport, port.port) in held):
+        for survey in self.surveys.values():
+            ports |= self._in_rules(survey, {(port.transport, port.family, port.port) for port in ports})
+        for port, container in list(ports.items()):
+            if self._is_dual_stack(port, container):
                 ports.setdefault(replace(port, family=6), container)
         wanted = ((port, one) for port, one in ports.items() if self._only in (None, one))
         return {port: one for port, one in wanted if self.surveys[port.family].system.addresses}
+
+    def _in_rules(self, survey: Survey, known: set[object]) -> Iterator[tuple[PublishedPort, Container | None]]:
+        family = survey.system.family
+        for server in survey.servers:
+            if server.is_published and (server.transport, family, server.port) not in known:
+                first = survey.ask(server.flow_from(survey.system, survey.senders[0])).first
+                if _is_published_by_engine(first):
+                    transport: Transport = "udp" if server.transport == "udp" else "tcp"
+                    owner = self.host.owner(family, first.destination)
+                    yield PublishedPort(transport, family, server.address, server.port), owner
+
+    def _is_dual_stack(self, port: PublishedPort, container: Container | None) -> bool:
+        """podman lists only IPv4 for a port in both families."""
+        holders = filter(_is_reservation, self.surveys[6].system.sockets_on(port.transport, port.port))
+        has_ipv6 = container is not None and any(one.family == 6 for one in container.addresses)
+        return port.address is None and (has_ipv6 or any(one.family == 6 for one in holders))
 
     @cached_property
     def services(self) -> list[Service]:
@@ -98,7 +106,7 @@ class Publications:
         relayed = [one for relay in self.host.relays if not relay.listens and (one := self._from_relay(relay))]
         services = []
         for port, container in list(self.ports.items())[:MAX_PORTS]:
-            arrivals = [self._follow(Arrival(*sender, "direct"), port, container) for sender in self._senders(port)]
+            arrivals = [self._follow(start, start.flow, port, container) for start in self._senders(port)]
             arrivals += [one for one in relayed if _is_addressed(port, one.flow) and self._is_local(one.flow)]
             services.append(self._service(port, container, arrivals))
         for one in (one for one in relayed if not self._is_local(one.flow)):  # straight to the container's address
@@ -109,7 +117,8 @@ class Publications:
 
     def _service(self, port: PublishedPort, container: Container | None, arrivals: list[Arrival]) -> Service:
         addresses = (format_address(*one.target[:2]) for one in arrivals if one.target)
-        return Service(port, container.name if container else next(addresses, ""), container, tuple(arrivals))
+        name = container.name if container else next(addresses, "")
+        return Service(self.surveys[port.family].system, port, name, container, tuple(arrivals))
 
     def _is_local(self, flow: Flow) -> bool:
         return self.surveys[flow.family].system.routing.is_local(flow.destination)
@@ -119,44 +128,31 @@ class Publications:
         """The interfaces that lead to containers. All others are uplinks."""
         targets = [(one.family, one.number) for container in self.host.containers for one in container.addresses]
         targets += [(relay.family, relay.address) for relay in self.host.relays if relay.listens]
-        used = {egress(self.surveys[family].system, address) for family, address in targets}
-        defaults = {egress(survey.system, survey.system.remote) for survey in self.surveys.values()}
+        used = {self.surveys[family].system.egress(address) for family, address in targets}
+        defaults = {survey.system.uplink for survey in self.surveys.values()}
         links = self.snapshot.network.links
         return {
             one.name for one in links if _is_engine_bridge(one.name) or (one.is_bridge and one.name in used)
         } - defaults
 
-    def _senders(self, port: PublishedPort) -> Iterator[tuple[str, str, Flow]]:
-        """Yield (name, uplink, flow). Unlike the survey's own senders, they cover uplinks beside many bridges."""
+    def _senders(self, port: PublishedPort) -> Iterator[Arrival]:
+        """Unlike the survey's own senders, these cover the uplinks beside many bridges."""
         system = self.surveys[port.family].system
-        first = next(iter(system.addresses.values())).number
-        local = outbound_flow(system, port.transport, port.address or first, port.port, APPLICATION_ID, APPLICATION_ID)
-        default = egress(system, system.remote)
-        uplinks = sorted((one for one in system.addresses if one not in self._bridges), key=lambda one: one != default)
-        bridges = [link for link in system.addresses if link in self._bridges][:MAX_BRIDGES]
-        owner = next((link for link, own in system.addresses.items() if own.number == port.address), None)
-        for link in [] if system.routing.is_loopback(port.address or 0) else [*uplinks[:MAX_UPLINKS], *bridges]:
-            clients = {f"{link} neighbours": one for one in neighbours(system, link)[:1] if one != system.remote + 1}
-            if link == default:
-                clients["distant clients"] = system.remote + 1
-            elif self._may_bring_strangers(link, port.family):
-                clients[f"distant clients on {link}"] = system.remote + 1
-            is_uplink = link not in bridges and owner in (None, link)  # few clients have a route to another's address
-            for name, client in clients.items():
-                server = port.address or system.addresses[link].number
-                flow = Flow("in", port.family, port.transport, client, server, port.port, link)
-                yield "containers" if link in bridges else name, link if is_uplink else "", flow
-        yield "local users", "", local
-
-    def _may_bring_strangers(self, link: str, family: Family) -> bool:
-        routes = (one for one in self.snapshot.network.routes if (one.device, one.family) == (link, family))
-        is_tunnel = link in self.snapshot.tunnels or link.startswith(TUNNEL_NAMES)
-        is_private = link.startswith("tailscale")  # it admits only its own peers
-        return (is_tunnel and not is_private) or any(one.destination.covers_all for one in routes)
+        links = sorted(system.addresses, key=lambda link: link != system.uplink)
+        uplinks = [link for link in links if link not in self._bridges][:MAX_UPLINKS]
+        bridges = [link for link in links if link in self._bridges][:MAX_BRIDGES]
+        owner = next((link for link in links if system.own_address(link) == port.address), None)
+        for link in [] if system.routing.is_loopback(port.address or 0) else [*uplinks, *bridges]:
+            is_uplink = link in uplinks and owner in (None, link)  # few clients have a route to another's address
+            for name, client in _clients(system, link):
+                flow = system.inbound_flow(port.transport, client, port.address, port.port, link)
+                yield Arrival("containers" if link in bridges else name, link if is_uplink else "", flow)
+        server = port.address or system.own_address()
+        yield Arrival("local users", "", system.outbound_flow(port.transport, server, port.port))
 
     def _dial(self, relay: Relay) -> Flow:
         system = self.surveys[relay.family].system
-        return outbound_flow(system, relay.transport, relay.address, relay.port, relay.uid, relay.uid)
+        return system.outbound_flow(relay.transport, relay.address, relay.port, relay.uid, relay.uid)
 
     def _from_relay(self, relay: Relay) -> Arrival | None:
         flow = self._dial(relay)
@@ -164,65 +160,60 @@ class Publications:
         container = self.ports[port] if port else self.host.owner(relay.family, relay.address)
         if not (port or container or (flow.interface in self._bridges and not self._is_local(flow))):
             return None
-        start = Arrival(f"clients of {relay.program}", relay.program, flow, "direct", relay=relay)
-        return self._follow(start, port, container)
+        start = Arrival(f"clients of {relay.program}", relay.program, flow, relay=relay)
+        return self._follow(start, flow, port, container)
 
-    def _follow(self, start: Arrival, port: PublishedPort | None, container: Container | None) -> Arrival:
-        flow = start.flow
-        answer = self.surveys[flow.family].ask(flow)
-        is_distant = flow.direction == "in" and egress(self.surveys[flow.family].system, flow.source) != flow.interface
-        if answer.result == "works" and is_distant and answer.last.link != flow.interface:
-            return replace(start, result="dropped", is_misrouted=True)
+    def _follow(self, start: Arrival, flow: Flow, port: PublishedPort | None, container: Container | None) -> Arrival:
+        """``flow`` is the sender's connection, or that which docker-proxy makes for it."""
+        survey = self.surveys[flow.family]
+        answer = survey.ask(flow)
+        is_distant = flow.direction == "in" and survey.system.egress(flow.source) != flow.interface
         if answer.result != "works":
-            return replace(start, result=_failure(answer), is_misrouted=is_distant and not answer.blocker)
+            result = outcome(survey.system, answer).result
+            return replace(start, result=result, is_misrouted=is_distant and not answer.blocker)
+        if is_distant and answer.last.link != flow.interface:
+            return replace(start, result="dropped", is_misrouted=True)
         trace = answer.last_request
-        if trace.end == "delivered":
-            relays = (one for one in self.host.relays if one.listens == port and port and trace.port == port.port)
-            relay = None if answer.proxy else next(relays, None)
-            if relay is None:
-                return replace(start, result="dropped" if self._is_unserved(trace, flow, port) else "unknown")
-            start = replace(start, relay=start.relay or relay)
-            answer = self.surveys[relay.family].ask(self._dial(relay))
-            if answer.result != "works":
-                return replace(start, result=_failure(answer))
-            trace = answer.last_request
+        if trace.end != "delivered":
+            return self._arrive(start, trace, container)
+        if port and trace.port == port.port and not answer.proxy:
+            for relay in (one for one in self.host.relays if one.listens == port):
+                return self._follow(replace(start, relay=start.relay or relay), self._dial(relay), None, container)
+        return replace(start, result="dropped" if _is_unserved(survey.system, trace, flow, port) else "unknown")
+
+    def _arrive(self, start: Arrival, trace: Trace, container: Container | None) -> Arrival:
         owner = self.host.owner(trace.family, trace.destination)
         if container and owner != container:
             return replace(start, result="dropped")  # the port belongs to another container on that address
-        if owner and not _listens(owner, flow.transport, trace):
-            return replace(start, result="dropped", is_refused=True, target=_target(trace))
-        is_kept = not start.relay and trace.source == flow.source
-        return replace(
-            start,
-            target=_target(trace),
-            sees=None if is_kept else format_address(trace.family, trace.source),
-            rule=None if is_kept or start.relay else next(filter(changes_source, trace.hops), None),
-        )
+        arrival = replace(start, target=(trace.family, trace.destination, trace.port))
+        if owner and not _listens(owner, start.flow.transport, trace):
+            return replace(arrival, result="dropped", is_refused=True)
+        if not start.relay and trace.source == start.flow.source:
+            return arrival
+        return replace(arrival, sees=format_address(trace.family, trace.source), rule=source_nat(trace))
 
-    def _is_unserved(self, trace: Trace, flow: Flow, port: PublishedPort | None) -> bool:
-        """Return whether a connection that stays on this host certainly doesn't reach the container."""
-        sockets = self.surveys[flow.family].system.sockets
-        receivers = [
-            one
-            for one in sockets
-            if (one.transport, one.port) == (flow.transport, trace.port) and one.address in (None, trace.destination)
-        ]
-        is_elsewhere = port is not None and port.address not in (None, flow.destination)
-        return is_elsewhere or all(map(_is_reservation, receivers))
+
+def _clients(system: System, link: str) -> Iterator[tuple[str, int]]:
+    stranger = system.remote + 1
+    yield from ((f"{link} neighbours", one) for one in system.neighbours(link)[:1] if one != stranger)
+    is_tunnel = link in system.snapshot.tunnels or link.startswith(TUNNEL_NAMES)
+    is_private = link.startswith("tailscale")  # it admits only its own peers
+    if link == system.uplink:
+        yield "distant clients", stranger
+    elif (is_tunnel and not is_private) or any(cidr.covers_all for cidr in system.networks_behind(link)):
+        yield f"distant clients on {link}", stranger
 
 
 def _is_reservation(socket: ListeningSocket) -> bool:
     return socket.process is not None and socket.process.name in PORT_HOLDERS
 
 
-def _failure(answer: Answer) -> Result:
-    if answer.result == "unknown":
-        return "unknown"
-    return "rejected" if answer.conversation.disposition == "rejected" else "dropped"
-
-
-def _target(trace: Trace) -> tuple[Family, int, int]:
-    return trace.family, trace.destination, trace.port
+def _is_unserved(system: System, trace: Trace, flow: Flow, port: PublishedPort | None) -> bool:
+    """Return whether a connection that stays on this host certainly doesn't reach the container."""
+    sockets = (one for one in system.sockets_on(flow.transport, trace.port) if flow.family in one.families)
+    receivers = (one for one in sockets if one.address in (None, trace.destination))
+    is_elsewhere = port is not None and port.address not in (None, flow.destination)
+    return is_elsewhere or all(map(_is_reservation, receivers))
 
 
 def _is_addressed(port: PublishedPort, flow: Flow) -> bool:

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from meshnet.diagnosis.mesh import INBOUND_CAPTURE, MESH_AGENTS
-from meshnet.diagnosis.paths.captures import Capture, capturing_hop, is_own
+from meshnet.diagnosis.paths.captures import NO_CAPTURE, Capture, capturing_hop, is_own
 from meshnet.diagnosis.paths.system import LOCALHOST, System, parse_own_family
-from meshnet.diagnosis.paths.witnesses import TUNNEL_PORT, egress, is_external, neighbours
 from meshnet.diagnosis.pod import parse_upstream
 from meshnet.model.flow import Flow
 from meshnet.model.sockets import Connection, ListeningSocket, Process
@@ -16,11 +15,12 @@ from meshnet.model.traffic import Attempt
 from meshnet.model.value import replace
 from meshnet.rules.ruleset import Rule
 from meshnet.rules.trace import Hop
-from meshnet.simulate.routing import is_loopback
 
 MAX_VARIANTS = 24
 FIRST_EPHEMERAL_PORT = 32768
 HEADER_READERS = ("unwrap", "mmproxy")
+TUNNEL_PORT = 15008
+"""Istio's HBONE port, which only other proxies connect to."""
 
 Upstream = tuple[ListeningSocket, Connection]
 
@@ -39,7 +39,7 @@ class Question:
 
     direction: str
     flow: Flow
-    capture: Capture | None = None
+    capture: Capture = NO_CAPTURE
     hop: Hop | None = None
     listener: ListeningSocket | None = None
     sender: Process | None = None
@@ -52,7 +52,16 @@ class Question:
 
     @property
     def purpose(self) -> str:
-        return self.capture.purpose if self.capture else ""
+        return self.capture.purpose
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a client really tried it, in vain."""
+        return self.attempt is not None and self.attempt.has_failed
+
+    @property
+    def backend(self) -> tuple[int, int] | None:
+        return (self.upstream.peer_address, self.upstream.peer_port) if self.upstream else None
 
     @property
     def rule(self) -> Rule | None:
@@ -83,14 +92,14 @@ def is_application(system: System, process: Process) -> bool:
     return process not in system.proxies and process.name not in MESH_AGENTS
 
 
-def ask(system: System, flow: Flow, capture: Capture | None = None, sender: Process | None = None) -> Question:
+def ask(system: System, flow: Flow, sender: Process | None = None) -> Question:
     system.listen((), everywhere=True)  # what the rules capture must not depend on a working proxy
     system.set_source_mac(flow.source_mac)
     is_local = system.routing.is_local(flow.destination)
     direction = (("forwarded", "inbound") if flow.direction == "in" else ("outbound", "local"))[is_local]
     listener = system.socket_for(flow.transport, flow.port, flow.destination) if is_local and system.is_live else None
     hop = capturing_hop(system.pod.walk(flow))
-    return Question(direction, flow, capture, hop, listener, sender, source_mac=flow.source_mac)
+    return Question(direction, flow, NO_CAPTURE, hop, listener, sender, source_mac=flow.source_mac)
 
 
 def ask_about(system: System, flow: Flow) -> Question:
@@ -114,19 +123,17 @@ def sent_by(system: System, flow: Flow, sender: Process | None) -> Flow:
 
 def is_public_in_other_family(system: System, socket: ListeningSocket) -> bool:
     """Return whether a socket is bound to loopback, although its program serves the port in the other family."""
-    return is_loopback(socket.family, socket.address or 0) and any(
-        (other.process, other.transport, other.port) == (socket.process, socket.transport, socket.port)
-        for other in system.snapshot.sockets
-        if other.family != socket.family and other.address is None
-    )
+    others = (one for one in system.sockets_on(socket.transport, socket.port) if one.family != socket.family)
+    return system.is_on_loopback(socket) and (socket.process, None) in ((one.process, one.address) for one in others)
 
 
 def behind_front(system: System, client: Question) -> list[Question]:
     """Continue a client's connection to each backend, if it goes to a front proxy."""
     flow = client.flow
-    if client.direction != "inbound" or client.hop or not system.socket_for(flow.transport, flow.port, None):
+    if client.direction != "inbound" or client.hop or not (sockets := system.sockets_on(flow.transport, flow.port)):
         return []
-    fronts = (one for one in front_questions(system) if one.listener and _is_addressed(one.listener, flow))
+    addressed = [one for one in sockets if one.address in (None, flow.destination)]
+    fronts = (one for one in front_questions(system) if one.listener in addressed)
     return [replace(front, flow=flow, source_mac=client.source_mac) for front in fronts]
 
 
@@ -140,18 +147,14 @@ def front_questions(system: System) -> Iterator[Question]:
     }
     observed = {socket for socket, entry in upstreams.values() if entry.port}
     for socket, entry in list(upstreams.values())[:MAX_VARIANTS]:
-        link, is_presumed = egress(system, entry.address), entry.state == "presumed"
+        link, is_presumed = system.egress(entry.address), entry.state == "presumed"
         if link not in system.addresses or (is_presumed and socket in observed):
             continue
-        server = socket.address or system.addresses[link].number
-        flow = Flow("in", system.family, entry.transport, entry.address, server, socket.port, link)
+        flow = system.inbound_flow(entry.transport, entry.address, socket.address, socket.port, link)
         if system.is_on_loopback(socket):  # a local tunnel client connects, and names the client in a header
+            server = flow.destination
             flow = Flow("out", system.family, entry.transport, server, server, socket.port, "lo", 0, 0, cgroup="")
         yield Question("inbound", flow, listener=socket, upstream=entry, is_presumed=is_presumed)
-
-
-def _is_addressed(socket: ListeningSocket, flow: Flow) -> bool:
-    return (socket.transport, socket.port) == (flow.transport, flow.port) and socket.address in (None, flow.destination)
 
 
 def _public_sockets(system: System) -> list[ListeningSocket]:
@@ -162,7 +165,7 @@ def _observed_upstreams(system: System, configured: list[Upstream]) -> Iterator[
     spoofed = {
         (entry.process, entry.peer_address, entry.peer_port): entry
         for entry in system.dialled
-        if is_external(system, entry.address)
+        if system.is_external(entry.address)
     }
     fronts = {(entry.peer_address, entry.peer_port): socket for socket, entry in configured}
     for entry in list(spoofed.values())[:MAX_VARIANTS]:
@@ -198,16 +201,16 @@ def _possible_backends(system: System, front: ListeningSocket) -> list[tuple[int
     local = [(one.address or LOCALHOST[system.family], one.port) for one in others[:4]]
     return [
         *local,
-        *((address, 8080) for link in list(system.addresses)[:4] for address in neighbours(system, link)[1:2]),
+        *((address, 8080) for link in list(system.addresses)[:4] for address in system.neighbours(link)[1:2]),
     ]
 
 
 def _for_client(system: System, socket: ListeningSocket, server: int, port: int) -> Iterator[Connection]:
-    server_link = egress(system, server)
+    server_link = system.egress(server)
     link = min(
         system.addresses, key=lambda name: (socket.address != system.addresses[name].number, name == server_link)
     )
-    for client in [address for address in neighbours(system, link) if address != server][:1]:
+    for client in [address for address in system.neighbours(link) if address != server][:1]:
         yield Connection(socket.transport, system.family, client, 0, server, port, process=socket.process)
 
 

@@ -50,7 +50,7 @@ class Problem:
         # Whether a firewall should open a port that nothing is redirected to is for its owner to say.
         example, question = self.failures[0], self.failures[0].question
         is_firewall = example.is_refused and not example.is_blocked_by(Port)
-        is_wanted = any((question.capture, question.hop, question.upstream, question.reply_table, question.is_symptom))
+        is_wanted = any((question.purpose, question.hop, question.upstream, question.reply_table, question.is_symptom))
         needs_decision = self.cause.kind in ("half-excluded", "bypass", "client-address", "reply-address")
         needs_decision |= example.result == "works" and not self.cause.must_capture  # no trial could show a cure
         needs_decision |= self.cause.kind == "wrong-port" and example.recaptured is not None  # keep the other rules
@@ -64,7 +64,7 @@ class Remedies:
     def __init__(self, reviewer: Reviewer, answers: Sequence[Answer], sibling: Reviewer | None) -> None:
         self._system, self._answers = reviewer.survey.system, answers
         self._reviewer, self._sibling = reviewer, sibling
-        self._remaining = max(RULE_BUDGET // (sum(1 for _ in self._system.rules.rules()) + 1000), 3)
+        self._remaining = max(RULE_BUDGET // (self._system.rule_count + 1000), 3)
 
     def prescribe(self, problems: list[Problem], of_sibling: Iterable[Edit] = ()) -> Iterator[Problem]:
         """Yield the problems with their fixes, except those that are only another symptom of an earlier one.

@@ -9,6 +9,7 @@ from meshnet.diagnosis.paths.answers import Answer, answer
 from meshnet.diagnosis.paths.backends import reply_questions
 from meshnet.diagnosis.paths.captures import (
     MAX_CAPTURES,
+    NO_CAPTURE,
     Capture,
     changes_source,
     conditions,
@@ -19,6 +20,7 @@ from meshnet.diagnosis.paths.captures import (
 )
 from meshnet.diagnosis.paths.questions import (
     FIRST_EPHEMERAL_PORT,
+    TUNNEL_PORT,
     Question,
     application_sockets,
     ask,
@@ -26,16 +28,8 @@ from meshnet.diagnosis.paths.questions import (
     is_public_in_other_family,
     sent_by,
 )
-from meshnet.diagnosis.paths.survey import ALL_PORTS, Survey
-from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import (
-    APPLICATION_ID,
-    MAX_INTERFACES,
-    TUNNEL_PORT,
-    egress,
-    is_external,
-    outbound_flow,
-)
+from meshnet.diagnosis.paths.survey import ALL_PORTS, MAX_INTERFACES, Survey
+from meshnet.diagnosis.paths.system import APPLICATION_ID, System
 from meshnet.model.flow import Flow
 from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.sockets import Process
@@ -84,10 +78,10 @@ def select_answers(survey: Survey) -> tuple[list[Answer], list[str]]:
     return [*answers.values(), *stated], truncated
 
 
-def _ask(survey: Survey, flow: Flow, capture: Capture | None = None, sender: Process | None = None) -> Answer:
+def _ask(survey: Survey, flow: Flow, capture: Capture = NO_CAPTURE, sender: Process | None = None) -> Answer:
     entry = survey.ask(flow)
     if entry.question.upstream:  # only front_questions says for which clients a backend must work
-        entry = answer(survey.system, ask(survey.system, entry.question.flow))
+        entry = answer(survey.system, ask(survey.system, entry.flow))
     return replace(entry, question=replace(entry.question, capture=capture, sender=sender))
 
 
@@ -152,7 +146,7 @@ def _variants(survey: Survey, capture: Capture, question: Question) -> Iterator[
         variants |= {sent_by(system, flow, owner): owner for owner in islice(filter(None, owners), MAX_PROGRAMS)}
     yield from (_ask(survey, one, capture, sender) for one, sender in variants.items() if survey.meets(capture, one))
     if question.direction == "inbound" and flow.transport == "tcp":
-        yield _ask(survey, outbound_flow(system, "tcp", flow.destination, flow.port))
+        yield _ask(survey, system.outbound_flow("tcp", flow.destination, flow.port))
 
 
 def _clients(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
@@ -170,7 +164,7 @@ def _local(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
 
 
 def _owner(system: System, capture: Capture, field: str) -> int:
-    for match in required(capture.matches, Owner):
+    for match in capture.requires(Owner):
         if match.field == field and not contains(match.ranges, APPLICATION_ID):
             return match.ranges[0][0]
     proxy_ids = {getattr(proxy, field) for proxy in system.proxies}
@@ -186,9 +180,9 @@ def _arriving(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
         if all(InterfaceNames(match.names).build_test()(link) != match.negated for match in tests)
     ]
     # Clients of a gateway are not on its uplink, unless it has no other interface.
-    inner_links = [link for link in links if link != egress(system, system.remote)] or links
+    inner_links = [link for link in links if link != system.uplink] or links
     is_for_guests = system.is_pod and bool(required(tests, Interface))
-    mac = next((match.address for match in required(capture.matches, FromMac)), None)
+    mac = next((match.address for match in capture.requires(FromMac)), None)
     for link in links:
         inbound, forwarded = (
             flows._replace(flow=replace(flows.flow, mark=_foreign_mark(system, capture), mac=mac))
@@ -209,7 +203,7 @@ def _may_forward(system: System, capture: Capture, inbound: FlowClass) -> bool:
 
 def _foreign_mark(system: System, capture: Capture) -> int:
     """Return the mark that a capture needs and no rule sets. An eBPF program or tc may set it."""
-    for match in required(capture.matches, HasMark):
+    for match in capture.requires(HasMark):
         setters = of_kind((target for rule in system.general_rules for target in targets(rule)), SetMark)
         return 0 if any(one.number & match.mask in match.numbers for one in setters) else match.numbers[0]
     return 0
@@ -224,7 +218,7 @@ def _for_listeners(survey: Survey) -> Iterator[Answer]:
         if socket.port in system.proxy_ports or (is_for_replies and socket not in applications):
             continue
         if address != socket.address:
-            yield _ask(survey, outbound_flow(system, "tcp", next(iter(system.addresses.values())).number, socket.port))
+            yield _ask(survey, system.outbound_flow("tcp", system.own_address(), socket.port))
         for link, (inbound, _) in survey.links.items():
             server = address or inbound.flow.destination
             flow = replace(inbound.flow, transport=socket.transport, destination=server, port=socket.port)
@@ -237,16 +231,16 @@ def _for_listeners(survey: Survey) -> Iterator[Answer]:
 def _unroutable(system: System, link: str) -> list[int]:
     """Return neighbours that a route singles out."""
     blocked = [route.destination.last for route in system.routes if route.kind in BLOCKING_ROUTE_TYPES][:4]
-    return [one for one in blocked if system.subnet(link).contains(system.family, one) and is_external(system, one)]
+    return [one for one in blocked if system.subnet(link).contains(system.family, one) and system.is_external(one)]
 
 
 def _ordinary(survey: Survey) -> Iterator[Answer]:
     """Follow everyday traffic too: a rule that meshnet doesn't understand may be a capture rule."""
     system = survey.system
     for port in (80, 443, 53):
-        yield _ask(survey, outbound_flow(system, "udp" if port == 53 else "tcp", system.remote, port))
+        yield _ask(survey, system.outbound_flow("udp" if port == 53 else "tcp", system.remote, port))
     for link, (inbound, forwarded) in islice(survey.links.items(), 2):
-        is_router = system.is_forwarding and egress(system, system.remote) != link
+        is_router = system.is_forwarding and system.uplink != link
         is_gateway = is_router and system.is_live and system.has_own_rule(".gateway.")
         for entry in (_ask(survey, inbound.flow), _ask(survey, forwarded.flow)):
             if entry.first.end == "undecided" or (is_gateway and entry.question.is_misdirected):
@@ -257,7 +251,7 @@ def _ordinary(survey: Survey) -> Iterator[Answer]:
 
 def _for_source_nat(survey: Survey) -> Iterator[Answer]:
     """Source NAT shows that the clients that it selects are meant to be routed."""
-    system, uplink = survey.system, egress(survey.system, survey.system.remote)
+    system, uplink = survey.system, survey.system.uplink
     hops = (Hop("POSTROUTING", "", "", 0, rule, "", 0) for rule in system.general_rules)
     for hop in islice(filter(changes_source, hops), MAX_INTERFACES if system.is_live and uplink else 0):
         if not (system.is_forwarding or any(match.side == "source" for match in of_kind(conditions(hop), Address))):
@@ -267,5 +261,5 @@ def _for_source_nat(survey: Survey) -> Iterator[Answer]:
             client = forwarded.flow.source
             web = FlowClass(forwarded.flow, ((client, client),), forwarded.destination, ((443, 443),))
             flows = (one.flow for one in survey.matching(capture, web, MAX_JUDGED))
-            answers = (_ask(survey, flow, capture) for flow in flows if egress(system, flow.destination) == uplink)
+            answers = (_ask(survey, flow, capture) for flow in flows if system.egress(flow.destination) == uplink)
             yield from islice((entry for entry in answers if not entry.question.hop), 1)

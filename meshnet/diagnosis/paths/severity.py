@@ -10,7 +10,6 @@ from meshnet.diagnosis.paths.answers import Answer
 from meshnet.diagnosis.paths.captures import conditions, is_own, of_kind, proxy_target, required, target_ports
 from meshnet.diagnosis.paths.questions import Question
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import egress
 from meshnet.diagnosis.traffic_map import group_by
 from meshnet.model.cidr import LINK_LOCAL
 from meshnet.rules.extensions.addresses import Address
@@ -76,7 +75,7 @@ class Weights:
         return SEVERITY[source][self._outcome(failure).value - 1] if source else None
 
     def _outcome(self, failure: Answer) -> Outcome:
-        flow, blocker = failure.question.flow, failure.blocker
+        flow, blocker = failure.flow, failure.blocker
         if blocker is None or proxy_target(blocker.rule, flow.family):
             return Outcome.BROKEN
         if not failure.is_blocked_by(Address):
@@ -138,8 +137,7 @@ class Weights:
         return any(self._uses_uplink(one) and (not is_web or one.flow.port in WEB_PORTS) for one in others)
 
     def _uses_uplink(self, question: Question) -> bool:
-        system = self._system
-        return not question.is_for_host and egress(system, question.flow.destination) == egress(system, system.remote)
+        return not question.is_for_host and self._system.egress(question.flow.destination) == self._system.uplink
 
     def _variant_source(self, failure: Answer) -> Source | None:
         question = failure.question
@@ -153,8 +151,8 @@ class Weights:
 
     def _uncaptured_source(self, failure: Answer) -> Source | None:
         question, blocker, listener = failure.question, failure.blocker, failure.question.listener
-        capture = question.capture if question.purpose == "proxy" else None
-        if capture and blocker and failure.is_refused and blocker.hook == capture.last.hook:
+        is_for_proxy = question.purpose == "proxy"
+        if is_for_proxy and blocker and failure.is_refused and blocker.hook == question.capture.last.hook:
             if self.is_never_captured(question):
                 return Source.RULE
             is_web = question.flow.port in WEB_PORTS and failure.is_blocked_by(Port)
@@ -162,7 +160,9 @@ class Weights:
                 return Source.VARIANT
         if listener is None:
             is_routed = self._is_gateway and self._system.is_forwarding
-            is_meant = (capture and failure.first.end == "unsent") or (is_routed and question.direction == "forwarded")
+            is_meant = (is_for_proxy and failure.first.end == "unsent") or (
+                is_routed and question.direction == "forwarded"
+            )
             return Source.HINT if is_meant and self._outcome(failure) is Outcome.BROKEN else None
         return self._listener_source(failure)
 
@@ -191,8 +191,7 @@ class Weights:
     def _is_side_rule(self, question: Question) -> bool:
         """Return whether the rule is for traffic that nothing seems to send or receive."""
         flow = question.flow
-        path = question.capture.matches if question.capture else ()
-        names_port = bool(required((*path, *conditions(question.hop)), Port))
+        names_port = bool(required((*question.capture.matches, *conditions(question.hop)), Port))
         if question.listener:
             return False
         if question.direction == "inbound" and (
@@ -207,8 +206,7 @@ class Weights:
     def _is_accepted_later(self, failure: Answer) -> bool:
         """Return whether a rule opens the port, but comes after one that blocks everything."""
         hop = failure.blocker
-        chain = self._system.chain(hop.table, hop.chain) if hop and hop.rule and not hop.rule.matches else None
-        later = chain.rules[hop.number :] if hop and chain else ()
+        later = self._system.rules_beside(hop)[hop.number :] if hop and hop.rule and not hop.rule.matches else ()
         matches = (match for rule in later if isinstance(rule.target, Accept) for match in rule.matches)
         return any((failure.last.port,) * 2 in match.ranges for match in of_kind(matches, Port))
 
@@ -220,13 +218,12 @@ class Weights:
         if question.flow.port == 53:
             return not way.is_observed
         paths = (path for path in self._system.captures if path.last.rule is question.rule)
-        is_range = all(required(path.matches, Address) for path in paths)
+        is_range = all(path.requires(Address) for path in paths)
         return is_range and failure.recaptured is not None and any(one.proxy == failure.proxy for one in self._proxied)
 
 
 def _purpose(question: Question) -> tuple[object, ...]:
     """Return a key shared by the questions about the same traffic."""
-    capture = question.capture
-    if capture and capture.purpose in ("publish", "share"):
-        return (id(capture.last.rule),)
+    if question.purpose in ("publish", "share"):
+        return (id(question.capture.last.rule),)
     return question.direction, question.flow.transport, id(question.rule)

@@ -11,7 +11,6 @@ from meshnet.diagnosis.paths.answers import Answer, answer
 from meshnet.diagnosis.paths.captures import Capture, of_kind, required
 from meshnet.diagnosis.paths.questions import FIRST_EPHEMERAL_PORT, ask_about
 from meshnet.diagnosis.paths.system import System
-from meshnet.diagnosis.paths.witnesses import MAX_INTERFACES, egress, neighbours, outbound_flow
 from meshnet.model.flow import Flow
 from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.routing import LOCAL_TABLE
@@ -28,7 +27,7 @@ from meshnet.simulate.world import compile_matches
 UNICAST = {4: ((1 << 24, (127 << 24) - 1), (128 << 24, 0xDFFFFFFF)), 6: ((1 << 125, (0xFE << 120) - 1),)}
 ALL_PORTS = ((1, 65535),)
 TRAFFIC = {"tcp": ALL_PORTS, "udp": ((1, 52), (54, 65535)), "dns": ((53, 53),)}
-SPARE_PORT, MAX_DEVICES = 28765, 4
+SPARE_PORT, MAX_DEVICES, MAX_INTERFACES = 28765, 4, 8
 OTHER_MAC = "02:ff:ff:ff:ff:fe"
 MAX_CLASSES = 1500
 """For each family. They are shared evenly between the senders."""
@@ -63,7 +62,7 @@ class Survey:
     @cached_property
     def cost(self) -> int:
         """How much longer a simulation takes than with few rules, roughly."""
-        return 1 + sum(len(chain.rules) for table in self.system.rules.tables for chain in table.chains) // 2000
+        return 1 + self.system.rule_count // 2000
 
     @cached_property
     def senders(self) -> list[Sender]:
@@ -87,7 +86,7 @@ class Survey:
 
     def add_published(self, answers: Sequence[Answer]) -> None:
         for entry in (one for one in answers if one.question.purpose == "publish" and one.first.redirected):
-            flow, name = entry.question.flow, f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
+            flow, name = entry.flow, f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
             address = None if entry.question.is_for_host else flow.destination
             if (server := Server(flow.transport, address, flow.port, name, True)) not in self.servers:
                 self.servers.append(server)
@@ -103,7 +102,7 @@ class Survey:
                 flow = replace(senders[0].flow, destination=self.system.remote, port=80, source_mac=None)
                 sources = merge_ranges(span for sender in senders for span in sender.sources)
                 own = merge_ranges((one.number, one.number) for one in link.addresses if one.family == flow.family)
-                to_host = replace(flow, destination=own_address(self.system, senders[0]))
+                to_host = replace(flow, destination=self.system.own_address(link.name))
                 inbound = FlowClass(to_host, sources, divide(own, UNICAST[flow.family])[0] or own, ALL_PORTS)
                 links[link.name] = inbound, FlowClass(flow, sources, senders[0].servers, ALL_PORTS)
         return links
@@ -120,7 +119,7 @@ class Survey:
         for link in system.addresses if system.network.assume_subnet_routes else ():
             cidr = system.subnet(link)
             routed[link] = [(cidr.network, cidr.last)]
-        chains = (one for table in system.rules.tables for one in table.chains if not one.name.startswith("KUBE-"))
+        chains = (one for _, one in system.chains if not one.name.startswith("KUBE-"))
         rules = (rule for chain in chains if len(chain.rules) >= MIN_RULES_TO_INDEX for rule in chain.rules)
         listed = [match.ranges[0] for rule in rules for match in rule.matches if is_single_destination(match)]
         return [tuple(spans) for spans in (listed, *routed.values())][:MAX_INTERFACES]
@@ -149,7 +148,7 @@ class Survey:
         packet.connection = Connection(packet.five_tuple(), (0, 0))
         packet.in_interface, packet.out_interface = ("", flow.interface) if sender else (flow.interface, "")
         if packet.hook == "POSTROUTING":
-            packet.out_interface = egress(system, flow.destination)
+            packet.out_interface = system.egress(flow.destination)
         test = self._conditions[id(capture)][1]
         return test is None or bool(test(packet))
 
@@ -180,7 +179,7 @@ def _routed(system: System, flow: Flow) -> Flow:
     """Give a local sender's flow the source address and the interface that the kernel would."""
     if flow.direction == "in":
         return flow
-    routed = outbound_flow(system, flow.transport, flow.destination, flow.port, flow.uid or 0, flow.gid or 0)
+    routed = system.outbound_flow(flow.transport, flow.destination, flow.port, flow.uid or 0, flow.gid or 0)
     is_local = system.routing.is_local(flow.destination)
     return replace(flow, source=routed.source, interface="lo" if is_local else routed.interface)
 
@@ -191,11 +190,11 @@ def find_senders(system: System) -> list[Sender]:
     own = tuple((one.number,) * 2 for link in system.network.links for one in link.addresses if one.family == family)
     cidrs = {link: system.subnet(link) for link in system.addresses}
     subnets = {link: divide(((cidr.network + 1, cidr.last - 1),), own)[1] for link, cidr in cidrs.items()}
-    others, uplink = divide(UNICAST[family], own)[1], egress(system, remote)
+    others, uplink = divide(UNICAST[family], own)[1], system.egress(remote)
     senders = []
     for link in _main_links(system, uplink):
         cidr = cidrs[link]
-        for client in (address for address in neighbours(system, link)[:1] if address != remote + 1):
+        for client in (address for address in system.neighbours(link)[:1] if address != remote + 1):
             flow = Flow("in", family, "tcp", client, remote, SPARE_PORT, link, source_mac=_other_mac(system))
             is_filtered = any(one.name == link and family in one.bridge_netfilter for one in system.network.links)
             nearby = (cidr.network,) * 2 if is_filtered else (cidr.network, cidr.last)  # rules see bridged traffic too
@@ -226,8 +225,8 @@ def _other_mac(system: System) -> str | None:
 
 def _behind(system: System, link: str) -> Ranges:
     """Return the networks that are routed through an interface."""
-    cidrs = (route.destination for route in system.routes if (route.device, route.kind) == (link, "unicast"))
-    return tuple((cidr.network, cidr.last) for cidr in cidrs if egress(system, cidr.last) == link and cidr.prefix > 1)
+    cidrs = system.networks_behind(link)
+    return tuple((cidr.network, cidr.last) for cidr in cidrs if system.egress(cidr.last) == link and cidr.prefix > 1)
 
 
 def _distant(system: System, uplink: str, sources: Ranges, subnets: dict[str, Ranges]) -> Sender:
@@ -261,15 +260,11 @@ def _devices(system: System, senders: list[Sender]) -> list[Sender]:
 
 
 def _local_senders(system: System, servers: Ranges) -> list[Sender]:
-    flow = outbound_flow(system, "tcp", system.remote, SPARE_PORT)
+    flow = system.outbound_flow("tcp", system.remote, SPARE_PORT)
     flows = {"local users": flow}
     flows |= {f"{field} {number}": replace(flow, **{field: number}) for field, number in system.owner_ids}
     flows |= {f"cgroup {path}": replace(flow, cgroup=path) for path in system.named_cgroups}
     return [Sender(name, one, ((flow.source, flow.source),), servers) for name, one in flows.items()]
-
-
-def own_address(system: System, sender: Sender) -> int:
-    return system.addresses.get(sender.flow.interface, next(iter(system.addresses.values()))).number
 
 
 def find_groups(system: System, senders: list[Sender]) -> list[Group]:
@@ -280,7 +275,7 @@ def find_groups(system: System, senders: list[Sender]) -> list[Group]:
             flow = replace(sender.flow, transport="tcp" if traffic == "tcp" else "udp")
             used = {socket.port for socket in system.sockets if socket.transport == flow.transport} | system.proxy_ports
             free = ports if traffic == "dns" else divide(ports, tuple((port, port) for port in used))[1]
-            host = ((own_address(system, sender),) * 2,)
+            host = ((system.own_address(sender.flow.interface),) * 2,)
             groups.append(Group(sender, "other hosts", traffic, FlowClass(flow, sender.sources, sender.servers, ports)))
             groups.append(Group(sender, "this host", traffic, FlowClass(flow, sender.sources, host, free)))
     return [group for group in groups if all(group.flows)]
@@ -298,5 +293,5 @@ class Server:
 
     def flow_from(self, system: System, sender: Sender) -> Flow:
         is_reachable = sender.flow.direction == "out" or not system.routing.is_loopback(self.address or 0)
-        address = self.address if self.address and is_reachable else own_address(system, sender)
+        address = self.address if self.address and is_reachable else system.own_address(sender.flow.interface)
         return replace(sender.flow, transport=self.transport, destination=address, port=self.port)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from meshnet.diagnosis.finding import RuleLocation, locate_rule
-from meshnet.diagnosis.mesh import Mesh
+from meshnet.diagnosis.mesh import Mesh, detect_mesh
 from meshnet.diagnosis.paths.captures import (
     Capture,
     find_captures,
@@ -20,11 +20,11 @@ from meshnet.diagnosis.paths.captures import (
     target_ports,
     targets,
 )
-from meshnet.diagnosis.pod import PodSettings, passthrough_address, proxy_ports, with_listeners
+from meshnet.diagnosis.pod import FAMILIES, PodSettings, passthrough_address, proxy_ports, with_listeners
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model.cidr import Cidr, Family, enclosing_cidr, format_address, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
-from meshnet.model.flow import Flow
+from meshnet.model.flow import Flow, FlowTransport
 from meshnet.model.host import Address, Listener, NetworkConfig
 from meshnet.model.marks import Mark
 from meshnet.model.names import LINK_CONNECTION_MASK, is_clash_rule
@@ -43,12 +43,14 @@ from meshnet.rules.extensions.verdicts import Accept, Jump, Return
 from meshnet.rules.match import Match
 from meshnet.rules.packet import PROTOCOL_NUMBERS
 from meshnet.rules.parsing import MAX_OWNER_ID
-from meshnet.rules.ruleset import Chain, Rule, RuleSet
+from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
 from meshnet.rules.trace import Hop
 from meshnet.simulate.classes import RecordingPod
 from meshnet.simulate.compare import REMOTE_ADDRESS
 from meshnet.simulate.routing import Routing, is_loopback
 
+APPLICATION_ID = 54321
+"""The user and group of the simulated application. Rules are unlikely to name it."""
 LOCALHOST = {4: 0x7F000001, 6: 1}
 DOCKER_RESOLVER = 0x7F00000B
 """127.0.0.11. In a container, Docker sends DNS queries for this address to its own port, but is no proxy."""
@@ -97,12 +99,65 @@ class System:
     def is_on_loopback(self, socket: ListeningSocket) -> bool:
         return is_loopback(socket.family, socket.address or 0)
 
+    def sockets_on(self, transport: str, port: int) -> list[ListeningSocket]:
+        """Return the listeners on a port, in both families."""
+        return [one for one in self.snapshot.sockets if (one.transport, one.port) == (transport, port)]
+
     def socket_for(self, transport: str, port: int, address: int | None) -> ListeningSocket | None:
         """Return the listener on a port that suits an address best. It may be on another, or in the other family."""
-        sockets = (one for one in self.snapshot.sockets if (one.transport, one.port) == (transport, port))
+        sockets = self.sockets_on(transport, port)
         return min(
             sockets, key=lambda one: (self.family not in one.families, one.address not in (None, address)), default=None
         )
+
+    def is_external(self, address: int) -> bool:
+        """Return whether another host can have this address."""
+        first, last = (1 << 24, 0xDFFFFFFF) if self.family == 4 else (1 << 112, (0xFF << 120) - 1)
+        if not first <= address <= last or LINK_LOCAL.contains(self.family, address):
+            return False
+        return not self.routing.is_local(address) and self.routing.address_type(address) != "BROADCAST"
+
+    def egress(self, address: int) -> str:
+        route = self.routing.find(address, 0, 0, "lo")
+        return route.link if route and route.kind == "unicast" else ""
+
+    @cached_property
+    def uplink(self) -> str:
+        return self.egress(self.remote)
+
+    @cached_property
+    def first_link(self) -> str:
+        return next(iter(self.addresses), "lo")
+
+    def own_address(self, link: str = "") -> int:
+        """Return this host's address on an interface, or else its first one."""
+        own = self.addresses.get(link) or self.addresses.get(self.first_link)
+        return own.number if own else LOCALHOST[self.family]
+
+    def networks_behind(self, link: str) -> list[Cidr]:
+        return [route.destination for route in self.routes if (route.device, route.kind) == (link, "unicast")]
+
+    def neighbours(self, link: str) -> list[int]:
+        """Return addresses of other hosts on an interface."""
+        subnet = self.subnet(link)
+        nearby = [subnet.network + 1, subnet.last - 2, self.own_address(link) + 1, subnet.network + 77]
+        if self.is_live:
+            nearby.reverse()  # the first address is often the node, which rules treat specially
+        candidates = [address for address in nearby if subnet.contains(self.family, address)]
+        candidates += [self.remote + 1] * (link == self.uplink)
+        candidates += [min(cidr.network + 9, cidr.last) for cidr in self.networks_behind(link)[:2]]
+        return list(filter(self.is_external, candidates))
+
+    def inbound_flow(self, transport: FlowTransport, client: int, server: int | None, port: int, link: str) -> Flow:
+        """Without ``server``, the client connects to this host's address on the interface."""
+        return Flow("in", self.family, transport, client, server or self.own_address(link), port, link)
+
+    def outbound_flow(
+        self, transport: FlowTransport, server: int, port: int, uid: int = APPLICATION_ID, gid: int = APPLICATION_ID
+    ) -> Flow:
+        source = self.routing.default_source(server, 0, uid) or self.own_address()
+        link = self.egress(server) or self.first_link
+        return Flow("out", self.family, transport, source, server, port, link, uid, gid, cgroup="")
 
     @cached_property
     def remote(self) -> int:
@@ -182,9 +237,16 @@ class System:
         }
 
     @cached_property
+    def chains(self) -> list[tuple[Table, Chain]]:
+        return [(table, chain) for table in self.rules.tables for chain in table.chains]
+
+    @cached_property
+    def rule_count(self) -> int:
+        return sum(len(chain.rules) for _, chain in self.chains)
+
+    @cached_property
     def general_rules(self) -> list[Rule]:
-        chains = (chain for table in self.rules.tables for chain in table.chains)
-        rules = (rule for chain in chains if not chain.name.startswith(SERVICE_CHAINS) for rule in chain.rules)
+        rules = (rule for _, chain in self.chains if not chain.name.startswith(SERVICE_CHAINS) for rule in chain.rules)
         return [rule for rule in rules if not is_clash_rule(rule.comment)]  # those don't say what the rules are for
 
     @cached_property
@@ -270,8 +332,7 @@ class System:
         """The marks that TPROXY and socket rules set, so that a policy rule delivers the packet locally."""
         rules = [rule for rule in self.general_rules if has_target(rule, Tproxy) or of_kind(rule.matches, HasSocket)]
         jumps = {getattr(rule.target, "chain", "") for rule in rules}
-        chains = (chain for table in self.rules.tables for chain in table.chains if chain.name in jumps)
-        rules += [rule for chain in chains for rule in chain.rules]
+        rules += [rule for _, chain in self.chains if chain.name in jumps for rule in chain.rules]
         marks = (
             Mark((target.mark if isinstance(target, Tproxy) else target.number) & target.mask, target.mask)
             for rule in rules
@@ -284,18 +345,31 @@ class System:
         routes = (self.routing.find(self.remote, 0, mark, link) for link in ("lo", *self.addresses))
         return any(route is not None and route.kind == "local" for route in routes)
 
-    def chain(self, table_name: str, name: str) -> Chain | None:
-        table = self.rules.table(table_name)
-        return table.chain(name) if table else None
+    def rules_beside(self, hop: Hop) -> tuple[Rule, ...]:
+        """Return the rules of a hop's chain."""
+        table = self.rules.table(hop.table)
+        chain = table and table.chain(hop.chain)
+        return chain.rules if chain else ()
 
     def locate(self, hop: Hop | None) -> RuleLocation | None:
         if hop is None or hop.rule is None:
             return None
         return locate_rule(self.snapshot.loaded_rules, self.rules, hop.table, hop.chain, hop.number)
 
+    def format(self, address: int) -> str:
+        return format_address(self.family, address)
+
+    def bound_to(self, address: int | None) -> str:
+        """Return a listener's address as the map shows it."""
+        return self.endpoint(address, 0).removesuffix(":0") if address else "*"
+
     def endpoint(self, address: int, port: int) -> str:
-        text = format_address(self.family, address)
-        return f"[{text}]:{port}" if self.family == 6 else f"{text}:{port}"
+        return f"[{self.format(address)}]:{port}" if self.family == 6 else f"{self.format(address)}:{port}"
+
+
+def live_systems(snapshot: Snapshot, settings: PodSettings) -> list[System]:
+    rules, mesh = snapshot.loaded_rules, detect_mesh(snapshot.loaded_rules)
+    return [System(snapshot, rules.ruleset(family), snapshot.network, settings, mesh) for family in FAMILIES]
 
 
 def parse_own_family(system: System, text: str) -> int | None:

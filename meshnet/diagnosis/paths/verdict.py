@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property
 
@@ -10,21 +10,13 @@ from meshnet.diagnosis.finding import SEVERITIES, CheckedPath, Finding
 from meshnet.diagnosis.packet_path import describe_trace
 from meshnet.diagnosis.paths import escapes, omissions
 from meshnet.diagnosis.paths.answers import Answer, answer
-from meshnet.diagnosis.paths.causes import Cause, find_cause, unrouted_mark
-from meshnet.diagnosis.paths.caveats import (
-    captured_relay,
-    hidden_client,
-    lost_destination,
-    masqueraded_visitor,
-    relayed_service,
-    unanswered,
-    unmasqueraded_client,
-    wrong_reply_address,
-)
+from meshnet.diagnosis.paths.captures import of_kind, position
+from meshnet.diagnosis.paths.causes import Cause, find_cause
+from meshnet.diagnosis.paths.caveats import find_caveat, wrong_reply_address
 from meshnet.diagnosis.paths.edits import Edit
 from meshnet.diagnosis.paths.evidence import evidence_questions
 from meshnet.diagnosis.paths.harm import Reviewer
-from meshnet.diagnosis.paths.proxy import envoy_listener, is_privileged
+from meshnet.diagnosis.paths.proxy import envoy_listener
 from meshnet.diagnosis.paths.remedies import Problem, Remedies
 from meshnet.diagnosis.paths.selection import select_answers
 from meshnet.diagnosis.paths.severity import Weights
@@ -50,10 +42,9 @@ class Verdict:
         for index, entry in enumerate(self.answers):
             if system.snapshot.symptom and not entry.question.is_symptom:
                 continue  # it only shows what works, and what a fix must not break
-            cause = self._judge(entry)
             if entry.result == "unknown":
                 self.unseen.append(Unseen("paths", entry.doubt, "send a real packet with meshnet trace"))
-            elif cause and cause.severity == "unknown":
+            elif (cause := self._judge(entry)) and cause.severity == "unknown":
                 self.answers[index] = replace(entry, result="unknown")
                 summary = "where the proxy connects to: it would fail to reach the original destination"
                 self.unseen.append(Unseen("connections", summary, "run doctor while the proxy is handling traffic"))
@@ -63,34 +54,20 @@ class Verdict:
 
     def _judge(self, entry: Answer) -> Cause | None:
         system, question = self.system, entry.question
-        if entry.result == "unknown":
-            return None
         may_escape = not question.hop and not entry.is_refused
         if may_escape and (escape := escapes.find_escape(system, entry, self._weights.is_never_captured(question))):
             return escape
-        if entry.result == "works":
-            return (
-                escapes.half_excluded(system, entry)
-                or hidden_client(entry)
-                or unmasqueraded_client(system, entry)
-                or masqueraded_visitor(system, entry)
-                or relayed_service(system, entry)
-                or lost_destination(system, entry)
-                or wrong_reply_address(system, entry)
-                or captured_relay(system, entry)
-                or escapes.real_bypass(system, entry, self.answers)
-                or unanswered(system, entry, self.answers)
-            )
-        cause = find_cause(system, entry)
-        limit = self._weights.limit(entry)
-        is_unexplained = "unknown" in (cause.severity, limit) and question.attempt and question.attempt.has_failed
-        if is_unexplained and (reply := wrong_reply_address(system, replace(entry, way=None))):
+        return find_caveat(system, entry, self.answers) if entry.result == "works" else self._weigh(entry)
+
+    def _weigh(self, failure: Answer) -> Cause | None:
+        question, cause, limit = failure.question, find_cause(self.system, failure), self._weights.limit(failure)
+        is_unexplained = "unknown" in (cause.severity, limit) and question.has_failed
+        if is_unexplained and (reply := wrong_reply_address(self.system, replace(failure, way=None))):
             cause, limit = reply, "error"
-        if question.is_symptom and cause.severity != "unknown":
-            cause = replace(cause, severity="error")
         if limit is None or "unknown" in (limit, cause.severity):
             return limit and replace(cause, severity="unknown")
-        return replace(cause, severity=max(cause.severity, limit, key=SEVERITIES.index))
+        severity = "error" if question.is_symptom else cause.severity
+        return replace(cause, severity=max(severity, limit, key=SEVERITIES.index))
 
     @cached_property
     def reviewer(self) -> Reviewer:
@@ -98,7 +75,7 @@ class Verdict:
         return Reviewer(self.survey, self.answers, failures)
 
     def findings(self, other: Verdict | None = None) -> Iterator[Finding]:
-        """``other`` is the verdict for the other family."""
+        """``other`` is the verdict for the other family of a live namespace."""
         groups = sorted(
             (sorted(group, key=_urgency) for group in self._problems.values()), key=lambda g: _urgency(g[0])
         )
@@ -107,63 +84,25 @@ class Verdict:
         problems = list(remedies.prescribe(problems, other.edits if other else ()))
         self.edits = [problem.edit for problem in problems if problem.edit]
         yield from map(self._finding, problems)
-        has_error = any(problem.cause.severity == "error" for problem in problems)
-        if self.system.is_live and self.system.addresses and not has_error:
-            missing = self._missing_parts(other.answers if other else ())
-            yield from (self._finding(Problem(cause, [])) for cause in missing)
-        elif self._is_stranded(other) and not has_error:
-            yield self._finding(Problem(omissions.stranded_rules(self.system), []))
+        if other and not any(problem.cause.severity == "error" for problem in problems):
+            missing = list(self._omissions(other))
+            self.unseen += of_kind(missing, Unseen)
+            yield from (self._finding(Problem(cause, [])) for cause in of_kind(missing, Cause))
 
-    def _is_stranded(self, other: Verdict | None) -> bool:
-        """Return whether only this family is captured, although the host has addresses only in the other."""
-        system = self.system
-        has_local_capture = any(capture.last.hook == "OUTPUT" for capture in system.captures)
-        is_other_in_use = other is not None and bool(other.system.addresses) and not other.system.captures
-        return system.is_live and not system.addresses and has_local_capture and is_other_in_use
-
-    def _missing_parts(self, other_family: Sequence[Answer]) -> Iterator[Cause]:
-        system = self.system
-        if system.snapshot.loaded_rules.unread or any(entry.first.end == "undecided" for entry in self.answers):
-            return
-        is_unrouted = any(entry.first.end == "unsent" for entry in self.answers if entry.question.capture)
-        if is_unrouted and "outbound" not in omissions.captured_directions(self.answers):
-            return  # without a route, no packet shows what the rules would capture
-        yield from omissions.missing_captures(system, self.answers, other_family)
-        if system.captures:
-            return
-        yield from omissions.missing_listeners(system)
-        if not any(entry.question.upstream or entry.question.reply_table for entry in self.answers):
-            yield from self._idle_return_path(other_family)
-
-    def _idle_return_path(self, other_family: Sequence[Answer]) -> Iterator[Cause]:
-        system = self.system
-        is_node = system.mesh is not None and system.mesh.name == "Cilium"
-        marks = system.delivery_marks + (system.restored_marks if system.mesh and not is_node else [])
-        for mark in marks:
-            if not system.delivers_locally(mark.number):
-                details = ("a proxy that connects from its client's address gets no replies",)
-                yield replace(unrouted_mark(system, mark.number, details), severity="warning")
-        if not (marks or any(system.delivers_locally(mark.number) for mark in system.restored_marks)):
-            return
-        if not is_node and not any(is_privileged(socket.process) for socket in system.snapshot.sockets):
-            summary = "the rules route replies to a transparent proxy, but none is running"
-            details = ("no listening process has CAP_NET_ADMIN or CAP_NET_RAW",)
-            yield Cause("no-proxy", summary, details, "start the proxy with CAP_NET_ADMIN", severity="warning")
-        elif not any(entry.question.upstream for entry in other_family):
-            summary = "the proxy's connections to its servers, because it has none open"
-            self.unseen.append(Unseen("connections", summary, "run doctor while a client is connecting"))
+    def _omissions(self, other: Verdict) -> Iterator[Cause | Unseen]:
+        if self.system.addresses:
+            return omissions.find_omissions(self.system, self.answers, other.answers)
+        return omissions.stranded_rules(self.system, other.system)
 
     def _finding(self, problem: Problem) -> Finding:
         system, cause, edit = self.system, problem.cause, problem.edit
-        finding = Finding(
-            cause.kind, system.family, cause.summary, cause.details, cause.advice, system.locate(cause.hop)
-        )
-        finding = replace(finding, severity=cause.severity)
+        text = (cause.summary, cause.details, cause.advice)
+        finding = Finding(cause.kind, system.family, *text, system.locate(cause.hop), severity=cause.severity)
         for example in problem.failures[:1]:
             steps, details = example.conversation.steps, cause.details
             shown = example.first if cause.must_capture else example.recaptured or example.last
             if cause.kind in ("loop", "lost-reply", "dropped", "earlier-rule"):
-                details += (f"example connection: {example.question.flow}",)
+                details += (f"example connection: {example.flow}",)
             number = next(number for number, step in enumerate(steps, 1) if step.trace is shown)
             paths = tuple(describe_trace(step.trace, system.snapshot.loaded_rules, step.title) for step in steps)
             finding = replace(finding, details=details, steps=paths, failing_step=number)
@@ -177,7 +116,7 @@ class Verdict:
         paths: dict[object, CheckedPath] = {}
         fronts = {entry.question.listener for entry in self.answers if entry.question.upstream}
         for index, entry in enumerate(self.answers):
-            question, flow = entry.question, entry.question.flow
+            question, flow = entry.question, entry.flow
             is_published = question.purpose == "publish"
             is_relevant = any(
                 (question.hop, question.listener, question.reply_table, is_published, entry.result == "unknown")
@@ -207,14 +146,14 @@ def _remark(entry: Answer, cause: Cause | None) -> str:
 
 def _describe_path(system: System, entry: Answer) -> CheckedPath:
     def text(address: int | None) -> str | None:
-        return None if address is None else format_address(system.family, address)
+        return None if address is None else system.format(address)
 
-    question, flow, upstream = entry.question, entry.question.flow, entry.question.upstream
+    question, flow = entry.question, entry.flow
     is_final = entry.result == "works" and (entry.way or not entry.proxy)
     configured = envoy_listener(system, entry.proxy) if entry.proxy and not question.is_for_host else None
     is_relayed = configured is not None and configured.is_relayed  # nothing here shows what the server sees
     relay = entry.way.connect_to if entry.way and is_relayed else None
-    onward = (upstream.peer_address, upstream.peer_port) if upstream else relay
+    onward = question.backend or relay
     return CheckedPath(
         flow.family,
         question.direction,
@@ -222,7 +161,7 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         format_address(flow.family, flow.source),
         system.endpoint(flow.destination, flow.port),
         entry.result,
-        entry.proxy.port if entry.proxy else None,
+        entry.proxy_port,
         text(entry.conversation.app_sees if is_final and not is_relayed else None),
         entry.way is not None and not entry.way.is_observed,
         text(None if is_relayed else entry.server_sees),
@@ -239,7 +178,7 @@ def _root(cause: Cause, entry: Answer) -> object:
     if hop is None:
         return cause.kind, cause.summary
     is_firewall = hop is entry.blocker and cause.kind in ("dropped", "lost-reply")
-    return "dropped" if is_firewall else cause.kind, hop.table, hop.chain, hop.number
+    return "dropped" if is_firewall else cause.kind, position(hop)
 
 
 def _merged(group: list[tuple[Cause, Answer]]) -> Problem:
