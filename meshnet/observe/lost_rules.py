@@ -28,7 +28,7 @@ def read_lost_rules(namespace: Namespace) -> tuple[str, ...]:
             if not update.changes().differences:
                 return ()
             plan, installed = session.compile(update.specs), session.installed_plan()
-            lost = (_ids(plan) - _ids(installed)) | _for_moved_containers(plan, installed, update.facts)
+            lost = (_needed_ids(plan) - _ids(installed)) | _for_moved_containers(plan, installed, update.facts)
     except MeshnetError:
         return ()
     return tuple(sorted({rule_id for _, rule_id in lost if DECIDING_RULE.search(rule_id)}))[:MAX_LOST_RULES]
@@ -40,6 +40,16 @@ def _for_moved_containers(plan: Plan, installed: Plan, facts: Facts) -> set[tupl
     macs = [link.mac for sender in facts.containers for link in sender.links if link.mac not in text]
     rules = (rule for rule in plan.rules() if any(mac in rule.lower() for mac in macs))
     return {(4, base_rule_id(match[1])) for match in map(applied.RULE_ID.search, rules) if match}
+
+
+def _needed_ids(plan: Plan) -> set[tuple[int, str]]:
+    """No new connection needs the jump to a chain whose only rule keeps NAT enabled."""
+    ids = _ids(plan)
+    for family in (4, 6):
+        idle = {(family, "nat.out.entry"), (family, "nat.out.translation.keep")}
+        if idle == {(number, name) for number, name in ids if number == family and name.startswith("nat.out.")}:
+            ids -= idle
+    return ids
 
 
 def _ids(plan: Plan) -> set[tuple[int, str]]:

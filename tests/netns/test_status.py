@@ -126,6 +126,15 @@ def test_lost_rules(router, backend, damage, in_sync, tmp_path):
     assert meshnet.status(netns=router.name).ok
 
 
+@pytest.mark.slow
+def test_a_lost_jump_to_an_idle_chain_is_no_error(router):
+    router.specs[1].write_text("apiVersion: meshnet/v1\nkind: Host\nrules: [{from: {users: [1000]}, action: reject}]\n")
+    meshnet.apply(router.specs[1], netns=router.name, backend="iptables-nft")
+    inside(router, "iptables-nft -t nat -D OUTPUT 1")
+    assert not meshnet.status(netns=router.name).ok
+    assert not meshnet.doctor(netns=router.name).with_severity("error")
+
+
 def test_a_printed_spec_can_be_applied_from_anywhere(router, tmp_path):
     apply(router)
     copy = tmp_path / "elsewhere" / "lan.yaml"
