@@ -142,6 +142,8 @@ def test_findings_match_measurements(case, measured):
     sidecar = case.sidecar
     loaded = rules_from_text((FOLDER / case.rules).read_text(), case.rules, 4)
     network = case.pod(loaded.ruleset(4), measured).network
+    links = (replace(link, addresses=tuple(one for one in link.addresses if one.family == 4)) for link in network.links)
+    network = replace(network, links=tuple(links))  # the measured pods had no IPv6
     proxy = replace(ENVOY, uid=measured.proxy_uid, gid=sidecar.gid)
     ports = {sidecar.inbound_port, sidecar.outbound_port}
     sockets = (*(replace(socket(port, proxy), transparent=sidecar.transparent) for port in ports), socket(80, WEBAPP))
