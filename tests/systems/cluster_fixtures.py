@@ -107,6 +107,17 @@ def plugin(cluster):
     plugin.uninstall()
 
 
+@pytest.fixture(scope="module")
+def installed_plugin(cluster):
+    """A Plugin with the default options, for a module whose checks don't change it."""
+    plugin = Plugin(cluster)
+    try:
+        plugin.install()
+        yield plugin
+    finally:
+        plugin.uninstall()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
     """Add the pods and warnings to a failed check's report, before its fixtures delete them."""

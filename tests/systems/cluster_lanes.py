@@ -10,7 +10,7 @@ NODE_MODULES = ("check_kubectl", "check_kubectl_cases")
 
 
 def lane(item):
-    if "plugin" in item.fixturenames or item.path.stem == "check_istio":
+    if {"plugin", "installed_plugin"} & set(item.fixturenames) or item.path.stem == "check_istio":
         return "plugin"
     return "nodes" if "proxy_mode" in item.fixturenames or item.path.stem in NODE_MODULES else "pods"
 

@@ -5,9 +5,12 @@ import errno
 import json
 import tempfile
 
+from click.testing import CliRunner
 from cluster_build import MESHNET
 from cluster_control import TIMEOUT_SECONDS, wait_until
 from prometheus_client.parser import text_string_to_metric_families
+
+from meshnet.cli.inject import inject
 
 PORT = 8080
 HIDING_SPEC = {"inbound": {"mode": "redirect", "originalSource": False, "excludeSources": ["node"]}}
@@ -67,9 +70,10 @@ class Workloads:
             json.dump({"apiVersion": "meshnet/v1", "kind": "Interception", **(spec or {})}, file)
             file.flush()
             options += ("--spec", file.name) if spec else ()
-            return json.loads(
-                self.cluster.meshnet("inject", "-", "--image", MESHNET, *options, stdin=json.dumps(manifest))
-            )
+            arguments = ("-", "--image", MESHNET, *options)
+            result = CliRunner().invoke(inject, arguments, json.dumps(manifest), catch_exceptions=False)
+            assert result.exit_code == 0, result.output
+            return json.loads(result.stdout)
 
     def apply(self, *manifests):
         """Apply the manifests, and wait until every Deployment is ready."""

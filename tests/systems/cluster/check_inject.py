@@ -11,9 +11,7 @@ ENFORCE = "pod-security.kubernetes.io/enforce"
 
 
 @pytest.mark.parametrize("rules", ["init", "cni"])
-def test_application_sees_its_client_across_nodes(workloads, plugin, proxy, rules):
-    if rules == "cni":
-        plugin.install()
+def test_application_sees_its_client_across_nodes(workloads, installed_plugin, proxy, rules):
     options = (*proxy, *["--cni"] * (rules == "cni"))
     web = deployment("web", "node2", readinessProbe={"tcpSocket": {"port": PORT}, "periodSeconds": 1})
     workloads.apply(
@@ -37,8 +35,7 @@ def test_kubelet_probes_reach_the_application_itself(workloads):
     workloads.assert_proxied("web")
 
 
-def test_redirect_with_the_plugin_runs_under_restricted(workloads, plugin, proxy):
-    plugin.install()
+def test_redirect_with_the_plugin_runs_under_restricted(workloads, installed_plugin, proxy):
     workloads.kubectl("label", "namespace", workloads.namespace, f"{ENFORCE}=restricted")
     workloads.apply(workloads.inject(deployment("web", "node2"), "--cni", *proxy, spec=HIDING_SPEC))
     assert workloads.seen(workloads.address("web")) == "127.0.0.6"
