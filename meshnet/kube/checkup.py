@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from meshnet.diagnosis.finding import SEVERITIES, Diagnosis, Finding
+from meshnet.diagnosis.finding import SEVERITIES, CheckedPath, Diagnosis, Finding
 from meshnet.diagnosis.mesh import detect_mesh
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.model.cidr import format_address
@@ -49,12 +49,16 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class Unreachable:
-    """A port that has a listener, ``bound_to``, but refuses connections to the namespace's addresses of ``family``."""
+    """A port that has a listener, ``bound_to``, but refuses connections to the namespace's addresses of ``family``.
+
+    It ``is_assumed`` if an idle proxy is in between, which might connect to localhost.
+    """
 
     family: int
     transport: str
     port: int
     bound_to: str
+    is_assumed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +93,7 @@ PROBLEM = record(
     tried=FLAG,
     commands=many(MESSAGE, MAX_ENTRIES),
 )
+UNREACHABLE = record(Unreachable, family=FAMILY, transport=MESSAGE, port=U16, bound_to=MESSAGE, is_assumed=FLAG)
 CHECKUP = record(
     Checkup,
     addresses=many(ADDRESS_TEXT, MAX_ENTRIES),
@@ -101,7 +106,7 @@ CHECKUP = record(
     failure=MESSAGE,
     proxy_ports=many(U16, MAX_ENTRIES),
     stalls=many(record(Stall, transport=MESSAGE, port=U16, process=MESSAGE, pid=U32, is_stopped=FLAG), MAX_ENTRIES),
-    unreachable=many(record(Unreachable, family=FAMILY, transport=MESSAGE, port=U16, bound_to=MESSAGE), MAX_ENTRIES),
+    unreachable=many(UNREACHABLE, MAX_ENTRIES),
 )
 
 
@@ -138,18 +143,18 @@ def _unreachable(snapshot: Snapshot, diagnosis: Diagnosis) -> Iterator[Unreachab
     for sock in snapshot.sockets:
         if sock not in proxy:
             by_port.setdefault((sock.transport, sock.port), []).append(sock)
-    # A proxy or a NAT rule may take the connection to another address.
-    passable = {
-        (path.family, path.transport, path.destination.rpartition(":")[2])
-        for path in diagnosis.checked
-        if path.direction == "inbound" and path.result != "fails"
-    }
+    paths: dict[tuple[int, str, str], list[CheckedPath]] = {}
+    for path in diagnosis.checked:
+        if path.direction == "inbound":
+            paths.setdefault((path.family, path.transport, path.destination.rpartition(":")[2]), []).append(path)
     for family in sorted({family for family, _ in own}):
         for (transport, port), sockets in by_port.items():
             bound = [sock.address for sock in sockets if family in sock.families]
             is_open = any(address is None or (family, address) in own for address in bound)
-            if not is_open and (family, transport, str(port)) not in passable:
-                yield Unreachable(family, transport, port, str(sockets[0]))
+            ways_in = paths.get((family, transport, str(port)), [])  # a proxy or NAT may lead to another address
+            if not is_open and all(path.result == "fails" for path in ways_in):
+                is_assumed = any(path.assumed for path in ways_in)
+                yield Unreachable(family, transport, port, str(sockets[0]), is_assumed)
 
 
 def proxy_sockets(snapshot: Snapshot, diagnosis: Diagnosis) -> list[ListeningSocket]:

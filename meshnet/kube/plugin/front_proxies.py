@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from meshnet.cni.plugin.spec_annotation import SPEC_ANNOTATION
-from meshnet.kube.inject.containers import INIT_SPEC_ANNOTATION
 from meshnet.kube.objects import Object, mapping_at, objects_at, text_at
 from meshnet.kube.plugin.kubectl import Kubectl
+from meshnet.kube.plugin.own_spec import inbound_of, spec_text
 from meshnet.model.errors import MeshnetError, PermissionMissing
-from meshnet.spec.jsontext import decode
-from meshnet.spec.load import load_data
 
 GATEWAY_API, OPENSHIFT_API = "gateway.networking.k8s.io", "route.openshift.io"
 INJECT = "have it send the PROXY protocol, and run meshnet inject --proxy-protocol CIDR with the addresses of its pods"
@@ -112,13 +109,8 @@ def _list(kubectl: Kubectl, api: str, resource: str, namespace: str, unseen: lis
 
 def describe_header_trust(pod: Object) -> str:
     """Return from whom the pod's proxy takes the client's address in a header, or "". No rule shows that."""
-    annotations = mapping_at(pod, "metadata", "annotations")
-    try:
-        text = text_at(annotations, SPEC_ANNOTATION) or text_at(annotations, INIT_SPEC_ANNOTATION)
-        inbound = load_data(decode(text), SPEC_ANNOTATION).inbound
-    except (ValueError, MeshnetError):
-        return ""
-    if inbound.client_address == "connection":
+    inbound = inbound_of(spec_text(pod))
+    if inbound is None or inbound.client_address == "connection":
         return ""
     peers = ", ".join(map(str, inbound.trusted_peers[:MAX_PEERS_SHOWN]))
     note = f"for clients in {peers}, the application sees the address in their {inbound.client_address} header"

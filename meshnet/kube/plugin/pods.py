@@ -12,6 +12,7 @@ from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at,
 from meshnet.kube.plugin.endpoints import port_key
 from meshnet.kube.plugin.health import Trouble, find_troubles
 from meshnet.kube.plugin.kubectl import Kubectl
+from meshnet.kube.plugin.own_spec import spec_text
 from meshnet.model.errors import UsageError
 from meshnet.model.text import printable
 
@@ -37,6 +38,7 @@ class Pod(NamedTuple):
     idle: str
     obstacle: str
     troubles: tuple[Trouble, ...]
+    spec: str
     labels: Object
     named_ports: tuple[tuple[str, tuple[str, object]], ...]
 
@@ -58,6 +60,7 @@ def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
         "terminating" if value_at(pod, "metadata", "deletionTimestamp") else idle,
         _obstacle(pod, phase) if UID.fullmatch(uid) else "it has an invalid UID",
         find_troubles(pod),
+        sys.intern(spec_text(pod)),
         {sys.intern(key): sys.intern(str(text)) for key, text in mapping_at(pod, "metadata", "labels").items()},
         tuple(
             (text_at(port, "name"), (port_key(port)[1].lower(), port.get("containerPort")))

@@ -9,9 +9,11 @@ from meshnet.kube.checkup import Checkup, Problem
 from meshnet.kube.objects import Object, mapping_at, objects_at, text_at, value_at
 from meshnet.kube.plugin.endpoints import port_key
 from meshnet.kube.plugin.kubectl import Kubectl
+from meshnet.kube.plugin.own_spec import inbound_of
 from meshnet.kube.plugin.pods import Pod
 from meshnet.model.errors import MeshnetError
 from meshnet.model.text import printable
+from meshnet.sidecar.config import loopback_ports
 
 WILDCARDS = {4: "0.0.0.0", 6: "::"}  # noqa: S104
 
@@ -35,7 +37,12 @@ class ServicePorts:
         if pod.is_host_network or not checkup.unreachable:
             return
         ports = [port for port in self._read(pod.name.partition("/")[0]) if port.selector.items() <= pod.labels.items()]
+        inbound = inbound_of(pod.spec) if ports else None
+        relayed = loopback_ports(inbound) if inbound else ()
         for listener in checkup.unreachable:
+            if listener.is_assumed and any(one.covers(listener.port) for one in relayed):
+                continue
+            severity = "warning" if listener.is_assumed and inbound is None else "error"
             names = [name for name, key in pod.named_ports if key == (listener.transport, listener.port)]
             services = dict.fromkeys(
                 port.service
@@ -47,7 +54,7 @@ class ServicePorts:
                 summary = f"Service {service} sends IPv{listener.family} traffic to port {listener.port}"
                 summary += f"/{listener.transport}, but the application listens only on {listener.bound_to}"
                 fix = f"bind the application to {WILDCARDS[listener.family]}, or remove the port from the Service"
-                yield Problem("error", "service-port", summary, fix, listener.family)
+                yield Problem(severity, "service-port", summary, fix, listener.family)
 
     def _read(self, namespace: str) -> list[ServicePort]:
         if self._by_namespace is None:

@@ -151,7 +151,8 @@ def test_doctor_reports_a_service_port_on_localhost(workloads):
         *(one for _, one in manifests.values()),
     )
     assert workloads.seen(workloads.address("relayed"))
-    wait_until(lambda: plugin(workloads, "doctor", "deploy/plain")[0], "the application doesn't listen yet", 60)
+    for name in ("plain", "private", "proxied"):
+        assert workloads.seen("127.0.0.1", pod=f"deploy/{name}")
     code, report = plugin(workloads, "doctor")
     broken = {row["name"].split("/")[1].split("-")[0] for row in report["pods"] if "service-port" in row["findings"]}
     assert (code, broken) == (1, {"plain", "proxied"})

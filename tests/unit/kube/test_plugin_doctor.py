@@ -277,6 +277,23 @@ def test_a_service_port_on_localhost_is_an_error(plugin, namespace, spec, port, 
     assert states(out) == [state] and ("listens only on 127.0.0.1:8080" in out) == (state == "error")
 
 
+@pytest.mark.parametrize(
+    ("inbound", "state"),
+    [
+        (None, "warning"),
+        ({}, "error"),
+        ({"mode": "redirect", "originalSource": False, "connectTo": "loopback", "ports": [80]}, "ok"),
+    ],
+)
+def test_only_its_spec_tells_whether_an_idle_proxy_connects_to_localhost(plugin, inbound, state):
+    annotations = {} if inbound is None else {"meshnet/init-spec": json.dumps({"inbound": inbound})}
+    cluster = SimulatedCluster([pod(1, metadata={"labels": {"app": "web"}, "annotations": annotations})])
+    cluster.checkups[uid(1)] = replace(HEALTHY, unreachable=(Unreachable(4, "tcp", 80, "127.0.0.1:80", True),))
+    spec = {"selector": {"app": "web"}, "ports": [{"port": 80}]}
+    cluster.lists["services"] = [{"metadata": {"name": "shop", "namespace": "default"}, "spec": spec}]
+    assert states(plugin(cluster, "doctor", "-o", "json")[1]) == [state]
+
+
 def test_services_are_optional_and_read_only_if_they_matter(plugin, cluster):
     cluster.refusals["/services"] = FORBIDDEN.format("services", "list")
     assert "Service" not in plugin(cluster, "doctor")[2]
