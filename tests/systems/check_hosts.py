@@ -338,9 +338,11 @@ def test_reloading_and_stopping_the_folder(machine, servers):
     assert applied_specs(machine) == {"backend": True}
     machine.run("systemctl restart meshnet")
     assert applied_specs(machine) == {"backend": True, "jail": True}
-    before = snapshot(machine.pod.pod)
+    # The machine's own nft, because Debian 12's crashes on the rules of a later one.
+    state = "nft -s list ruleset; for one in -4 -6; do ip $one rule; ip $one route show table 134; done"
+    before = machine.run(state)
     machine.run("systemctl stop meshnet")
-    assert snapshot(machine.pod.pod) == before
+    assert "meshnet" in before and machine.run(state) == before
 
 
 def read_until(process, text):
