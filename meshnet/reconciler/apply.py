@@ -5,8 +5,8 @@ To remove everything, apply an empty plan.
 
 from __future__ import annotations
 
-from _socket import IPPROTO_UDP
 from collections.abc import Callable
+from socket import IPPROTO_UDP
 
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.errors import MeshnetError, ToolError

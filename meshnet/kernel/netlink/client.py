@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from _socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket  # `socket` only adds slow enums
 from collections.abc import Container, Iterator
+from socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket
 
 from meshnet.model.errors import MeshnetError, PermissionMissing, ToolError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from _socket import if_nametoindex
 from collections.abc import Iterable
+from socket import if_nametoindex
 
 from meshnet.kernel.netlink.client import ECHO, PROTOCOL_FAMILY, ROUTE, Netlink, attribute
 from meshnet.kernel.netlink.rtnetlink import (

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import struct
 import sys
-from _socket import if_indextoname
+from socket import if_indextoname
 
 from meshnet.kernel.netlink.client import (
     PROTOCOL_FAMILY,

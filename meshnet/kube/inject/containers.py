@@ -40,9 +40,9 @@ ENVOY_START_SECONDS = 45
 """Without a hook or a start-up probe, the liveness probe would kill an Envoy that starts slowly on a busy node."""
 STARTUP_PROBE = {"tcpSocket": {"port": READY_PORT}, "periodSeconds": 1, "failureThreshold": 120}
 WAIT_SCRIPT = f"""\
-import _socket, os, sys, time
+import os, socket, sys, time
 end = time.monotonic() + 120
-while _socket.socket().connect_ex(('127.0.0.1', {READY_PORT})):
+while socket.socket().connect_ex(('127.0.0.1', {READY_PORT})):
     if time.monotonic() > end: sys.exit('{PROXY_CONTAINER} is not listening')
     time.sleep(0.02)
 if sys.argv[1:]: os.execvp(sys.argv[1], sys.argv[1:])
@@ -50,7 +50,7 @@ if sys.argv[1:]: os.execvp(sys.argv[1], sys.argv[1:])
 WAIT_FOR_PROXY = ("python3", "-ISc", WAIT_SCRIPT)
 """Waits for the proxy, then runs its arguments. The kubelet would notice a start-up probe's success a second later.
 
-It is inline so that it works with every release's image. Importing ``socket`` would double its CPU time.
+It is inline so that it works with every release's image.
 """
 PLAIN_COMMANDS = {
     "apply": 'exec meshnet apply "$1"',
