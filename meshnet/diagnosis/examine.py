@@ -117,18 +117,13 @@ def _build_diagnosis(
         unique.setdefault(_identity(finding), finding)
     merged: dict[object, Finding] = {}
     for finding in unique.values():
-        key = (
-            finding.kind,
-            _shared_rule(finding) or finding.commands or (finding.summary, finding.details, finding.fix),
-        )
+        cause = _shared_rule(finding) or finding.commands or (finding.summary, finding.details, finding.fix)
+        key = finding.kind, cause
         earlier = merged.setdefault(key, finding)
         if earlier.family != finding.family:
-            more = tuple(
-                command for command in finding.commands if earlier.commands and command not in earlier.commands
-            )
-            merged[key] = replace(
-                earlier, family=None, commands=earlier.commands + more, fix="; ".join((earlier.fix, *more))
-            )
+            more = tuple(one for one in finding.commands if earlier.commands and one not in earlier.commands)
+            fix = "; ".join((earlier.fix, *more))
+            merged[key] = replace(earlier, family=None, commands=earlier.commands + more, fix=fix)
     unseen = [*snapshot.unseen, *(Unseen("rules", entry.what, entry.remedy) for entry in loaded_rules.unread)]
     unseen += [entry for verdict in verdicts for entry in verdict.unseen]
     return Diagnosis(

@@ -11,6 +11,7 @@ from meshnet.diagnosis.envoy import EnvoyListener
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.model.cidr import Cidr, Family
 from meshnet.model.host import NetworkConfig
+from meshnet.model.inbound_listener import InboundListener
 from meshnet.model.sockets import Connection, ListeningSocket, Process
 from meshnet.model.symptom import Symptom
 from meshnet.model.traffic import Attempt
@@ -62,6 +63,7 @@ class Snapshot:
     container_host: ContainerHost = field(default_factory=ContainerHost)
     tunnels: tuple[str, ...] = ()  # the names of WireGuard, TUN and similar interfaces
     wireguard: tuple[WireGuard, ...] = ()
+    stored_listeners: tuple[InboundListener, ...] = ()
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

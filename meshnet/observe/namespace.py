@@ -13,6 +13,7 @@ from meshnet.kernel.links import read_sysctl
 from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.host import NetworkConfig
+from meshnet.model.inbound_listener import InboundListener
 from meshnet.observe.active_rules import ActiveRules, RuleDumps, parse_rule_dumps, read_active_rules, read_rule_dumps
 from meshnet.observe.cgroups import read_cgroups
 from meshnet.observe.container_host import TUNNEL_KINDS, read_container_host
@@ -21,6 +22,7 @@ from meshnet.observe.host import conntrack_usage, read_network_config
 from meshnet.observe.lost_rules import read_lost_rules
 from meshnet.observe.processes import Programs, add_envoy, add_envoy_file
 from meshnet.observe.proxies.discover import add_proxy_configurations
+from meshnet.observe.stored_listeners import read_stored_listeners
 from meshnet.observe.traffic import read_activity
 from meshnet.observe.wireguard import read_wireguard
 
@@ -70,6 +72,7 @@ class Observation:
     lost_rules: tuple[str, ...] = ()
     container_host: ContainerHost = field(default_factory=ContainerHost)
     wireguard: tuple[WireGuard, ...] = ()
+    stored_listeners: tuple[InboundListener, ...] = ()
 
 
 def observe_namespace(namespace: Namespace, envoy_config: File | None = None, watch: float = 0) -> Observation:
@@ -83,9 +86,19 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None, wa
     usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
-    wireguard = read_wireguard(namespace)
+    wireguard, stored_listeners = read_wireguard(namespace), read_stored_listeners(namespace, programs.sockets)
     return Observation(
-        namespace.ref, dumps, network, programs, usage, inherits_mark, cgroups, lost_rules, container_host, wireguard
+        namespace.ref,
+        dumps,
+        network,
+        programs,
+        usage,
+        inherits_mark,
+        cgroups,
+        lost_rules,
+        container_host,
+        wireguard,
+        stored_listeners,
     )
 
 
@@ -109,6 +122,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
         lost_rules=observation.lost_rules,
         container_host=observation.container_host,
         wireguard=observation.wireguard,
+        stored_listeners=observation.stored_listeners,
         tunnels=tuple(device.name for device in observation.dumps.interfaces if device.kind in TUNNEL_KINDS),
         is_loopback_down=any(device.name == "lo" and not device.is_up for device in observation.dumps.interfaces),
     )

@@ -11,6 +11,7 @@ import pytest
 import meshnet
 from meshnet.diagnosis.finding import Diagnosis
 from meshnet.kernel import links
+from meshnet.reconciler.store import store_path
 from meshnet.spec.load import load_text
 from tests import conformance
 from tests.netns.servers import Servers
@@ -391,3 +392,24 @@ def test_verify_detects_wrong_proxy_port(sidecar: Sidecar) -> None:
     result = meshnet.verify(load_text(REDIRECT, ""), netns=sidecar.pod.name)
     assert not result.ok
     assert {probe.observed for probe in result.probes if not probe.ok} == {"refused: nothing listens on port 15006"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["redirect", "tproxy"])
+@pytest.mark.parametrize("original_source", ["false", pytest.param("true", marks=pytest.mark.long)])
+def test_stored_spec_says_that_an_idle_proxy_connects_to_loopback(sidecar, tmp_path, mode, original_source):
+    inbound = f"mode: {mode}, originalSource: {original_source}, connectTo: loopback, ports: [8080-8081]"
+    sidecar.set_up(f"{SPEC_HEADER}inbound: {{{inbound}}}\n")
+    sidecar.start("proxy", 1337, 15001, 15006, transparent=True, net_admin=True)
+    with sidecar.pod.pod.entered():
+        ipv4 = socket.create_server(("127.0.0.1", 8080))
+        ipv6 = socket.create_server(("::1", 8080), family=socket.AF_INET6)
+    with ipv4, ipv6:
+        diagnosis = meshnet.doctor(netns=sidecar.pod.name, save=tmp_path / "pod.json")
+        assert not diagnosis.with_severity("error", "warning"), str(diagnosis)
+        reached = {one.family: one.clients[0].result for one in diagnosis.map.listeners if one.port == 8080}
+        assert reached == {4: "proxied", 6: "proxied"}
+        assert meshnet.doctor(tmp_path / "pod.json").map == diagnosis.map
+        if original_source == "false":  # these rules don't show where the proxy connects to
+            store_path(sidecar.pod.pod).unlink()
+            assert "application-address" in sidecar.findings()

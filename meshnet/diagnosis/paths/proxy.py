@@ -264,15 +264,16 @@ def _to_application(
         if entry.peer_port == flow.port or not to_loopback:
             upstream = (entry.peer_address, flow.port) if to_loopback else None
             return [replace(_as_observed(system, identity, entry), connect_to=upstream)]
-    if envoy and envoy.original_source:
-        models = [_as_configured(identity, envoy)]
-    else:
-        models = _keeping_source(system, socket, identity) or _from_own_address(system, question, socket, identity)
+    loopback, key = (LOCALHOST[system.family], flow.port), (socket.transport, socket.port)
+    stored = next((one for one in system.snapshot.stored_listeners if (one.transport, one.port) == key), None)
+    if stored and stored.connects_to_loopback(flow.port) and not envoy:
+        model = replace(identity, uses_client_address=stored.original_source, evidence=Evidence.SPEC)
+        return [replace(model, connect_to=loopback, mark=stored.mark, default_mark=stored.mark)]
+    models = _keeping_source(system, socket, identity) or _from_own_address(system, question, socket, identity)
     if envoy and (upstreams := _configured_destinations(system, envoy, flow.port)):
         configured = [replace(model, evidence=Evidence.CONFIGURATION) for model in models]
         return [replace(model, connect_to=to) for model in configured for to in upstreams[:4]]
-    if _may_use_loopback(system, question):
-        loopback = (LOCALHOST[system.family], flow.port)
+    if not stored and _may_use_loopback(system, question):
         models += [replace(model, connect_to=loopback, evidence=Evidence.RULES) for model in models]
     return models
 
@@ -295,9 +296,11 @@ def _local_connections(system: System, socket: ListeningSocket, port: int) -> li
 
 def _keeping_source(system: System, socket: ListeningSocket, identity: ProxyModel) -> list[ProxyModel]:
     """Return the models of a proxy whose rules have a return path, unless its configuration says otherwise."""
+    if envoy := envoy_listener(system, socket):
+        return [_as_configured(identity, envoy)] if envoy.original_source else []
     mesh = system.mesh
     has_return_path = any(saves_mark(rule) or restores_mark(rule) for rule in system.general_rules)
-    if envoy_listener(system, socket) or not has_return_path or not (mesh.is_in_pod if mesh else system.return_marks):
+    if not has_return_path or not (mesh.is_in_pod if mesh else system.return_marks):
         return []
     marks = [socket.mark] if socket.mark else system.return_marks or [mark.number for mark in system.delivery_marks]
     marks = [*marks, *system.matched_marks] if mesh and mesh.is_ambient else marks

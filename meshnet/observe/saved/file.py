@@ -12,7 +12,7 @@ from meshnet.observe.namespace import Observation
 from meshnet.observe.saved import VERSION_KEY
 from meshnet.observe.saved.schema import OBSERVATION
 
-VERSION = 4
+VERSION = 5
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
 
@@ -65,6 +65,7 @@ def _upgrade(document: dict[str, object], version: int) -> None:
         document.setdefault("cgroups", {"visible": False, "existing": [], "members": []})
     document.setdefault("lost_rules", [])
     document.setdefault("wireguard", [])
+    document.setdefault("stored_listeners", [])
     document.setdefault("container_host", {"containers": [], "relays": []})
     match document:
         case {"programs": {"proxy_listeners": list(listeners)} as programs} if isinstance(programs, dict):

@@ -1,4 +1,4 @@
-"""Version 4 of the snapshot format. Only the keys listed here are saved.
+"""Version 5 of the snapshot format. Only the keys listed here are saved.
 
 The keys never change. To add one, raise the version, and fill it in when an older document is read.
 """
@@ -18,6 +18,7 @@ from meshnet.kernel.netlink.interfaces import Interface
 from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.host import Address, IpSet, Link, NetworkConfig, SetMember
+from meshnet.model.inbound_listener import InboundListener
 from meshnet.model.marks import Mark
 from meshnet.model.names import is_mac
 from meshnet.model.routing import PolicyRule, Route
@@ -47,6 +48,7 @@ from meshnet.observe.saved.fields import (
     pair,
     record,
 )
+from meshnet.observe.stored_listeners import MAX_STORED_LISTENERS
 
 MAX_INTERFACES = MAX_TABLES = 20_000
 
@@ -255,6 +257,14 @@ RELAY = record(
     listens=optional(PUBLISHED_PORT),
     sends_header=FLAG,
 )
+STORED_LISTENER = record(
+    InboundListener,
+    transport=TRANSPORT,
+    port=U16,
+    loopback_ports=many(pair(U16, U16), 1 << 16),
+    original_source=FLAG,
+    mark=U32,
+)
 NAMESPACE = record(NamespaceRef, kind=choice("current", "name", "path", "pid"), value=("text", MESSAGE))
 OBSERVATION = record(
     Observation,
@@ -267,5 +277,6 @@ OBSERVATION = record(
     cgroups=CGROUPS,
     wireguard=many(record(WireGuard, name=NAME, allowed_ips=optional(many(CIDR))), 16),
     lost_rules=many(MESSAGE, 1000),
+    stored_listeners=many(STORED_LISTENER, MAX_STORED_LISTENERS),
     container_host=record(ContainerHost, containers=many(CONTAINER, 2000), relays=many(RELAY, 2000)),
 )
