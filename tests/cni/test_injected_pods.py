@@ -5,6 +5,7 @@ import json
 import pytest
 
 from meshnet.cni.plugin.spec_annotation import SPEC_ANNOTATION
+from meshnet.kube.inject.containers import DEFAULT_SPEC, build_additions
 from meshnet.model.value import replace
 from meshnet.reconciler.session import Session
 from meshnet.spec.dialects.istio_annotations import spec_from_pod
@@ -63,6 +64,23 @@ def test_add_check_and_repair_use_the_pod_s_own_spec(api, pods, config):
     api.role = None
     plugin("ADD", settings, pod)
     assert "15999" in rules and run(pod, "nft", "--stateless", "list", "ruleset") == rules
+
+
+@pytest.mark.parametrize("annotations", [{}, {SPEC_ANNOTATION: "{}"}], ids=["istio", "own-spec"])
+@pytest.mark.parametrize("source", ["api", "runtime"])
+def test_a_pod_whose_proxy_loads_the_rules_is_left_alone(api, config, pod, tmp_path, annotations, source):
+    additions = build_additions(DEFAULT_SPEC, "meshnet:1")
+    manifest = injected_pod(**annotations, **additions.annotations)
+    manifest["spec"]["initContainers"] = additions.containers
+    api.put(manifest)
+    api.role = None
+    settings = {
+        "api": config(kubernetes={"kubeconfig": api.kubeconfig(tmp_path)}),
+        "runtime": config(runtimeConfig={CAPABILITY: manifest["metadata"]["annotations"]}),
+    }
+    plugin("ADD", settings[source], pod)
+    plugin("CHECK", settings[source], pod)
+    assert run(pod, "nft", "list", "ruleset") == ""
 
 
 def test_only_a_stuck_pod_needs_the_validation_rule_that_older_versions_lack(api, pods):

@@ -26,6 +26,9 @@ from meshnet.spec.nearest import closest_match
 INIT_CONTAINERS = ("istio-init", "meshnet-init")
 """Init containers that write the rules themselves, added by Istio or by ``meshnet init-container``."""
 
+INIT_SPEC_ANNOTATION = "meshnet/init-spec"
+"""Marks a pod from ``meshnet inject`` that writes its own rules, usually in the proxy's container."""
+
 TRAFFIC_PREFIX = "traffic.sidecar.istio.io/"
 INJECT_KEY = "sidecar.istio.io/inject"
 STATUS_PORT_ANNOTATIONS = ("status.sidecar.istio.io/port", "sidecar.istio.io/statusPort")
@@ -142,6 +145,8 @@ def _why_no_plugin_rules(pod: _Manifest) -> str:
         return "it uses hostNetwork, so its rules would affect the whole node"
     if init_container := next((name for name in INIT_CONTAINERS if name in pod.container_names), ""):
         return f"its {init_container} container writes the rules"
+    if pod.has_annotation(INIT_SPEC_ANNOTATION):
+        return f"it has a {INIT_SPEC_ANNOTATION} annotation, so it writes the rules itself"
     return ""
 
 
