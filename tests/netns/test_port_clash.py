@@ -114,6 +114,21 @@ def test_port_is_used_again_after_a_clash_and_a_reset(site, is_open, family):
 
 
 @pytest.mark.quick_cases(1)
+@every_backend
+@both_families
+def test_reset_connection_with_a_changed_port_is_followed_by_an_open_clash(site, family):
+    """The SYN gets the old entry's port, where nothing listens, and TPROXY would find the application's socket."""
+    proxy = start(site, "sidecar-tproxy", family)
+    site.sysctl("netfilter/nf_conntrack_tcp_timeout_close", 1)
+    proxy.upstream(2000).close("server closes")
+    first = proxy.client(2000)
+    Link(first.far, first.near).close("reset")
+    upstream = proxy.upstream(2000)
+    assert seen_port(upstream) == 2000
+    assert proxy.client(2000).works() and upstream.works()
+
+
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
 @both_families
 @pytest.mark.parametrize("name", EVERY_SETUP)

@@ -60,6 +60,7 @@ UNPROBED_RULES = {
     # These match a client that connects again from the port of its own closed connection.
     "mangle.in.clash.proxy",
     "mangle.in.clash.unanswered",
+    "mangle.input.clash.stale",
     "mangle.out.clash.reset",
     "mangle.out.clash.refusal",
     # This matches when no proxy listens, but the test listeners always do.

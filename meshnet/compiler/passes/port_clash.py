@@ -8,6 +8,7 @@ from meshnet.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, not_to_loopbac
 from meshnet.compiler.draft import (
     CLASH_CHAIN,
     INBOUND_CHAIN,
+    INPUT_CHAIN,
     MATCH_ALL,
     OUTPUT_CHAIN,
     POSTROUTING_CHAIN,
@@ -27,7 +28,7 @@ from meshnet.rules.extensions.conntrack import NotAssured, in_state
 from meshnet.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.rules.extensions.mark import has_mark, set_mark
 from meshnet.rules.extensions.nat import KeepDestination, Translate, redirect_to
-from meshnet.rules.extensions.ports import source_ports
+from meshnet.rules.extensions.ports import destination_ports, source_ports
 from meshnet.rules.extensions.protocol import TCP, TRANSPORTS, UDP
 from meshnet.rules.extensions.sockets import HasSocket
 from meshnet.rules.extensions.tcp_flags import INITIAL_SYN, TCP_FLAGS, TcpFlags
@@ -142,6 +143,16 @@ def change_destination(draft: Draft) -> None:
     skipped: list[Match] = [TCP, has_mark(spec.marks.outbound_mark)]
     listener = PortRange(spec.inbound.port.first, spec.inbound.port.first)
     draft.add(chain, "in.clash.open", skipped, redirect_to(listener), INBOUND_FIELD)
+    # A SYN that reuses the entry of a reset connection gets its port instead of the redirect. It must wait until the
+    # entry or the application's socket is gone, and a refusal would end that wait.
+    stale = [
+        TCP,
+        destination_ports((CHANGED_PORTS,)),
+        INITIAL_SYN,
+        has_mark(spec.marks.outbound_mark),
+        in_state("DNAT"),
+    ]
+    draft.add(("mangle", INPUT_CHAIN), "input.clash.stale", stale, Drop(), INBOUND_FIELD)
 
 
 def limit_source_ports(draft: Draft) -> None:
