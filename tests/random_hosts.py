@@ -2,10 +2,10 @@
 
 import ipaddress
 
+from meshnet.model.captures import Addresses
 from meshnet.model.cidr import parse_address, parse_cidr
 from meshnet.model.flow import Flow
 from meshnet.model.host_spec import HostProxy, HostRule, HostSpec, ListFile, Senders, Targets
-from meshnet.model.intent import Addresses
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Routing
 

@@ -11,9 +11,10 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from meshnet.model.captures import Capture, Destinations, Selector
 from meshnet.model.cidr import LINK_LOCAL, LOCALHOST, LOOPBACK, MULTICAST, Cidr, Family
 from meshnet.model.flow import Flow, Prediction
-from meshnet.model.intent import Capture, Destinations, Intent, Selector
+from meshnet.model.intent import Intent
 from meshnet.model.ports import PortRange
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import Passthrough, Spec

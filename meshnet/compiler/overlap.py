@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import partial
 
 from meshnet.compiler.packet_space import Packet, PacketSpace, TooComplex
+from meshnet.model.captures import Addresses, Capture, CaptureList, Destinations
 from meshnet.model.cidr import format_address
 from meshnet.model.errors import SpecError
-from meshnet.model.intent import Addresses, Capture, CaptureList, Destinations
 from meshnet.model.spec import Source
 from meshnet.model.value import value
 

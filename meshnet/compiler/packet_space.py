@@ -13,8 +13,8 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
+from meshnet.model.captures import Addresses, Destinations, Selector
 from meshnet.model.cidr import ADDRESS_BITS, LINK_LOCAL, LOOPBACK, MULTICAST, Cidr, Family, parse_address
-from meshnet.model.intent import Addresses, Destinations, Selector
 from meshnet.model.ports import MAX_PORT
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import MAX_ID

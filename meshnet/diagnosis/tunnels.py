@@ -14,10 +14,10 @@ from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.captures import is_own, of_kind, source_nat
 from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.snapshot import Unseen
+from meshnet.model.captures import Addresses
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.flow import Flow, FlowTransport
 from meshnet.model.host import FORWARDING_SYSCTLS
-from meshnet.model.intent import Addresses
 from meshnet.model.names import LINK_TABLES
 from meshnet.model.reply_links import Slot
 from meshnet.rules.extensions.addresses import Address

@@ -7,9 +7,10 @@ from meshnet.kernel import links
 from meshnet.kernel.link_settings import is_sysctl_enabled, read_link
 from meshnet.kernel.netlink.interfaces import read_interfaces
 from meshnet.kernel.netns import Namespace
+from meshnet.model.captures import CaptureList, Selector
 from meshnet.model.cidr import Family
 from meshnet.model.host import BRIDGE_SYSCTLS, Link
-from meshnet.model.intent import CaptureList, Intent, Selector
+from meshnet.model.intent import Intent
 from meshnet.model.text import printable
 from meshnet.model.value import value
 from meshnet.rules.stops import Stop

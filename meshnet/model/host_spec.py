@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Literal
 
+from meshnet.model.captures import Action, Addresses
 from meshnet.model.cidr import Cidr
-from meshnet.model.intent import Action, Addresses
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Routing, Source, Spec, Transports
 from meshnet.model.value import value

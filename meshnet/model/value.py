@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, TypeVar, cast, dataclass_transform
+from typing import Any, TypeVar, dataclass_transform
 
 T = TypeVar("T")
 
@@ -18,64 +18,59 @@ T = TypeVar("T")
 @dataclass_transform(frozen_default=True)
 def value(cls: type[T]) -> type[T]:
     """Make a class frozen and slotted, with one field per annotation. Inheritance is not supported."""
-    namespace: dict[str, Any] = {"__eq__": _eq, "__repr__": _repr, **cls.__dict__}
+    namespace: dict[str, Any] = {"__eq__": _eq, "__repr__": _repr, **cls.__dict__, **_FIXED_ATTRIBUTES}
     field_names = tuple(namespace.get("__annotations__", ()))
-    defaults = {name: namespace.pop(name) for name in field_names if name in namespace}
-    for key in ("__dict__", "__weakref__"):
-        namespace.pop(key, None)
+    namespace["_defaults"] = {name: namespace.pop(name) for name in field_names if name in namespace}
+    namespace.pop("__dict__", None)
+    namespace.pop("__weakref__", None)
     if namespace.get("__hash__") is None:  # a class body that defines __eq__ alone sets __hash__ to None
         namespace["__hash__"] = _hash
-    namespace |= {
-        "__slots__": field_names,
-        "__match_args__": field_names,
-        "__setattr__": _raise_frozen,
-        "__delattr__": _raise_frozen,
-        "__reduce__": _reduce,
-        "__signature__": _FieldSignature(defaults),
-        "_comparison_key": attrgetter("__class__", *field_names),
-    }
+    namespace["__slots__"] = namespace["__match_args__"] = field_names
+    namespace["_comparison_key"] = attrgetter("__class__", *field_names)
     metaclass: Any = type(cls)
-    value_class = metaclass(cls.__name__, cls.__bases__, namespace)
-    value_class.__init__ = _make_init(value_class, field_names, defaults, "__post_init__" in namespace)
-    return cast("type[T]", value_class)
+    value_class: type[T] = metaclass(cls.__name__, cls.__bases__, namespace)
+    return value_class
 
 
 def replace(instance: T, **changes: Any) -> T:
     """Return a copy of a ``@value`` instance with some fields changed. ``__post_init__`` validates the copy."""
     field_names: tuple[str, ...] = type(instance).__match_args__  # type: ignore[attr-defined]
-    fields = {name: getattr(instance, name) for name in field_names}
-    unknown = sorted(set(changes) - set(field_names))
-    if unknown:
-        raise TypeError(f"{type(instance).__name__} has no field {', '.join(unknown)}")
-    return type(instance)(**{**fields, **changes})
+    fields = [changes.pop(name) if name in changes else getattr(instance, name) for name in field_names]
+    if changes:
+        raise TypeError(f"{type(instance).__name__} has no field {', '.join(sorted(changes))}")
+    return type(instance)(*fields)
 
 
 class _FieldSignature:
     """Shows the fields to ``inspect.signature`` and ``help``, in place of ``*args, **kwargs``."""
 
-    def __init__(self, defaults: dict[str, Any]) -> None:
-        self._defaults = defaults
-
-    def __get__(self, instance: object, owner: type) -> object:
+    def __get__(self, instance: object, owner: Any) -> object:
         if instance is not None:
             raise AttributeError("__signature__")  # a callable instance has the signature of its __call__
         from inspect import Parameter, Signature  # the caller has already loaded it
 
         kind = Parameter.POSITIONAL_OR_KEYWORD
         parameters = [
-            Parameter(name, kind, default=self._defaults.get(name, Parameter.empty), annotation=annotation)
+            Parameter(name, kind, default=owner._defaults.get(name, Parameter.empty), annotation=annotation)
             for name, annotation in owner.__annotations__.items()
         ]
         return Signature(parameters, return_annotation=None)
 
 
-def _make_init(
-    value_class: type, field_names: tuple[str, ...], defaults: dict[str, Any], has_post_init: bool
-) -> Callable[..., None]:
+def _first_init(self: Any, *args: Any, **kwargs: Any) -> None:
+    """Most classes get no instance in a run, so the first instance builds ``__init__``."""
+    value_class = next(cls for cls in type(self).__mro__ if "_defaults" in vars(cls))
+    value_class.__init__ = _make_init(value_class)  # type: ignore[misc]
+    value_class.__init__(self, *args, **kwargs)  # type: ignore[misc]
+
+
+def _make_init(value_class: Any) -> Callable[..., None]:
     """Build the ``__init__`` method for a value class.
 
     Unlike ``dataclasses``, this uses a closure instead of compiling source code, which saves about 4 ms at start-up.
     """
+    field_names, defaults = value_class.__match_args__, value_class._defaults
+    has_post_init = "__post_init__" in value_class.__dict__
     setters = [value_class.__dict__[name].__set__ for name in field_names]
     field_count = len(field_names)
     required_count = field_count
@@ -112,9 +107,12 @@ def _bind_arguments(
     remaining = field_names[len(args) :]
     if unexpected := [name for name in kwargs if name not in remaining]:
         raise TypeError(f"{class_name} got unexpected or duplicate fields: {', '.join(unexpected)}")
-    if missing := [name for name in remaining if name not in kwargs and name not in defaults]:
-        raise TypeError(f"{class_name} is missing required fields: {', '.join(missing)}")
-    return (*args, *(kwargs[name] if name in kwargs else defaults[name] for name in remaining))
+    given = defaults | kwargs
+    try:
+        return (*args, *map(given.__getitem__, remaining))
+    except KeyError:
+        missing = [name for name in remaining if name not in given]
+        raise TypeError(f"{class_name} is missing required fields: {', '.join(missing)}") from None
 
 
 def _raise_frozen(self: Any, name: str, *_: Any) -> None:
@@ -138,3 +136,12 @@ def _repr(self: Any) -> str:
 
 def _reduce(self: Any) -> tuple[type, tuple[Any, ...]]:
     return type(self), tuple(getattr(self, name) for name in type(self).__match_args__)
+
+
+_FIXED_ATTRIBUTES = {
+    "__init__": _first_init,
+    "__setattr__": _raise_frozen,
+    "__delattr__": _raise_frozen,
+    "__reduce__": _reduce,
+    "__signature__": _FieldSignature(),
+}

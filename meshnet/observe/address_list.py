@@ -5,10 +5,10 @@ from __future__ import annotations
 import io
 from socket import AF_INET, AF_INET6, inet_pton
 
+from meshnet.model.captures import Addresses
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.host_spec import ListFile
-from meshnet.model.intent import Addresses
 from meshnet.model.ranges import Ranges
 from meshnet.model.text import printable
 from meshnet.spec.host_fields import MAX_ENTRIES

@@ -11,9 +11,10 @@ from itertools import islice, product
 from typing import Any
 
 from meshnet.compiler.meaning import predict_intent
+from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.cidr import LOCALHOST, LOOPBACK, Family, format_address
 from meshnet.model.flow import Flow, FlowTransport
-from meshnet.model.intent import Capture, CaptureList, Intent
+from meshnet.model.intent import Intent
 from meshnet.model.value import replace
 from meshnet.probe.conditions import OTHER_MAC, Condition, Key, find_conditions
 from meshnet.probe.flows import ECHO_REQUEST_TYPE, MAIN_LINK, Probe

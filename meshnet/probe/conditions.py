@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from meshnet.model.captures import Destinations, Selector
 from meshnet.model.cidr import LOCALHOST, LOOPBACK, Family
-from meshnet.model.intent import Destinations, Selector
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import MAX_ID
 from meshnet.probe.layout import NetworkLayout

@@ -15,9 +15,10 @@ from meshnet.kernel import links
 from meshnet.kernel.netlink import flow_routes, rtnetlink
 from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute
 from meshnet.kernel.netns import Namespace
+from meshnet.model.captures import ReturnPath
 from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, Cidr, Family, format_address
 from meshnet.model.flow import Flow
-from meshnet.model.intent import Intent, ReturnPath
+from meshnet.model.intent import Intent
 from meshnet.model.ports import Transport
 from meshnet.model.reply_links import ReplyLink, assign_slots
 from meshnet.model.routing import Route

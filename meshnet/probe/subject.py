@@ -7,8 +7,9 @@ from dataclasses import replace as with_fields
 
 from meshnet.compiler.meaning import predict_intent
 from meshnet.kernel.netns import Namespace
+from meshnet.model.captures import Capture
 from meshnet.model.cidr import Family
-from meshnet.model.intent import Capture, Intent
+from meshnet.model.intent import Intent
 from meshnet.model.names import is_mac
 from meshnet.model.spec import Spec
 from meshnet.model.value import replace

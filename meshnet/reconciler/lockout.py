@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
+from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.cidr import LOCALHOST, LOOPBACK, Family, parse_address
 from meshnet.model.flow import Flow, Prediction
-from meshnet.model.intent import Capture, CaptureList
 from meshnet.model.ports import Transport
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.spec import Spec

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from meshnet.compiler.meaning import selects
+from meshnet.model.captures import Capture, CaptureList, Selector
 from meshnet.model.cidr import LOCALHOST, LOOPBACK, Family, format_address
 from meshnet.model.flow import Flow, FlowTransport
-from meshnet.model.intent import Capture, CaptureList, Selector
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.text import printable
 from meshnet.model.value import replace

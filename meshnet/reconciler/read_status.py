@@ -10,9 +10,9 @@ from meshnet.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.compiler.pipeline import compile_specs
 from meshnet.compiler.summary import summarise
 from meshnet.kernel.netlink.sockets import read_listeners
+from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.errors import StoreError
 from meshnet.model.hooks import TableName
-from meshnet.model.intent import Capture, CaptureList
 from meshnet.model.plan import Plan
 from meshnet.reconciler import applied
 from meshnet.reconciler.changes import Difference, describe_changes

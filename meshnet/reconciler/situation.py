@@ -11,10 +11,10 @@ from meshnet.compiler.pipeline import resolve, translate
 from meshnet.kernel import links
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netlink.sockets import listening_sockets, read_listeners
+from meshnet.model.captures import Addresses, Capture, CaptureList
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family
 from meshnet.model.flow import Flow, Prediction
 from meshnet.model.host_spec import AnySpec, HostSpec
-from meshnet.model.intent import Addresses, Capture, CaptureList
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.spec import Spec
 from meshnet.reconciler import needs

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from meshnet.compiler.intent.host import host_captures
 from meshnet.compiler.overlap import NO_ADDRESSES, unmatchable_rules
+from meshnet.model.captures import Addresses
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import AnySpec
-from meshnet.model.intent import Addresses
 from meshnet.model.spec import Spec
 from meshnet.spec.warnings import ineffective_warnings, local_client_warnings, raw_header_warnings
 

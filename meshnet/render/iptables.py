@@ -7,6 +7,7 @@ its values in one rule.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Family
 from meshnet.model.hooks import TABLES, Hook, TableName
@@ -14,11 +15,16 @@ from meshnet.model.names import rule_comment
 from meshnet.model.plan import APPENDED, ChainText, EntryText, TableText
 from meshnet.model.ranges import Ranges
 from meshnet.model.value import replace
-from meshnet.render.ipset import MIN_SET_ENTRIES, SetRegistry
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
 from meshnet.rules.match import Match, Target
 from meshnet.rules.program import Program, SpecRule
+
+if TYPE_CHECKING:
+    from meshnet.render.ipset import SetRegistry
+
+MIN_SET_ENTRIES = 100
+"""Lists of this length or more become ipsets. For shorter ones, a rule per entry is as fast and needs no ipset tool."""
 
 LOG_GROUP, LOG_SIZE, MAX_LOG_PREFIX_LENGTH = 1337, 20, 63
 """The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work.

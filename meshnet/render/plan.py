@@ -6,7 +6,6 @@ from meshnet.model.plan import Plan, RoutingEntry
 from meshnet.model.routing import LocalAddress, Route
 from meshnet.model.value import replace
 from meshnet.render import iptables
-from meshnet.render.ipset import SetRegistry
 from meshnet.rules.program import Program
 
 
@@ -20,7 +19,11 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
 
         table = nftables.render(program, program.nft_table, traced=traced)
         return Plan(nft=(table,), routing=routing_entries(program), route_localnet=program.route_localnet)
-    ipsets = SetRegistry() if sets and iptables.has_long_lists(program) else None
+    ipsets = None
+    if sets and iptables.has_long_lists(program):
+        from meshnet.render.ipset import SetRegistry
+
+        ipsets = SetRegistry()
     tables = tuple(replace(table, backend=backend) for table in iptables.render(program, ipsets, traced=traced))
     return Plan(
         tables, routing_entries(program), sets=ipsets.all() if ipsets else (), route_localnet=program.route_localnet

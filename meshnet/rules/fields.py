@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, Protocol
 
@@ -71,6 +70,8 @@ def build_range_test(ranges: Iterable[tuple[int, int]]) -> Callable[[int], bool]
         if low == high:
             return low.__eq__  # a faster form of ``lambda number: number == low``
         return lambda number: low <= number <= high
+    from bisect import bisect_right
+
     starts = [first for first, _ in merged]
     ends = [last for _, last in merged]
 

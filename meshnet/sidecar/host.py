@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from meshnet.compiler.intent.host import host_captures
 from meshnet.kernel.host_facts import with_users
+from meshnet.model.captures import Capture, CaptureList, Selector
 from meshnet.model.errors import SpecError, UsageError
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import HostSpec
-from meshnet.model.intent import Capture, CaptureList, Selector
 from meshnet.model.ports import Transport
 from meshnet.model.ranges import Ranges
 from meshnet.sidecar.config import OutboundListener

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshnet.model.captures import Addresses
 from meshnet.model.errors import SpecError
 from meshnet.model.host_spec import AnySpec, HostSpec, ListFile
-from meshnet.model.intent import Addresses
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import Source
 from meshnet.model.value import replace

@@ -12,7 +12,6 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import PASSTHROUGH4, PASSTHROUGH6, is_mac, is_safe_cgroup
 from meshnet.model.ports import parse_decimal
 from meshnet.model.spec import MAX_ID, NODE, IdRange
-from meshnet.spec.nearest import closest_match
 
 KERNEL_TABLES = {253: "default", 254: "main", 255: "local"}
 YAML_BOOLEANS = ("true", "True", "TRUE", "false", "False", "FALSE")
@@ -143,6 +142,8 @@ def choice(*choices: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if text in choices:
             return text
+        from meshnet.spec.nearest import closest_match
+
         suggestion = closest_match(text, choices)
         if not suggestion and text.lower() in ("false", "no") and "off" in choices:
             suggestion = '"off" in quotes'  # YAML 1.1 tools rewrite an unquoted off as false

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from meshnet.compiler.intent.host import host_captures, host_return_path
 from meshnet.compiler.intent.interception import outbound_captures
+from meshnet.model.captures import Backend, ReturnPath
 from meshnet.model.cidr import Family
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import HostSpec
-from meshnet.model.intent import Backend, Intent, ReturnPath
+from meshnet.model.intent import Intent
 from meshnet.model.marks import Mark
 from meshnet.model.names import BACKEND_MARK, LINK_TABLES, MARK_MASK, ROUTE_TABLE
 from meshnet.model.spec import ALL, Dns, Inbound, Marks, Outbound, Routing, Sidecar, Spec

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from meshnet.compiler.common import captures_dns, intercepted_loopback_cidrs, preserves_source
+from meshnet.model.captures import Action, Addresses, Capture, CaptureList, Destinations, Selector
 from meshnet.model.cidr import LOCALHOST, MULTICAST, Cidr, Family
-from meshnet.model.intent import Action, Addresses, Capture, CaptureList, Destinations, Selector
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, Transport
 from meshnet.model.ranges import Ranges, merge_ranges

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from meshnet.model.captures import Capture
 from meshnet.model.host_spec import AnySpec
-from meshnet.model.intent import Capture, Intent
+from meshnet.model.intent import Intent
 from meshnet.model.names import SIDECAR_ID
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import Spec

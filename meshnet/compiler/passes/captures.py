@@ -15,9 +15,9 @@ from meshnet.compiler.common import TO_THIS_HOST
 from meshnet.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
 from meshnet.compiler.passes import tproxy, tunnels
 from meshnet.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives
+from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.cidr import LINK_LOCAL, MULTICAST
 from meshnet.model.hooks import TableName
-from meshnet.model.intent import Capture, CaptureList
 from meshnet.model.names import CHAIN_PREFIX, ZONE_SIDECAR
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.addresses import destination

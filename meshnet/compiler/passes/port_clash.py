@@ -19,8 +19,8 @@ from meshnet.compiler.draft import (
     Draft,
 )
 from meshnet.compiler.passes.inbound_udp import server_ports
+from meshnet.model.captures import ReturnPath
 from meshnet.model.hooks import TableName
-from meshnet.model.intent import ReturnPath
 from meshnet.model.names import UPSTREAM_PORTS, ZONE_UPSTREAM
 from meshnet.model.ports import PortRange, Transport
 from meshnet.model.spec import Spec

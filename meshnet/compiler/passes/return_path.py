@@ -6,8 +6,8 @@ on any host, the proxy needs no socket mark: a new connection from an address th
 
 from meshnet.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, preserves_source, sidecar_identities
 from meshnet.compiler.draft import OUTPUT_CHAIN, POSTROUTING_CHAIN, PREROUTING_CHAIN, REPLY_CHAIN, UPSTREAM_CHAIN, Draft
+from meshnet.model.captures import ReturnPath
 from meshnet.model.hooks import TableName
-from meshnet.model.intent import ReturnPath
 from meshnet.model.names import ZONE_UPSTREAM
 from meshnet.rules.extensions.connmark import RestoreMark, SaveMark, SetConnectionMark, has_connection_mark
 from meshnet.rules.extensions.conntrack import in_direction, in_state

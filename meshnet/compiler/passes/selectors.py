@@ -7,9 +7,9 @@ from itertools import product
 from typing import Literal
 
 from meshnet.compiler.common import TO_THIS_HOST
+from meshnet.model.captures import Destinations, Selector
 from meshnet.model.cidr import Family
 from meshnet.model.facts import Facts
-from meshnet.model.intent import Destinations, Selector
 from meshnet.model.names import is_mac
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.addrtype import AddressType

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 
 from meshnet.compiler.common import TO_ELSEWHERE
 from meshnet.compiler.draft import DELIVER_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
+from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.cidr import LOCALHOST
 from meshnet.model.errors import SpecError
 from meshnet.model.hooks import TableName
-from meshnet.model.intent import Capture, CaptureList, Intent
+from meshnet.model.intent import Intent
 from meshnet.model.marks import Mark
 from meshnet.model.names import MARK_MASK, PORT_MARK, PORT_MARK_COUNT
 from meshnet.model.ports import Transport

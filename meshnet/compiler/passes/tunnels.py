@@ -5,8 +5,8 @@ from __future__ import annotations
 from binascii import crc32
 
 from meshnet.compiler.draft import FORWARD_CHAIN, OUTPUT_CHAIN, POSTROUTING_CHAIN, PREROUTING_CHAIN, Draft
+from meshnet.model.captures import Capture
 from meshnet.model.cidr import Family
-from meshnet.model.intent import Capture
 from meshnet.model.marks import Mark
 from meshnet.model.names import CHAIN_PREFIX, FALLBACK_PRIORITY, FORWARD_MARK, MARK_MASK
 from meshnet.model.reply_links import ReplyLink, Slot, assign_slots

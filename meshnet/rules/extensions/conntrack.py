@@ -9,10 +9,10 @@ from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, Unsure, iptables_negation
-from meshnet.rules.nft_tokens import NftTokens, parse_element
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 Direction = Literal["", "ORIGINAL", "REPLY"]
 
@@ -191,6 +191,8 @@ def _parse_tuple_field(option: Option, family: Family) -> Match:
     if field.endswith("port"):
         bounds = parse_port_range(option.value)
     else:
+        from meshnet.rules.nft_tokens import parse_element
+
         bounds = parse_element("ipv4_addr" if family == 4 else "ipv6_addr", option.value)
     tokens = ("-m", "conntrack", *option.tokens())
     return ConnectionField(tokens, side == "--ctrepl", TUPLE_POSITIONS[field], bounds, option.negated)

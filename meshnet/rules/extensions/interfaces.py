@@ -21,7 +21,6 @@ from meshnet.rules.match import (
     iptables_negation,
     nft_negation,
 )
-from meshnet.rules.nft_tokens import parse_interface_name
 from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
@@ -107,6 +106,8 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
 
 def _parse_name(token: str) -> str:
     """Parse an interface name, converting an nft wildcard (``eth*``) to the iptables form (``eth+``)."""
+    from meshnet.rules.nft_tokens import parse_interface_name
+
     name = token.strip('"')
     if len(name) > 1 and name.endswith("*"):
         return parse_interface_name(name.removesuffix("*")) + "+"

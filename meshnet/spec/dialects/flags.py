@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from meshnet.model.text import printable
-from meshnet.spec.nearest import closest_match
 
 
 class Flag(Protocol):
@@ -55,6 +54,8 @@ def parse_flags(
             if flag is not None:
                 add_flag(flag, text if equals else None)
                 continue
+            from meshnet.spec.nearest import closest_match
+
             suggestion = closest_match(name, (flag.name for flag in flags))
             report(f"--{printable(name)}", "unknown flag", f"did you mean --{suggestion}?" if suggestion else HELP_HINT)
             if not equals and remaining and not remaining[0].startswith("-"):

@@ -12,10 +12,10 @@ from hypothesis import given, reject
 from hypothesis import strategies as st
 
 import meshnet
+from meshnet.model.captures import Addresses
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.host_spec import HostRule, HostSpec, ListFile, Senders, Targets
-from meshnet.model.intent import Addresses
 from meshnet.model.spec import Routing
 from meshnet.observe.address_list import parse_list
 from meshnet.observe.files import as_spec, parse_spec, with_absolute_lists

@@ -1,0 +1,158 @@
+"""The parts of an ``Intent`` that an ordinary pod lacks: captures and return paths.
+
+In a Selector, None accepts every value and an empty tuple none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from meshnet.model.cidr import Cidr, Family
+from meshnet.model.marks import Mark
+from meshnet.model.ports import Transport
+from meshnet.model.ranges import Ranges, merge_ranges, subtract_ranges
+from meshnet.model.spec import Routing
+from meshnet.model.value import value
+
+Action = Literal["tproxy", "redirect", "reject", "direct", "forward"]
+Role = Literal["outbound-proxy", "inbound-proxy", "dns-proxy"]
+
+
+@value
+class Addresses:
+    """A set of addresses, as sorted ranges that don't touch."""
+
+    ipv4: Ranges = ()
+    ipv6: Ranges = ()
+
+    def ranges(self, family: Family) -> Ranges:
+        return self.ipv4 if family == 4 else self.ipv6
+
+    def __or__(self, other: Addresses) -> Addresses:
+        if Addresses() in (self, other):  # a list may be long
+            return self if other == Addresses() else other
+        return Addresses(merge_ranges((*self.ipv4, *other.ipv4)), merge_ranges((*self.ipv6, *other.ipv6)))
+
+    def __sub__(self, other: Addresses) -> Addresses:
+        return Addresses(subtract_ranges(self.ipv4, other.ipv4), subtract_ranges(self.ipv6, other.ipv6))
+
+    @staticmethod
+    def of(cidrs: Iterable[Cidr]) -> Addresses:
+        ranges: dict[Family, list[tuple[int, int]]] = {4: [], 6: []}
+        for cidr in cidrs:
+            ranges[cidr.family].append((cidr.network, cidr.last))
+        return Addresses(merge_ranges(ranges[4]), merge_ranges(ranges[6]))
+
+
+@value
+class Destinations:
+    """The union of these destinations.
+
+    ``remote``: in these families, all but the host's own addresses, link-local, multicast and broadcast addresses.
+    ``own``: the host's addresses, including loopback.
+    """
+
+    listed: Addresses = Addresses()
+    remote: tuple[Family, ...] = ()
+    own: bool = False
+    broadcast: bool = False
+
+
+@value
+class Selector:
+    """New connections that arrive on an interface other than ``lo`` ("in"), or that local processes open ("out").
+
+    ``interfaces`` is where they arrive or would leave, and a trailing ``+`` is a wildcard. ``transports`` is None for
+    every IP protocol, but never together with ``ports``. A packet without a socket has no user, group or cgroup.
+    ``macs`` may name a container that has no address now (``containers.ABSENT``).
+    """
+
+    direction: Literal["in", "out"]
+    interfaces: tuple[str, ...] | None = None
+    sources: Addresses | None = None
+    macs: tuple[str, ...] | None = None
+    users: Ranges | None = None
+    groups: Ranges | None = None
+    cgroups: tuple[str, ...] | None = None
+    marks: tuple[Mark, ...] | None = None
+    transports: tuple[Transport, ...] | None = None
+    destinations: Destinations | None = None
+    ports: Ranges | None = None
+
+
+@value
+class Capture:
+    """One decision. ``origin`` is its field in the spec, such as ``rules[2]``, and ``port`` is the proxy's.
+
+    ``forward`` has one of ``addresses`` for each family that it selects, and keeps the port if ``port`` is 0.
+    """
+
+    selector: Selector
+    action: Action
+    origin: str
+    port: int = 0
+    role: Role = "outbound-proxy"
+    addresses: tuple[Cidr, ...] = ()
+
+    @property
+    def diverts(self) -> bool:
+        """Whether the connection goes somewhere else than it was sent. Only one spec can decide that."""
+        return self.is_proxied or self.action == "forward"
+
+    @property
+    def target(self) -> str:
+        """Where it goes then, such as "port 1053" or "10.9.0.2 port 25"."""
+        addresses = " or ".join(cidr.address for cidr in self.addresses)
+        return f"{addresses} port {self.port}".strip() if self.port else addresses
+
+    @property
+    def is_proxied(self) -> bool:
+        return self.action in ("tproxy", "redirect")
+
+
+@value
+class CaptureList:
+    """One spec's decisions, of which the first that matches counts. ``reject`` overrules the other specs.
+
+    ``proxy``: ``direct`` captures for the proxy's own traffic, which come first. Other specs don't proxy it either.
+    ``takes_open_connections``: also select a TCP connection whose first segment isn't a SYN.
+    ``tproxy_mark``: the connection mark for ``tproxy``, if the spec chooses it.
+    """
+
+    name: str
+    families: tuple[Family, ...]
+    proxy: tuple[Capture, ...] = ()
+    captures: tuple[Capture, ...] = ()
+    takes_open_connections: bool = False
+    tproxy_mark: Mark | None = None
+
+
+@value
+class ReturnPath:
+    """Replies to a proxy that connects from its client's address to a server anywhere.
+
+    ``for_anyone``: serve every process with a transparent socket, not only the sidecar.
+    ``from_localhost``: the server may be on 127.0.0.1.
+    ``is_gateway``: the clients' own connections to the same servers pass through TPROXY.
+    ``clients``: their interfaces, or None if they may be behind any.
+    ``keeps_port``: the proxy uses the client's port too.
+    """
+
+    origin: str
+    families: tuple[Family, ...]
+    transports: tuple[Transport, ...]
+    for_anyone: bool
+    from_localhost: bool = False
+    is_gateway: bool = False
+    clients: tuple[str, ...] | None = None
+    keeps_port: bool = False
+
+
+@value
+class Backend:
+    """Replies that go to a front proxy on another host. ``mark`` remembers the connections that came from it."""
+
+    routing: Routing
+    mark: Mark
+    families: tuple[Family, ...]
