@@ -8,9 +8,11 @@ from meshnet.kernel.netns import CURRENT_NAMESPACE, Namespace
 from meshnet.model.errors import MeshnetError
 from meshnet.model.facts import Facts
 from meshnet.model.plan import Plan
+from meshnet.observe.active_rules import RuleDumps
 from meshnet.reconciler import applied
 from meshnet.reconciler.session import Session
 from meshnet.reconciler.store import read_store
+from meshnet.reconciler.store_format import Stored
 from meshnet.render.nftables import base_rule_id
 
 MAX_LOST_RULES = 1000
@@ -18,10 +20,11 @@ DECIDING_RULE = re.compile(r"\.entry$|\.rule:|\.(reject|select|otherwise)\.")
 """Without these, traffic passes as if it were meant to. The loss of any other rule shows in the simulation."""
 
 
-def read_lost_rules(namespace: Namespace) -> tuple[str, ...]:
+def read_lost_rules(namespace: Namespace, dumps: RuleDumps) -> tuple[str, ...]:
     """Return their ids. If the store or the rules can't be read, nothing is known to be lost."""
     try:
-        if not read_store(namespace).specs:
+        stored = read_store(namespace)
+        if not stored.specs or _are_all_listed(stored, dumps):
             return ()
         with namespace.entered(), Session(CURRENT_NAMESPACE) as session:
             update = applied.active(session)
@@ -32,6 +35,19 @@ def read_lost_rules(namespace: Namespace) -> tuple[str, ...]:
     except MeshnetError:
         return ()
     return tuple(sorted({rule_id for _, rule_id in lost if DECIDING_RULE.search(rule_id)}))[:MAX_LOST_RULES]
+
+
+def _are_all_listed(stored: Stored, dumps: RuleDumps) -> bool:
+    """Nearly always true, and it saves compiling the specs and reading the rules again."""
+    deciding = set(filter(DECIDING_RULE.search, stored.rule_ids))
+    if not deciding or any(entry.facts.containers for entry in stored.specs):
+        return False
+
+    def lists_all(text: str) -> bool:
+        return deciding <= set(map(base_rule_id, applied.RULE_ID.findall(text)))
+
+    by_family = ("".join(variant.text for variant in state.variants) for state in dumps.iptables)
+    return lists_all(dumps.nft_text) or all(map(lists_all, by_family))
 
 
 def _for_moved_containers(plan: Plan, installed: Plan, facts: Facts) -> set[tuple[int, str]]:

@@ -83,7 +83,7 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None, wa
     )
     inherits_mark = read_sysctl(namespace, "net.ipv4.tcp_fwmark_accept").strip() != "0"
     programs, cgroups = add_proxy_configurations(programs), read_cgroups(dumps, programs.processes)
-    usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace)
+    usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace, dumps)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
     wireguard, stored_listeners = read_wireguard(namespace), read_stored_listeners(namespace, programs.sockets)

@@ -107,6 +107,7 @@ def test_probes_are_not_counted(router, backend):
     [
         ("nftables", "nft flush ruleset", [False, False]),
         ("iptables-nft", "iptables-nft -F OUTPUT", [False, False]),
+        ("iptables-nft", "ip6tables-nft -F OUTPUT", [False, False]),
         ("iptables-legacy", "iptables-legacy -t mangle -D MESHNET_OUT1_JAIL 6", [False, True]),
     ],
 )

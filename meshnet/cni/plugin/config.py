@@ -17,7 +17,6 @@ from meshnet.model.errors import CniError
 from meshnet.model.plan import BackendOption
 from meshnet.model.value import replace, value
 from meshnet.spec.jsontext import decode
-from meshnet.spec.nearest import closest_match
 
 ANNOTATIONS_CAPABILITY = "io.kubernetes.cri.pod-annotations"
 """The CNI capability that makes containerd and CRI-O pass a pod's annotations to the plugin."""
@@ -211,6 +210,8 @@ def _reject_misspelled_keys(raw: Mapping[str, Any]) -> None:
     unknown_keys = [key for key in raw if key not in PLUGIN_KEYS and key not in STANDARD_KEYS]
     if not unknown_keys:
         return
+    from meshnet.spec.nearest import closest_match
+
     for key in unknown_keys[:MAX_TYPO_CHECKS]:
         if suggestion := closest_match(key, PLUGIN_KEYS):
             setting = str(raw[key])
