@@ -119,7 +119,7 @@ def test_foreign_marks_survive_only_with_the_meshnet_profile(
         run(pod.pod, tool, "-t", "mangle", "-D", "PREROUTING", "2")
         run(pod.pod, tool, "-t", "mangle", "-I", "PREROUTING", "1", *args)
     assert connect_from(pod.client, 4, POD[4], 80)[0] == "inbound-proxy"
-    (line,) = [line for line in run(pod.pod, f"{tool}-save", "-c").splitlines() if "-A INPUT" in line]
+    (line,) = [line for line in run(pod.pod, f"{tool}-save", "-c").splitlines() if "-A INPUT -i eth0" in line]
     assert (int(line[1:].partition(":")[0]) > 0) is (profile == "meshnet"), line
 
 

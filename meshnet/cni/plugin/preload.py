@@ -29,6 +29,7 @@ import meshnet.reconciler.nft_reconcile
 import meshnet.reconciler.restorable
 import meshnet.reconciler.unreadable
 import meshnet.reconciler.zones
+import meshnet.render.ipset
 import meshnet.render.nftables
 import meshnet.render.plan
 import meshnet.render.rewrite
