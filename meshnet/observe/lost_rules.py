@@ -11,7 +11,6 @@ from meshnet.model.plan import Plan
 from meshnet.observe.active_rules import RuleDumps
 from meshnet.reconciler import applied
 from meshnet.reconciler.session import Session
-from meshnet.reconciler.store import read_store
 from meshnet.reconciler.store_format import Stored
 from meshnet.render.nftables import base_rule_id
 
@@ -20,12 +19,11 @@ DECIDING_RULE = re.compile(r"\.entry$|\.rule:|\.(reject|select|otherwise)\.")
 """Without these, traffic passes as if it were meant to. The loss of any other rule shows in the simulation."""
 
 
-def read_lost_rules(namespace: Namespace, dumps: RuleDumps) -> tuple[str, ...]:
-    """Return their ids. If the store or the rules can't be read, nothing is known to be lost."""
+def read_lost_rules(namespace: Namespace, stored: Stored, dumps: RuleDumps) -> tuple[str, ...]:
+    """Return their ids. If the rules can't be read, nothing is known to be lost."""
+    if not stored.specs or _are_all_listed(stored, dumps):
+        return ()
     try:
-        stored = read_store(namespace)
-        if not stored.specs or _are_all_listed(stored, dumps):
-            return ()
         with namespace.entered(), Session(CURRENT_NAMESPACE) as session:
             update = applied.active(session)
             if not update.changes().differences:

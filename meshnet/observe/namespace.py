@@ -11,7 +11,7 @@ from meshnet.diagnosis.snapshot import Snapshot, Unseen, WireGuard
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.kernel.links import read_sysctl
 from meshnet.kernel.netns import Namespace, NamespaceRef
-from meshnet.model.errors import UnsupportedError
+from meshnet.model.errors import MeshnetError, UnsupportedError
 from meshnet.model.host import NetworkConfig
 from meshnet.model.inbound_listener import InboundListener
 from meshnet.observe.active_rules import ActiveRules, RuleDumps, parse_rule_dumps, read_active_rules, read_rule_dumps
@@ -22,9 +22,11 @@ from meshnet.observe.host import conntrack_usage, read_network_config
 from meshnet.observe.lost_rules import read_lost_rules
 from meshnet.observe.processes import Programs, add_envoy, add_envoy_file
 from meshnet.observe.proxies.discover import add_proxy_configurations
-from meshnet.observe.stored_listeners import read_stored_listeners
+from meshnet.observe.stored_listeners import open_listeners
 from meshnet.observe.traffic import read_activity
 from meshnet.observe.wireguard import read_wireguard
+from meshnet.reconciler.store import read_store
+from meshnet.reconciler.store_format import Stored
 
 COMMAND_PREFIXES = {"current": "", "pid": "nsenter -t {} -n ", "name": "ip netns exec {} ", "path": "nsenter --net={} "}
 
@@ -83,10 +85,11 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None, wa
     )
     inherits_mark = read_sysctl(namespace, "net.ipv4.tcp_fwmark_accept").strip() != "0"
     programs, cgroups = add_proxy_configurations(programs), read_cgroups(dumps, programs.processes)
-    usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace, dumps)
+    stored = _read_store(namespace)
+    usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace, stored, dumps)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
-    wireguard, stored_listeners = read_wireguard(namespace), read_stored_listeners(namespace, programs.sockets)
+    wireguard, stored_listeners = read_wireguard(namespace), open_listeners(stored, programs.sockets)
     return Observation(
         namespace.ref,
         dumps,
@@ -100,6 +103,14 @@ def observe_namespace(namespace: Namespace, envoy_config: File | None = None, wa
         wireguard,
         stored_listeners,
     )
+
+
+def _read_store(namespace: Namespace) -> Stored:
+    """A store that can't be read says nothing about the rules or the proxy."""
+    try:
+        return read_store(namespace)
+    except MeshnetError:
+        return Stored()
 
 
 def to_snapshot(observation: Observation) -> Snapshot:

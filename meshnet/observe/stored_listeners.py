@@ -4,31 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.kernel.netns import Namespace
-from meshnet.model.errors import MeshnetError
 from meshnet.model.inbound_listener import InboundListener
 from meshnet.model.ports import Transport
 from meshnet.model.sockets import ListeningSocket
 from meshnet.model.spec import Spec
-from meshnet.reconciler.store import read_store
+from meshnet.reconciler.store_format import Stored
+from meshnet.sidecar.config import settings_from_spec
 
 MAX_STORED_LISTENERS = 64
 
 
-def read_stored_listeners(namespace: Namespace, sockets: Sequence[ListeningSocket]) -> tuple[InboundListener, ...]:
-    """Return the spec's inbound listeners that are open. There are none if the store can't be read."""
-    try:
-        specs = [entry.spec for entry in read_store(namespace).specs if isinstance(entry.spec, Spec)]
-    except MeshnetError:
-        return ()
+def open_listeners(stored: Stored, sockets: Sequence[ListeningSocket]) -> tuple[InboundListener, ...]:
+    """Return the stored spec's inbound listeners that are open."""
+    specs = [entry.spec for entry in stored.specs if isinstance(entry.spec, Spec)]
     open_ports = {(socket.transport, socket.port) for socket in sockets}
     listeners = (one for spec in specs for one in _listeners(spec) if (one.transport, one.port) in open_ports)
     return tuple(listeners)[:MAX_STORED_LISTENERS]
 
 
 def _listeners(spec: Spec) -> Iterator[InboundListener]:
-    from meshnet.sidecar.config import settings_from_spec
-
     settings = settings_from_spec(spec)
     tcp = range(settings.inbound_ports.first, settings.inbound_ports.last + 1) if settings.listens_inbound else ()
     ports: dict[Transport, Sequence[int]] = {"tcp": tcp, "udp": [port for port, _ in settings.udp_listeners]}
