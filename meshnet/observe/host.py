@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from meshnet.kernel import links
 from meshnet.kernel.link_settings import is_sysctl_enabled, read_link
 from meshnet.kernel.netfilter.ipset_members import read_ipsets
@@ -12,12 +14,21 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import ToolError
 from meshnet.model.host import FORWARDING_SYSCTLS, LOOPBACK_LINK, Address, NetworkConfig
 
+MAX_ATTEMPTS = 3
+
 
 def read_network_config(namespace: Namespace) -> NetworkConfig:
     """Return the simulator's model of a namespace, without its netfilter rules and sockets.
 
     Raises ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
     """
+    for _ in range(MAX_ATTEMPTS - 1):
+        with suppress(ToolError):  # a container's interface may vanish between the listing and its sysctls
+            return _read_once(namespace)
+    return _read_once(namespace)
+
+
+def _read_once(namespace: Namespace) -> NetworkConfig:
     addresses_by_interface: dict[str, list[Address]] = {}
     for address in links.addresses(namespace):
         addresses_by_interface.setdefault(address.link, []).append(
