@@ -55,6 +55,7 @@ test-run:
 
 # The CNI plugin, the chart, inject and the kubectl plugin on a cluster with two nodes; CLUSTER=--help lists the options.
 test-cluster: setup
+	$(PYTHON) -m pip install --quiet "ruamel.yaml>=0.18"  # for the inject of 0.2.0
 	$(PYTHON) tests/systems/cluster_run.py $(CLUSTER)
 
 # Units, networkd and --confirm-within with a real systemd and sshd; `make test-hosts HOSTS='-k "[12"'` selects one system.
