@@ -17,12 +17,11 @@ from meshnet.sidecar.config import settings_from_spec
 from meshnet.sidecar.envoy import TYPE_URL_PREFIX, EnvoyOptions, build_bootstrap
 from meshnet.sidecar.envoy_clusters import build_cluster
 from meshnet.sidecar.origin import Endpoint
+from meshnet.spec.dialects.istio_annotations import INIT_SPEC_ANNOTATION as INIT_SPEC_ANNOTATION
 from meshnet.spec.document import to_brief_document
 
 DEFAULT_SPEC = Spec(inbound=Inbound(exclude_sources=(NODE,)))
 INIT_CONTAINER = "meshnet-init"
-INIT_SPEC_ANNOTATION = "meshnet/init-spec"
-"""Holds the spec without --cni. The CNI plugin must not act on it, or the rules would be loaded twice."""
 SPEC_VOLUME, SPEC_DIRECTORY, SPEC_FILE = "meshnet-spec", "/etc/meshnet", "spec.json"
 READY_PORT, ENVOY_ADMIN_PORT = 15021, 15000
 MAX_ID = (1 << 31) - 1
