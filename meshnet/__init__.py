@@ -11,13 +11,23 @@ docs/guides/python.md shows the most common tasks. The names below are imported 
 """
 
 import sys
-from typing import TYPE_CHECKING
-
-from meshnet.compat import MovedModules
+from typing import TYPE_CHECKING, Any
 
 __version__ = "0.3.0"
 
-sys.meta_path.append(MovedModules())
+
+class _OldPaths:
+    """Asked last, so ``compat`` is loaded only if a module of meshnet is not found."""
+
+    def find_spec(self, name: str, path: object, _target: object = None, /) -> Any:
+        if not name.startswith("meshnet.") or name == "meshnet.compat":
+            return None
+        from meshnet.compat import MovedModules
+
+        return MovedModules().find_spec(name, path)
+
+
+sys.meta_path.append(_OldPaths())
 
 if TYPE_CHECKING:
     from meshnet.api.changes import apply as apply

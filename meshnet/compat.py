@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-if TYPE_CHECKING:  # every start of meshnet loads this module, and few need importlib
+if TYPE_CHECKING:  # few callers need importlib
     from importlib.machinery import ModuleSpec
 
 # command: {flag: what to use instead}

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.plan import BackendOption
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.spec.dialects.flags import parse_flags
 from meshnet.spec.dialects.istio_options import (
     ALL_OPTIONS,
@@ -69,7 +69,7 @@ SERVICE_LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
 SECONDS_PER_UNIT = {"ms": 0.001, "h": 3600.0, "m": 60.0, "s": 1.0}
 
 
-@value
+@rare_value
 class Settings:
     """The options that were set, by name. As in istio-iptables, flags override environment variables.
 
@@ -101,8 +101,10 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     """Parse the command line and environment. Raises one SpecError that lists all unknown or malformed flags."""
     problems: list[str] = []
     arguments = list(arguments)
+    variables = set(environment)  # os.environ is slow to deny that it has a name
+    in_environment = (option for option in ALL_OPTIONS if variables & {option.variable, *option.extra_variables})
     options = {
-        option.name: setting for option in ALL_OPTIONS if (setting := _value_from_environment(option, environment))
+        option.name: setting for option in in_environment if (setting := _value_from_environment(option, environment))
     }
     # Istio's injected init container passes the subcommand name as its first argument.
     is_injected = arguments[:1] == ["istio-iptables"]

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any, BinaryIO
 
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 MAX_LINE_BYTES, MAX_HEAD_LINES = 64 * 1024, 200
 HEX_DIGITS = frozenset(b"0123456789abcdefABCDEF")
@@ -19,7 +19,7 @@ DEFAULT_PORTS = {"https": 443, "http": 80}
 STATUSES_WITHOUT_BODY = (204, 304)
 
 
-@value
+@rare_value
 class ServerUrl:
     """``authority`` is the host and port as written, and ``prefix`` the path before the API's own."""
 
@@ -30,7 +30,7 @@ class ServerUrl:
     prefix: str
 
 
-@value
+@rare_value
 class Response:
     """Header names are in lower case. Reading ``body`` raises OSError if it is malformed or incomplete."""
 

@@ -11,14 +11,14 @@ from meshnet.cni.config_file import read_config_file
 from meshnet.cni.protocol import NOT_AVAILABLE
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import CniError, ToolError
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace
 from meshnet.spec.jsontext import decode, encode
 
 UNSUPPORTED_USER_KEYS = ("auth-provider", "username", "password", "as", "as-uid", "as-groups", "as-user-extra")
 EXEC_TIMEOUT_SECONDS = 10.0
 
 
-@value
+@rare_value
 class Credentials:
     """The API server's URL and the credentials for it. Certificates and the key are PEM text.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from meshnet.model.errors import CniError
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 SUPPORTED_VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
 LATEST_VERSION = SUPPORTED_VERSIONS[-1]
@@ -42,7 +42,7 @@ MAX_INTERFACE_BYTES = 15
 """IFNAMSIZ from linux/if.h, minus the terminating NUL."""
 
 
-@value
+@rare_value
 class Request:
     """The parameters of one plugin invocation. ``verb`` is CNI_COMMAND, and ``arguments`` is the parsed CNI_ARGS."""
 

@@ -17,7 +17,7 @@ Family = Literal[4, 6]
 
 ADDRESS_BITS = {4: 32, 6: 128}
 _ZERO_RUNS = tuple(":0" * count + ":" for count in range(8, 1, -1))
-_OCTETS = {str(number): number for number in range(256)}
+OCTETS = {f"{number}": number for number in range(256)}
 _IPV6_CHARACTERS = "0123456789abcdefABCDEF:"
 CIDR_EXAMPLES = "such as 10.0.0.0/8 or 2001:db8::/32"
 
@@ -107,7 +107,7 @@ def _parse_ipv4(text: str) -> int | None:
     """``ipaddress`` is slow to import and to run, and accepts an IPv6 zone, which no rule can match."""
     try:
         a, b, c, d = text.split(".")
-        return _OCTETS[a] << 24 | _OCTETS[b] << 16 | _OCTETS[c] << 8 | _OCTETS[d]
+        return OCTETS[a] << 24 | OCTETS[b] << 16 | OCTETS[c] << 8 | OCTETS[d]
     except (ValueError, KeyError):
         return None
 

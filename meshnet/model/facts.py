@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Cidr, Family
 from meshnet.model.names import RULE_PRIORITY
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 if TYPE_CHECKING:
     from meshnet.model.containers import NamedSender
@@ -20,7 +20,7 @@ NODE_VARIABLE = "MESHNET_NODE_IPS"
 """Environment variable that passes the node's addresses into a pod, which cannot discover them itself."""
 
 
-@value
+@rare_value
 class Facts:
     """Properties detected in a network namespace.
 

@@ -6,12 +6,12 @@ priority. The priority orders the chains at a hook and determines whether they r
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, TypeAlias
 
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
-Kind = Literal["filter", "route", "nat"]
-Stage = Literal["before_conntrack", "before_nat", "nat", "after_nat"]
+Kind: TypeAlias = "Literal['filter', 'route', 'nat']"
+Stage: TypeAlias = "Literal['before_conntrack', 'before_nat', 'nat', 'after_nat']"
 TableName = Literal["raw", "mangle", "nat", "filter"]
 Hook = Literal["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"]
 
@@ -37,7 +37,7 @@ NAT_PRIORITIES = {"PREROUTING": -100, "OUTPUT": -100, "INPUT": 100, "POSTROUTING
 priorities only order them relative to each other."""
 
 
-@value
+@rare_value
 class BaseChain:
     """The type, hook and priority that attach a chain to netfilter.
 

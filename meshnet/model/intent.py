@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Family
 from meshnet.model.spec import Marks, Spec
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 if TYPE_CHECKING:
     from meshnet.model.captures import Backend, CaptureList, ReturnPath
 
 
-@value
+@rare_value
 class Intent:
     """All specs of a namespace.
 

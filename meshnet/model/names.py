@@ -151,3 +151,8 @@ def parse_rule_id(comment: str) -> str:
 
 def is_clash_rule(comment: str) -> bool:
     return CLASH_RULE in parse_rule_id(comment)
+
+
+def is_spec_name(text: str) -> bool:
+    """Return whether ``text`` is an RFC 1123 label."""
+    return 1 <= len(text) <= 63 and not text.strip("abcdefghijklmnopqrstuvwxyz0123456789-") and text == text.strip("-")

@@ -14,7 +14,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.hooks import Hook, TableName
 from meshnet.model.routing import LocalAddress, PolicyRule, Route, RoutingChange
 from meshnet.model.text import printable
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 if TYPE_CHECKING:
     from meshnet.model.nft import NftTable
@@ -33,13 +33,13 @@ class WarningNotice(str):
     """A notice about something that costs connections."""
 
 
-@value
+@rare_value
 class ChainText:
     name: str
     rules: tuple[str, ...]
 
 
-@value
+@rare_value
 class EntryText:
     """An entry rule: a rule in a built-in chain that jumps to a meshnet chain.
 
@@ -51,7 +51,7 @@ class EntryText:
     position: int = 1
 
 
-@value
+@rare_value
 class TableText:
     """meshnet's chains and entry rules in one iptables table of one family.
 
@@ -65,7 +65,7 @@ class TableText:
     backend: str = ""
 
 
-@value
+@rare_value
 class SetText:
     """An ipset used by iptables rules.
 
@@ -79,7 +79,7 @@ class SetText:
     members: tuple[tuple[int, int], ...]
 
 
-@value
+@rare_value
 class Plan:
     """Everything that meshnet manages in a namespace.
 
@@ -111,7 +111,7 @@ class Plan:
                 yield from nft_chain.rules
 
 
-@value
+@rare_value
 class EarlierRule:
     """A foreign rule that precedes meshnet's in a built-in chain and may stop packets from reaching it."""
 
@@ -123,7 +123,7 @@ class EarlierRule:
     rule: str
 
 
-@value
+@rare_value
 class Observed:
     """The current state of a namespace.
 
@@ -145,7 +145,7 @@ class Observed:
     route_localnet: bool = False
 
 
-@value
+@rare_value
 class Step:
     """One tool invocation or kernel request. ``tool`` selects the action:
 
@@ -184,7 +184,7 @@ class Step:
         return self.family
 
 
-@value
+@rare_value
 class ChangeSet:
     """The ordered steps that bring a namespace in line with a plan. It is empty if they already match.
 
@@ -200,13 +200,23 @@ class ChangeSet:
         return not self.steps
 
 
-@value
+@rare_value
 class Receipt:
     """The result of an apply or remove."""
 
     backend: str
     changes: ChangeSet
     notices: tuple[str, ...] = ()
+
+
+@rare_value
+class Precedent:
+    """A plan that was applied to a pod, and suits another pod with the same spec and equal ``circumstances``."""
+
+    plan: Plan
+    circumstances: str
+    adopting: bool = False
+    names_node: bool = False
 
 
 def label_diff_line(line: str, label: str) -> str:

@@ -18,7 +18,7 @@ from meshnet.model.names import (
     TABLE_MARKERS,
 )
 from meshnet.model.text import printable
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace, value
 
 LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
 
@@ -47,7 +47,7 @@ ACTIONS = {1: "lookup", 2: "goto", 3: "nop", 6: "blackhole", 7: "unreachable", 8
 """Policy rule actions by number (FR_ACT_* in linux/fib_rules.h)."""
 
 
-@value
+@rare_value
 class PolicyRule:
     """A policy rule (``ip rule``) that routes matching packets using ``table``. Empty selectors are ignored.
 
@@ -193,7 +193,7 @@ def protect_from_networkd(
     return (*markers, *(entry if isinstance(entry, LocalAddress) else protect(entry) for entry in entries))
 
 
-@value
+@rare_value
 class LocalAddress:
     """An address on ``lo``."""
 
@@ -221,7 +221,7 @@ class LocalAddress:
         return f"{self.address.address}/{ADDRESS_BITS[self.family]} dev lo"
 
 
-@value
+@rare_value
 class RoutingChange:
     """A change to one routing entry. The verb "replace" overwrites a route that another program added."""
 

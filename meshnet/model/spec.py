@@ -7,25 +7,25 @@ In list fields, ``"*"`` means all and an empty tuple means none. Attribute names
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from meshnet.model import names
 from meshnet.model.cidr import Cidr, Family, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, Transport
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
-Ports = tuple[PortRange, ...] | Literal["*"]
-Cidrs = tuple[Cidr, ...] | Literal["*"]
-Clients = tuple[Cidr | Literal["node"], ...]
-Groups = tuple[int, ...] | Literal["*"]
+Ports: TypeAlias = "tuple[PortRange, ...] | Literal['*']"
+Cidrs: TypeAlias = "tuple[Cidr, ...] | Literal['*']"
+Clients: TypeAlias = "tuple[Cidr | Literal['node'], ...]"
+Groups: TypeAlias = "tuple[int, ...] | Literal['*']"
 InboundMode = Literal["redirect", "tproxy", "none"]
 OutboundMode = Literal["redirect", "tproxy", "none"]
 ConnectTo = Literal["original", "loopback"]
 Otherwise = Literal["direct", "reject"]
 DnsCapture = Literal["off", "resolvers", "all"]
-Families = tuple[Family, ...] | Literal["auto"]
+Families: TypeAlias = "tuple[Family, ...] | Literal['auto']"
 Profile = Literal["meshnet", "istio"]
 Transports = Literal["tcp", "udp", "all"]
 Enrol = Literal["new-connections", "any-segment"]
@@ -45,7 +45,7 @@ def port(number: int) -> PortRange:
     return PortRange(number, number)
 
 
-@value
+@rare_value
 class IdRange:
     """An inclusive range of user ids."""
 
@@ -65,7 +65,7 @@ class IdRange:
         return str(self.first) if self.first == self.last else f"{self.first}-{self.last}"
 
 
-@value
+@rare_value
 class Sidecar:
     """Identifies the proxy's outbound traffic, which is never intercepted: by user id, group id or socket mark."""
 
@@ -80,7 +80,7 @@ class Sidecar:
     known = has_identity  # deprecated
 
 
-@value
+@rare_value
 class Inbound:
     """Settings for traffic that enters the pod."""
 
@@ -133,7 +133,7 @@ class Inbound:
         return NODE in self.exclude_sources
 
 
-@value
+@rare_value
 class UserExclusion:
     """Excludes some users' outbound traffic from interception, optionally limited by port and transport."""
 
@@ -142,7 +142,7 @@ class UserExclusion:
     transport: Transports = "all"
 
 
-@value
+@rare_value
 class Outbound:
     """Settings for traffic that the pod's processes send."""
 
@@ -183,14 +183,14 @@ class Outbound:
         return ("tcp", self.port), ("udp", self.udp_port)
 
 
-@value
+@rare_value
 class Dns:
     capture: DnsCapture = "off"
     port: int = names.DNS_PROXY_PORT
     resolvers: tuple[Cidr, ...] = ()
 
 
-@value
+@rare_value
 class InterfaceNetwork:
     """An interface and its attached network, with at most one CIDR per family."""
 
@@ -198,7 +198,7 @@ class InterfaceNetwork:
     cidrs: tuple[Cidr, ...]
 
 
-@value
+@rare_value
 class Interfaces:
     """Interfaces that need special handling. A trailing ``+`` in a name is a wildcard, as in iptables."""
 
@@ -214,7 +214,7 @@ class Interfaces:
     capturing = all_guests  # deprecated
 
 
-@value
+@rare_value
 class Passthrough:
     """The sidecar's source addresses for connections to the application, unless it uses the client's address."""
 
@@ -227,7 +227,7 @@ class Passthrough:
     of = for_family  # deprecated
 
 
-@value
+@rare_value
 class Marks:
     inbound: int = names.INBOUND_MARK
     outbound: int = names.OUTBOUND_MARK
@@ -247,7 +247,7 @@ class Marks:
         return Mark(self.outbound, self.mask)
 
 
-@value
+@rare_value
 class Routing:
     table: int = names.ROUTE_TABLE
     return_path: bool = False
@@ -258,14 +258,14 @@ class Routing:
     reply_interfaces: tuple[str, ...] = ()  # only in a Host
 
 
-@value
+@rare_value
 class Nftables:
     """Settings for the nftables backend."""
 
     table: str = names.NFT_TABLE
 
 
-@value
+@rare_value
 class Source:
     """The file that a spec was loaded from, and the line number of each key and list item, by field path.
 
@@ -306,7 +306,7 @@ class Source:
         return f"Source({self.file!r})"
 
 
-@value
+@rare_value
 class Spec:
     """The complete interception settings for one pod. ``spec/check`` validates that the fields are consistent."""
 

@@ -32,6 +32,24 @@ def value(cls: type[T]) -> type[T]:
     return value_class
 
 
+@dataclass_transform(frozen_default=True)
+def rare_value(cls: type[T]) -> type[T]:
+    """Like ``value``, for a class with few instances. It has no slots, because adding them creates the class again."""
+    own = vars(cls)
+    field_names = tuple(own.get("__annotations__", ()))
+    attributes = {
+        "__eq__": own.get("__eq__", _eq),
+        "__hash__": own.get("__hash__") or _hash,
+        "__repr__": own.get("__repr__", _repr),
+        "__match_args__": field_names,
+        "_defaults": {name: own[name] for name in field_names if name in own},
+        "_comparison_key": attrgetter("__class__", *field_names),
+    }
+    for name, attribute in (attributes | _FIXED_ATTRIBUTES).items():
+        setattr(cls, name, attribute)
+    return cls
+
+
 def replace(instance: T, **changes: Any) -> T:
     """Return a copy of a ``@value`` instance with some fields changed. ``__post_init__`` validates the copy."""
     field_names: tuple[str, ...] = type(instance).__match_args__  # type: ignore[attr-defined]
@@ -71,7 +89,8 @@ def _make_init(value_class: Any) -> Callable[..., None]:
     """
     field_names, defaults = value_class.__match_args__, value_class._defaults
     has_post_init = "__post_init__" in value_class.__dict__
-    setters = [value_class.__dict__[name].__set__ for name in field_names]
+    has_slots = "__slots__" in value_class.__dict__
+    setters = [value_class.__dict__[name].__set__ for name in field_names] if has_slots else []
     field_count = len(field_names)
     required_count = field_count
     while required_count and field_names[required_count - 1] in defaults:
@@ -83,8 +102,11 @@ def _make_init(value_class: Any) -> Callable[..., None]:
             args = _bind_arguments(value_class.__name__, field_names, defaults, args, kwargs)
         elif len(args) < field_count:
             args += trailing_defaults[len(args) - required_count :]
-        for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
-            set_field(self, field_value)
+        if has_slots:
+            for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
+                set_field(self, field_value)
+        else:
+            vars(self).update(zip(field_names, args, strict=True))
         if has_post_init:
             self.__post_init__()
 

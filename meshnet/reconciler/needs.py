@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.facts import Facts
-from meshnet.model.spec import Spec
 from meshnet.model.value import replace
 
 if TYPE_CHECKING:
     from meshnet.model.host_spec import AnySpec
+    from meshnet.model.spec import Spec
 
 
 def as_tuple(specs: AnySpec | Sequence[AnySpec]) -> tuple[AnySpec, ...]:
@@ -19,7 +19,13 @@ def as_tuple(specs: AnySpec | Sequence[AnySpec]) -> tuple[AnySpec, ...]:
 
 
 def interceptions(specs: Sequence[AnySpec]) -> list[Spec]:
+    from meshnet.model.spec import Spec  # a pod that repeats a plan has no spec
+
     return [spec for spec in specs if isinstance(spec, Spec)]
+
+
+def only_sidecars(specs: Sequence[AnySpec]) -> bool:
+    return not has_hosts(specs) and all(spec.is_only_a_sidecar for spec in interceptions(specs))
 
 
 def has_hosts(specs: Sequence[AnySpec]) -> bool:

@@ -210,6 +210,8 @@ def _reconcile_iptables(
             order = ("filter", *tables) if order[0] == "filter" else (*tables, "filter")
         merged = _merged_nat(family, planned, current, plan) if inbound_move * outbound_move < 0 else None
         for name in order:
+            if (family, name) not in planned and (family, name) not in current:
+                continue
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
             lines = table_differences(new, old, observed.earlier_rules)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from meshnet.kernel import netns
 from meshnet.kernel.facts import gather_facts, needs_next_hops, runs_systemd
@@ -27,10 +28,9 @@ from meshnet.model.errors import (
 )
 from meshnet.model.facts import Facts
 from meshnet.model.plan import BackendOption as BackendOption
-from meshnet.model.plan import ChangeSet, Plan, Receipt
+from meshnet.model.plan import ChangeSet, Plan, Precedent, Receipt
 from meshnet.model.plan import WarningNotice as WarningNotice
 from meshnet.model.routing import protect_from_networkd
-from meshnet.model.spec import Spec
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler import needs
@@ -39,14 +39,10 @@ from meshnet.reconciler.host import KernelAccess
 
 if TYPE_CHECKING:
     from meshnet.model.host_spec import AnySpec
+    from meshnet.model.spec import Spec
     from meshnet.reconciler.counters import Counters
 
     Specs = AnySpec | Sequence[AnySpec]
-
-    class PlanCache(Protocol):
-        def find(self, inputs: object) -> Plan | None: ...
-
-        def keep(self, inputs: object, plan: Plan) -> None: ...
 
 
 BACKEND_OPTIONS = ("auto", "iptables-nft", "iptables-legacy", "libiptc", "nftables")
@@ -67,7 +63,7 @@ class Session:
 
     ``facts`` holds the properties of the namespace that affect the rules, such as its IP families and DNS resolvers.
     ``remembered`` holds what names stood for when other specs were applied, and overrules new lookups.
-    ``saved_plans``, if set, is asked before the compiler.
+    ``on_precedent``, if set, learns of each ``apply`` that another pod with the same spec can ``repeat``.
 
     The methods take one spec, or all specs of the namespace: they replace every rule of meshnet, and store nothing.
     ``applied.py`` changes one spec beside the others.
@@ -106,7 +102,7 @@ class Session:
         self.namespace_ref = namespace_ref
         self.notices: list[str] = []
         self.remembered = Facts()
-        self.saved_plans: PlanCache | None = None
+        self.on_precedent: Callable[[Precedent], None] | None = None
         self._last_plan: tuple[object, Plan] | None = None
         self._requested_backend: BackendOption = backend
         self._adopting = adopting
@@ -175,7 +171,7 @@ class Session:
 
         specs = needs.as_tuple(specs)
         facts = self._facts_for(specs)
-        self._build_plan(specs, facts)  # a spec that doesn't compile gets no second try
+        plan = self._build_plan(specs, facts)  # a spec that doesn't compile gets no second try
         try:
             changes = self._apply_what_loads(specs, facts, load)
         except (BusyError, StoreError):
@@ -186,7 +182,33 @@ class Session:
             changes = self._apply_what_loads(specs, needs.ipv4_only(facts), load)
             reason = " ".join(error.lines())
             self._skipped_ipv6(specs, f"no interface has a global IPv6 address, and the rules failed to load: {reason}")
-        return self._receipt(changes)
+        receipt = self._receipt(changes)
+        # Each workaround leaves a notice. The next pod may not need it, and should hear of it if it does.
+        needed_no_workaround = set(receipt.notices) <= {self.facts.node_addresses_notice}
+        if self.on_precedent and needed_no_workaround and needs.only_sidecars(specs):
+            self.on_precedent(Precedent(plan, self._circumstances(plan), self.kernel.adopting, bool(self.facts.node)))
+        return receipt
+
+    def repeat(self, precedent: Precedent) -> Receipt | None:
+        """Apply the plan of an earlier pod. Return None, with nothing changed, if it doesn't fit or doesn't load."""
+        if precedent.names_node:
+            self._add_node_addresses()
+        if precedent.circumstances != self._circumstances(precedent.plan):
+            return None
+        self.kernel.adopting = precedent.adopting
+        try:
+            return self.apply_plan(precedent.plan)
+        except BusyError:
+            raise
+        except ToolError:
+            return None  # ``apply`` has workarounds, and explains the failure
+
+    def _circumstances(self, plan: Plan) -> str:
+        """Describe everything besides its spec that a sidecar's plan depends on."""
+        options = (self.backend, self.families, self._insert_first, self._traced, self._adopting)
+        user_namespace = os.readlink("/proc/self/ns/user")  # noqa: PTH115 (meshnet-init doesn't load pathlib)
+        is_protected = bool(plan.routing) and runs_systemd()
+        return ascii((self.facts, options, user_namespace, self._in_ambient_mode, is_protected))
 
     def _apply_what_loads(
         self, specs: tuple[AnySpec, ...], facts: Facts, load: Callable[[Plan], ChangeSet]
@@ -238,18 +260,21 @@ class Session:
     def facts_of(self, specs: Specs) -> Facts:
         """Return ``facts``, after adding those that only some specs need, such as the node's IP addresses."""
         specs = needs.as_tuple(specs)
-        if any(not isinstance(spec, Spec) or spec.needs_host_facts for spec in specs):
+        if needs.has_hosts(specs) or any(spec.needs_host_facts for spec in needs.interceptions(specs)):
             from meshnet.kernel.host_facts import with_host_facts
 
             self.facts = with_host_facts(self.facts, *specs)
         facts = needs.with_remembered(self.facts, self.remembered)
         if any(spec.inbound.excludes_node for spec in needs.interceptions(specs)) and not facts.node:
-            from meshnet.kernel.node import with_node_addresses
-
-            self.facts = with_node_addresses(self.facts, self._node_netlink)
-            if self.facts.node:
-                self._add_notices(self.facts.node_addresses_notice)
+            self._add_node_addresses()
         return needs.with_remembered(self.facts, self.remembered)
+
+    def _add_node_addresses(self) -> None:
+        from meshnet.kernel.node import with_node_addresses
+
+        self.facts = with_node_addresses(self.facts, self._node_netlink)
+        if self.facts.node:
+            self._add_notices(self.facts.node_addresses_notice)
 
     def prefer_backend(self, backend: Backend, reason: str) -> None:
         """Replace the automatic choice of a backend. One that the caller named stays."""
@@ -284,7 +309,9 @@ class Session:
 
     def _choose_backend(self) -> None:
         """Inspect the namespace's existing rules, and set ``backend``, ``reason``, ``families`` and ``kernel``."""
-        family_states = detect.inspect_iptables(while_waiting=self._gather_facts)
+        family_states = detect.inspect_iptables(
+            while_waiting=self._gather_facts, find_default=self._requested_backend == "auto"
+        )
         self._family_states = family_states
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
@@ -383,12 +410,7 @@ class Session:
         return self._last_plan[1]
 
     def _render(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
-        inputs = (specs, facts, self.backend, self._insert_first, self._traced)
-        plan = self.saved_plans.find(inputs) if self.saved_plans else None
-        if plan is None:
-            plan, depends_on_ipset = self._compile(specs, facts)
-            if self.saved_plans and not depends_on_ipset:
-                self.saved_plans.keep(inputs, plan)
+        plan = self._compile(specs, facts)
         if plan.routing and runs_systemd():
             use_next_hops = any(spec.routing.reply_via or spec.routing.reply_interfaces for spec in specs)
             use_next_hops = use_next_hops and needs_next_hops()
@@ -397,8 +419,7 @@ class Session:
             self._add_notices(NO_IPV6_ROUTES)
         return plan
 
-    def _compile(self, specs: tuple[AnySpec, ...], facts: Facts) -> tuple[Plan, bool]:
-        """Return the plan, and whether it has long port or CIDR lists, for which iptables needs the ipset program."""
+    def _compile(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
         from meshnet.compiler.pipeline import compile_specs
         from meshnet.render.iptables import has_long_lists
         from meshnet.render.plan import render
@@ -413,7 +434,7 @@ class Session:
                 f"ipset is missing, so long port and CIDR lists need one rule per entry, which is slower: "
                 f"{install_hint('ipset')}"
             )
-        return render(program, self.backend, traced=self._traced, sets=can_use_sets), needs_ipset
+        return render(program, self.backend, traced=self._traced, sets=needs_ipset and can_use_sets)
 
     def _receipt(self, changes: ChangeSet) -> Receipt:
         return Receipt(self.backend, self._collect_notices(changes), tuple(self.notices))

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
-from meshnet.model.cidr import ADDRESS_BITS, Family, parse_address
+from meshnet.model.cidr import ADDRESS_BITS, OCTETS, Family, parse_address
 from meshnet.model.errors import InvalidValue
 from meshnet.model.errors import RuleSyntaxError as RuleSyntaxError
 from meshnet.model.errors import UnknownSyntax as UnknownSyntax
@@ -18,10 +18,10 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.match import Match, Target
 
-IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
-IptablesTargetParser = Callable[[dict[str, str], Family], Target]
-NftMatchParser = Callable[[Any], Iterable[Match]]  # takes NftTokens, which builds on this module
-NftStatementParser = Callable[[Any], Target]
+IptablesMatchParser: TypeAlias = "Callable[[list[Option], Family], Iterable[Match]]"
+IptablesTargetParser: TypeAlias = "Callable[[dict[str, str], Family], Target]"
+NftMatchParser: TypeAlias = "Callable[[Any], Iterable[Match]]"  # takes NftTokens, which builds on this module
+NftStatementParser: TypeAlias = "Callable[[Any], Target]"
 R = TypeVar("R", bound=Callable[..., object])
 
 IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}
@@ -40,7 +40,6 @@ SERVICES = {
     "postgresql": 5432, "redis": 6379,
 }  # fmt: skip
 BIT_OPERATORS = {"&": "&", "and": "&", "|": "|", "or": "|", "^": "^", "xor": "^"}
-OCTETS = {str(number): number for number in range(256)}
 MAX_OWNER_ID = 0xFFFFFFFE
 
 

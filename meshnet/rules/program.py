@@ -11,11 +11,11 @@ from meshnet.model.cidr import Cidr, Family
 from meshnet.model.hooks import Hook, TableName
 from meshnet.model.names import NFT_TABLE
 from meshnet.model.routing import PolicyRule, Route
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.rules.match import Match, Target
 
 
-@value
+@rare_value
 class SpecRule:
     """A rule compiled from a spec.
 
@@ -34,7 +34,7 @@ class SpecRule:
         return self.family is None or self.family == family
 
 
-@value
+@rare_value
 class SpecChain:
     """A user-defined chain compiled from a spec."""
 
@@ -43,7 +43,7 @@ class SpecChain:
     rules: tuple[SpecRule, ...]
 
 
-@value
+@rare_value
 class Entry:
     """A rule in a built-in chain, usually a jump to one of meshnet's chains.
 
@@ -56,7 +56,7 @@ class Entry:
     first: bool = True
 
 
-@value
+@rare_value
 class LoopbackAddress:
     """An address to add to ``lo`` so that sockets can bind to it.
 
@@ -67,7 +67,7 @@ class LoopbackAddress:
     table: int
 
 
-@value
+@rare_value
 class Program:
     """Everything that a spec needs in a namespace. The order of chains and rules is significant.
 

@@ -8,11 +8,10 @@ from meshnet.model.cidr import LOOPBACK, Cidr
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.spec.check_hosts import HOST_CHECKS
 from meshnet.spec.conflict import Conflict as Conflict
 
 
-def find_conflicts(spec: Spec, *, check_lengths: bool = True) -> list[Conflict]:
+def find_conflicts(spec: Spec, *, check_lengths: bool = True, check_host_fields: bool = True) -> list[Conflict]:
     """Return all conflicts between the fields of a spec. If any lists are too long, report only those."""
     # Enforce the length limits first, because some of the other checks take quadratic time.
     if check_lengths:
@@ -20,7 +19,12 @@ def find_conflicts(spec: Spec, *, check_lengths: bool = True) -> list[Conflict]:
 
         if too_long := find_long_lists(spec):
             return too_long
-    return [conflict for check in CHECKS for conflict in check(spec)]
+    conflicts = [conflict for check in CHECKS for conflict in check(spec)]
+    if check_host_fields:
+        from meshnet.spec.check_hosts import HOST_CHECKS
+
+        conflicts += [conflict for check in HOST_CHECKS for conflict in check(spec)]
+    return conflicts
 
 
 def _check_sidecar_identity(spec: Spec) -> Iterator[Conflict]:
@@ -372,5 +376,4 @@ CHECKS = (
     _check_ineffective_cidrs,
     _check_families,
     _check_istio_profile,
-    *HOST_CHECKS,
 )

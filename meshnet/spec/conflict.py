@@ -1,9 +1,9 @@
 """The result of a cross-field check."""
 
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 
-@value
+@rare_value
 class Conflict:
     """An invalid combination of fields.
 

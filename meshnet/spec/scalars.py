@@ -9,7 +9,7 @@ from typing import Literal
 from meshnet.model.cidr import ADDRESS_BITS, LOCALHOST, LOOPBACK, MULTICAST, Cidr, Family, parse_address, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import FULL_MASK
-from meshnet.model.names import PASSTHROUGH4, PASSTHROUGH6, is_mac, is_safe_cgroup
+from meshnet.model.names import PASSTHROUGH4, PASSTHROUGH6, is_mac, is_safe_cgroup, is_spec_name
 from meshnet.model.ports import parse_decimal
 from meshnet.model.spec import MAX_ID, NODE, IdRange
 
@@ -20,14 +20,6 @@ MAX_INTERFACE_LENGTH = 15
 MAX_TABLE_NAME_LENGTH = 63
 FORBIDDEN_INTERFACE_CHARS = "/:\\'\"`!*,;#{}$"
 """The kernel forbids ``/`` and ``:`` (dev_valid_name). The other characters have a special meaning in rule syntax."""
-
-UNUSABLE_SOURCES = {
-    "reserved": (*LOCALHOST.values(), *map(parse_cidr, ("0.0.0.0/8", "127.0.0.0", "::"))),
-    "broadcast": (parse_cidr("127.255.255.255"), parse_cidr("255.255.255.255")),
-    "multicast": tuple(MULTICAST.values()),
-    "link-local": (parse_cidr("fe80::/10"),),  # a socket can't bind one without naming an interface
-    "IPv4-mapped": (Cidr(6, 0xFFFF << 32, 96),),
-}
 
 
 def parse_id(text: str) -> int:
@@ -157,8 +149,7 @@ def choice(*choices: str) -> Callable[[str], str]:
 def parse_name(text: str) -> str:
     """Validate and return a spec name. It must be an RFC 1123 label, because Kubernetes object names include it."""
     hint = "use 1 to 63 lower-case letters, digits or hyphens, starting and ending with a letter or digit"
-    has_valid_chars = text.isascii() and all(c.isdigit() or c.islower() or c == "-" for c in text)
-    if not has_valid_chars or not 1 <= len(text) <= 63 or text[0] == "-" or text[-1] == "-":
+    if not is_spec_name(text):
         raise InvalidValue(f"invalid name ({text})", hint)
     return text
 
@@ -221,7 +212,14 @@ def _parse_passthrough(text: str, family: Family, example: str) -> Cidr:
     host = parse_host_address(text)
     if host.family != family:
         raise InvalidValue(f"not an IPv{family} address ({text})", f"use an address such as {example}")
-    for kind, cidrs in UNUSABLE_SOURCES.items():
+    unusable = {
+        "reserved": (*LOCALHOST.values(), *map(parse_cidr, ("0.0.0.0/8", "127.0.0.0", "::"))),
+        "broadcast": (parse_cidr("127.255.255.255"), parse_cidr("255.255.255.255")),
+        "multicast": tuple(MULTICAST.values()),
+        "link-local": (parse_cidr("fe80::/10"),),  # a socket can't bind one without naming an interface
+        "IPv4-mapped": (Cidr(6, 0xFFFF << 32, 96),),
+    }
+    for kind, cidrs in unusable.items():
         if any(cidr.covers(host) for cidr in cidrs):
             raise InvalidValue(f"{kind} address is not allowed ({text})", f"use another address, such as {example}")
     return host

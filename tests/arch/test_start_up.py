@@ -56,17 +56,17 @@ def test_plugin(name, tmp_path):
         assert not imported_packages("meshnet.cni.plugin.entry", env=env, input=json.dumps(config)) & HEAVY
 
 
-def test_a_second_pod_gets_the_same_rules_without_the_compiler(scratch, tmp_path):
+def test_a_second_pod_gets_the_same_rules_without_a_spec(scratch, tmp_path):
     config = {"cniVersion": "1.1.0", "name": "net"}
     config |= {"prevResult": {"cniVersion": "1.1.0"}, "stateDir": str(tmp_path), "logFile": str(tmp_path / "log")}
     compiled = []
     for pod in (scratch(), scratch()):
         links.bring_up(pod, "lo")
         env = {"CNI_CONTAINERID": str(pod.inode), "CNI_IFNAME": "eth0", "CNI_NETNS": f"/run/netns/{pod.ref.text}"}
-        config["interception"] = {"name": f"pod-{pod.inode}", "inbound": {"mode": "tproxy"}}
+        config["interception"] = {"inbound": {"mode": "tproxy"}}
         for command in ("ADD", "CHECK"):  # CHECK fails if the rules differ from what it compiles
             options = {"env": env | {"CNI_COMMAND": command}, "input": json.dumps(config)}
-            compiled.append("meshnet.compiler" in imported_modules("meshnet.cni.plugin.entry", **options))
+            compiled.append("meshnet.model.spec" in imported_modules("meshnet.cni.plugin.entry", **options))
     assert compiled == [True, True, False, True]
 
 

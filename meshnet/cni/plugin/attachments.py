@@ -13,7 +13,7 @@ from typing import Any
 
 from meshnet.cni.protocol import IO_FAILURE
 from meshnet.model.errors import CniError
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.spec.jsontext import decode, encode
 
 FORMAT_VERSION = 1
@@ -26,7 +26,7 @@ TEMP_PREFIX = "half."
 """A record is written under this prefix plus the process id, then renamed."""
 
 
-@value
+@rare_value
 class Attachment:
     """The record of one container interface in one network.
 
@@ -53,7 +53,7 @@ class Attachment:
 _FIELD_NAMES = Attachment.__match_args__
 
 
-@value
+@rare_value
 class _RecordName:
     """The parts of a record's file name: ``DEVICE.INODE.CONTAINER@INTERFACE.json``."""
 

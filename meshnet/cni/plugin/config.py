@@ -15,7 +15,7 @@ from meshnet.cni.protocol import (
 )
 from meshnet.model.errors import CniError
 from meshnet.model.plan import BackendOption
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace
 from meshnet.spec.jsontext import decode
 
 ANNOTATIONS_CAPABILITY = "io.kubernetes.cri.pod-annotations"
@@ -51,7 +51,7 @@ STANDARD_KEYS = (
 """Keys set by runtimes and configuration lists (CNI specification, section 1)."""
 
 
-@value
+@rare_value
 class Config:
     """The plugin's settings. ``raw`` is the complete JSON object they were parsed from.
 

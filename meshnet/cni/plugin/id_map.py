@@ -6,9 +6,12 @@ The kernel reports only EINVAL for a rule that uses an unmapped id. Checking fir
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.spec import Spec
+
+if TYPE_CHECKING:
+    from meshnet.model.spec import Spec
 
 
 def require_mapped_uids_and_gids(spec: Spec) -> None:

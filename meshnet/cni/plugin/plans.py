@@ -1,4 +1,4 @@
-"""The plans that this node compiled earlier. Most pods have equal specs, and then ADD needn't load the compiler."""
+"""What ADD did for earlier pods. Most pods have equal settings, and then ADD needn't parse or compile a spec."""
 
 from __future__ import annotations
 
@@ -11,12 +11,10 @@ from typing import Any
 from meshnet import __version__
 from meshnet.model.cidr import Cidr
 from meshnet.model.marks import Mark
-from meshnet.model.nft import NftChain, NftSet, NftTable
-from meshnet.model.plan import ChainText, EntryText, Plan, SetText, TableText
+from meshnet.model.plan import ChainText, EntryText, Plan, Precedent, SetText, TableText
 from meshnet.model.ports import PortRange
 from meshnet.model.routing import LocalAddress, PolicyRule, Route
-from meshnet.model.spec import Spec
-from meshnet.model.value import replace
+from meshnet.model.value import rare_value
 
 DIRECTORY = ".plans"
 """In the state directory. No network's name starts with a dot."""
@@ -24,32 +22,44 @@ DIRECTORY = ".plans"
 SLOTS, MAX_BYTES = 64, 128 * 1024
 """Annotations can make any number of specs, so plans share a fixed number of files."""
 
-RULE_PARTS = (Plan, TableText, ChainText, EntryText, SetText, NftTable, NftChain, NftSet)
+
+@rare_value
+class Setup:
+    """``document`` is the spec for the pod's record, as JSON. ``reason`` and ``overrides`` are for the log."""
+
+    precedent: Precedent
+    document: str
+    is_named_after_pod: bool = False
+    reason: str = ""
+    overrides: tuple[str, ...] = ()
+
+
+RULE_PARTS = (Setup, Precedent, Plan, TableText, ChainText, EntryText, SetText)
 PARTS = {part.__name__: part for part in (*RULE_PARTS, PolicyRule, Route, LocalAddress, Cidr, Mark, PortRange)}
 
 
 class SavedPlans:
-    """Each file holds everything that its plan depends on, and the plan. Any problem counts as a miss."""
+    """Each file holds the settings of a pod, and its setup. Any problem counts as a miss."""
 
     def __init__(self, state_directory: str) -> None:
         self._directory = f"{state_directory}/{DIRECTORY}"
 
-    def find(self, inputs: object) -> Plan | None:
-        with contextlib.suppress(OSError, EOFError, ValueError, TypeError, KeyError):
+    def find(self, inputs: object) -> Setup | None:
+        with contextlib.suppress(OSError, EOFError, ValueError, TypeError, KeyError, RecursionError):
             key = _key(inputs)
             with open(os.open(self._path(key), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
                 status = os.fstat(file.fileno())
                 if status.st_uid != os.geteuid() or status.st_mode & 0o022:
                     return None
                 saved_key, data = marshal.loads(file.read(MAX_BYTES))  # noqa: S302 (only this user can write it)
-            if saved_key == key and isinstance(plan := _from_data(data), Plan):
-                return plan
+            if saved_key == key and isinstance(setup := _from_data(data), Setup):
+                return setup
         return None
 
-    def keep(self, inputs: object, plan: Plan) -> None:
-        with contextlib.suppress(OSError, ValueError):
+    def keep(self, inputs: object, setup: Setup) -> None:
+        with contextlib.suppress(OSError, ValueError, RecursionError):
             key = _key(inputs)
-            data = marshal.dumps((key, _to_data(plan)))
+            data = marshal.dumps((key, _to_data(setup)))
             if len(data) > MAX_BYTES:
                 return
             os.makedirs(self._directory, 0o700, exist_ok=True)
@@ -66,14 +76,12 @@ class SavedPlans:
 
 def _key(inputs: object) -> str:
     """Another build may compile differently under the same version. No copy can preserve a change time."""
-    return ascii([__version__, __file__, os.stat(__file__).st_ctime_ns, _to_data(inputs)])
+    return ascii([__version__, __file__, os.stat(__file__).st_ctime_ns, inputs])
 
 
 def _to_data(item: Any) -> Any:
     if isinstance(item, tuple):
         return [_to_data(element) for element in item]
-    if isinstance(item, Spec) and item.is_only_a_sidecar:
-        item = replace(item, name="")  # Istio's specs have their pods' names, and would never share a plan
     if fields := getattr(item, "__match_args__", ()):
         return {type(item).__name__: [_to_data(getattr(item, name)) for name in fields]}
     return item
@@ -84,5 +92,11 @@ def _from_data(data: Any) -> Any:
         return tuple(map(_from_data, data))
     if isinstance(data, dict):
         ((name, fields),) = data.items()
-        return PARTS[name](*_from_data(fields))
+        return (PARTS.get(name) or _nftables_part(name))(*_from_data(fields))
     return data
+
+
+def _nftables_part(name: str) -> Any:
+    from meshnet.model.nft import NftChain, NftSet, NftTable
+
+    return {part.__name__: part for part in (NftTable, NftChain, NftSet)}[name]

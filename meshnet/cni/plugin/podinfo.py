@@ -7,7 +7,7 @@ from typing import Any
 
 from meshnet.cni.protocol import BAD_ENVIRONMENT, Request
 from meshnet.model.errors import CniError
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.spec.dialects.istio_names import DISABLE_ENVOY, MODE_ANNOTATION, PROXY_CONTAINER, STATUS_ANNOTATION
 from meshnet.spec.jsontext import decode
 
@@ -24,7 +24,7 @@ MAX_NAME_LENGTH, NAME_CHARACTERS = 253, frozenset("abcdefghijklmnopqrstuvwxyz012
 CONTAINER_LISTS = ("containers", "initContainers")
 
 
-@value
+@rare_value
 class PodIdentity:
     """A pod's identity, from CNI_ARGS. ``uid`` distinguishes successive pods with the same name."""
 

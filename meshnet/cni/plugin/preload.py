@@ -3,6 +3,7 @@
 Import this before entering a pod's user namespace, where meshnet's files may be unreadable.
 """
 
+import meshnet.compat
 import meshnet.compiler.intent.combine
 import meshnet.compiler.istio.dns
 import meshnet.compiler.istio.interfaces
@@ -19,6 +20,7 @@ import meshnet.kernel.netlink.address_conflicts
 import meshnet.kernel.netlink.conntrack
 import meshnet.kernel.netlink.routes
 import meshnet.kernel.node
+import meshnet.model.spec
 import meshnet.reconciler.connections
 import meshnet.reconciler.leftovers
 import meshnet.reconciler.managed_rules

@@ -7,24 +7,27 @@ start without delay. For the same reason, the modules that convert annotations a
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.plugin.config import Config
+from meshnet.cni.plugin.essentials import essentials
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.podinfo import SPEC_ANNOTATION, PodIdentity, manifest_from_annotations, parse_pod_identity
 from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
 from meshnet.model.errors import CniError, SpecError
 from meshnet.model.facts import Facts
-from meshnet.model.spec import Spec
-from meshnet.model.value import value
-from meshnet.spec.check import find_conflicts
+from meshnet.model.names import is_spec_name
+from meshnet.model.value import rare_value
 from meshnet.spec.dialects.istio_names import STATUS_ANNOTATION
+
+if TYPE_CHECKING:
+    from meshnet.model.spec import Spec
 
 API_TIMEOUT_SECONDS = 3.0
 """How long to wait for the API before falling back to the annotations from the runtime."""
 
 
-@value
+@rare_value
 class Decision:
     """The spec for a pod, or None if it is not intercepted. ``reason`` explains the decision in the log.
 
@@ -53,12 +56,41 @@ class Decision:
         return cls(spec=None, reason=reason, pod=pod)
 
 
+@rare_value
+class Candidate:
+    """A pod that may need rules. ``manifest`` has only the essentials, and is None if every pod gets the same spec.
+
+    ``name`` becomes the name of a spec from Istio's annotations. ``source`` says where the manifest came from.
+    """
+
+    pod: str
+    manifest: dict[str, Any] | None = None
+    name: str = ""
+    source: str = ""
+
+    def decide(self, config: Config) -> Decision:
+        """Raises CniError if the pod's settings or the plugin's configuration are invalid."""
+        if self.manifest is None:
+            spec, _ = load_configured_spec(config)
+            return Decision(spec, "every pod in this network is intercepted", self.pod)
+        manifest = self.manifest
+        if self.name:
+            manifest = manifest | {"metadata": manifest["metadata"] | {"name": self.name}}
+        return decide_from_manifest(config, manifest, self.pod, self.source)
+
+
 def decide(config: Config, request: Request) -> Decision:
     """Decide whether and how to intercept the container in a CNI request.
 
     Raises CniError if the pod's settings or the plugin's configuration are invalid, or if a required Kubernetes API
     request fails.
     """
+    candidate = read_pod(config, request)
+    return candidate if isinstance(candidate, Decision) else candidate.decide(config)
+
+
+def read_pod(config: Config, request: Request) -> Candidate | Decision:
+    """Return the pod's settings, or the decision to skip it if that needs none. Raises CniError if the API fails."""
     identity = parse_pod_identity(request)
     pod = str(identity) if identity else ""
     if identity is not None:
@@ -74,17 +106,23 @@ def decide(config: Config, request: Request) -> Decision:
             # Tools such as podman use the same CNI configuration directory for their containers.
             return Decision.skip("not a Kubernetes pod (CNI_ARGS lacks K8S_POD_NAMESPACE or K8S_POD_NAME)")
         if SPEC_ANNOTATION not in (annotations or ()):  # that annotation says everything
-            return _decide_with_api(config, identity)
-    if annotations is not None:
-        return decide_from_manifest(
-            config, manifest_from_annotations(annotations, identity), pod, source="the annotations from the runtime"
-        )
-    spec, _ = load_configured_spec(config)
-    return Decision(spec, "every pod in this network is intercepted", pod)
+            return _read_with_api(config, identity)
+    if annotations is None:
+        return Candidate(pod)
+    return _candidate(pod, manifest_from_annotations(annotations, identity), "the annotations from the runtime")
 
 
-def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
-    """Fetch the pod's manifest from the Kubernetes API, and decide whether to intercept the pod.
+def _candidate(pod: str, manifest: dict[str, Any], source: str) -> Candidate:
+    metadata = manifest.get("metadata")
+    metadata = metadata if isinstance(metadata, dict) else {}
+    name, annotations = metadata.get("name"), metadata.get("annotations")
+    has_own_spec = isinstance(annotations, dict) and SPEC_ANNOTATION in annotations
+    names_the_spec = isinstance(name, str) and is_spec_name(name) and not has_own_spec
+    return Candidate(pod, essentials(manifest), str(name) if names_the_spec else "", source)
+
+
+def _read_with_api(config: Config, identity: PodIdentity) -> Candidate | Decision:
+    """Fetch the pod's manifest from the Kubernetes API.
 
     Some container runtimes pass the pod's annotations to the plugin. These are used to skip pods without a sidecar
     early, and as a fallback if the API request fails.
@@ -94,7 +132,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     if annotations and STATUS_ANNOTATION not in annotations:
         return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
     if not annotations:  # there is no fallback, so let API errors propagate
-        return decide_from_manifest(config, _fetch_manifest(config, identity), pod, source="the pod's manifest")
+        return _candidate(pod, _fetch_manifest(config, identity), "the pod's manifest")
     source = "the pod's manifest"
     try:
         with Deadline("fetching the pod's manifest", API_TIMEOUT_SECONDS):
@@ -102,7 +140,7 @@ def _decide_with_api(config: Config, identity: PodIdentity) -> Decision:
     except CniError as error:
         manifest = manifest_from_annotations(annotations, identity)
         source = f"its annotations alone ({error})"
-    return decide_from_manifest(config, manifest, pod, source)
+    return _candidate(pod, manifest, source)
 
 
 def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
@@ -155,6 +193,7 @@ def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason
     if defaults is None:
         return Decision(spec, reason, pod, dual_stack=dual_stack)
     from meshnet.cni.plugin.defaults import describe_overrides, with_defaults
+    from meshnet.spec.check import find_conflicts
 
     pod_fields = explicit_fields(manifest)
     spec = with_defaults(spec, pod_fields, defaults)

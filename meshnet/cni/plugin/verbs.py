@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.plugin import result
 from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.plans import SavedPlans
+from meshnet.cni.plugin.plans import SavedPlans, Setup
 from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.plugin.podinfo import parse_pod_identity
-from meshnet.cni.plugin.selection import Decision, decide
+from meshnet.cni.plugin.selection import Candidate, Decision, decide, read_pod
 from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE, Request
 from meshnet.kernel.facts import gather_facts
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import CniError
-from meshnet.model.spec import Spec
+from meshnet.model.plan import Precedent, Receipt
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.reconciler.session import Session
-from meshnet.spec.document import to_document
-from meshnet.spec.jsontext import encode
+from meshnet.spec.jsontext import decode, encode
+
+if TYPE_CHECKING:
+    from meshnet.model.spec import Spec
 
 Handler = Callable[[Request, Config, Logger], str]
 
@@ -37,34 +39,11 @@ def add(request: Request, config: Config, logger: Logger) -> str:
     """
     previous_result = _previous_result(request, config)
     reply = encode(result.convert_result(previous_result, config.version))
-    decision = decide(config, request)
-    log_prefix = decision.pod or request.container
-    if decision.spec is None:
-        logger.info(f"{log_prefix}: not intercepted: {decision.reason}")
-        return reply
-    for line in decision.overrides:
-        logger.warn(f"{log_prefix}: {line}")
-    store = AttachmentStore(config.state_dir)
-    with open_pod_netns(request.netns) as namespace:
-        _reject_namespace_of_other_container(request, config, store, namespace)
-        spec = _spec_for_namespace(decision, namespace)
-        store.save(
-            Attachment(
-                config.network,
-                request.container,
-                request.interface,
-                request.netns,
-                namespace.device,
-                namespace.inode,
-                decision.pod,
-                to_document(spec),
-                request.arguments.get("K8S_POD_UID", ""),
-            )
-        )
-        log_lines = run_in_netns(namespace, lambda session: _apply_spec(session, spec, config), config.backend)
-    for line in log_lines:
-        logger.debug(f"{log_prefix}: {line}")
-    logger.info(f"{log_prefix}: intercepted: {decision.reason}")
+    candidate = read_pod(config, request)
+    if isinstance(candidate, Decision):
+        _log_skip(request, logger, candidate)
+    elif not _add_like_an_earlier_pod(request, config, logger, candidate):
+        _add_from_settings(request, config, logger, candidate)
     return reply
 
 
@@ -123,14 +102,84 @@ def status(request: Request, config: Config, logger: Logger) -> str:
 HANDLERS: dict[str, Handler] = {"ADD": add, "CHECK": check, "GC": gc, "STATUS": status}
 
 
-def _apply_spec(session: Session, spec: Spec, config: Config) -> list[str]:
-    """Apply the spec and return lines for the debug log."""
-    require_mapped_uids_and_gids(spec)
-    session.saved_plans = SavedPlans(config.state_dir)
-    receipt = session.apply(spec)
-    log_lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
-    change_count = len(receipt.changes.differences)
-    return [*filter(None, log_lines), f"{change_count} changes"]
+def _add_from_settings(request: Request, config: Config, logger: Logger, candidate: Candidate) -> None:
+    from meshnet.spec.document import to_document
+
+    decision = candidate.decide(config)
+    if decision.spec is None:
+        _log_skip(request, logger, decision)
+        return
+    log_prefix = decision.pod or request.container
+    for line in decision.overrides:
+        logger.warn(f"{log_prefix}: {line}")
+    with open_pod_netns(request.netns) as namespace:
+        spec = _spec_for_namespace(decision, namespace)
+        document = to_document(spec)
+        _record(request, config, namespace, decision.pod, document)
+
+        def apply(session: Session) -> list[str]:
+            def keep(precedent: Precedent) -> None:
+                if decision.spec_for(session.facts) == spec:  # unless an address has come or gone meanwhile
+                    is_named_after_pod = spec.name == candidate.name
+                    setup = Setup(precedent, encode(document), is_named_after_pod, decision.reason, decision.overrides)
+                    SavedPlans(config.state_dir).keep(_settings(config, candidate), setup)
+
+            require_mapped_uids_and_gids(spec)
+            session.on_precedent = keep
+            return _debug_lines(session, session.apply(spec))
+
+        debug_lines = run_in_netns(namespace, apply, config.backend)
+    _log_success(logger, log_prefix, debug_lines, decision.reason)
+
+
+def _add_like_an_earlier_pod(request: Request, config: Config, logger: Logger, candidate: Candidate) -> bool:
+    """Repeat the setup of a pod with equal settings. Return False if there is none that fits this namespace."""
+    setup = SavedPlans(config.state_dir).find(_settings(config, candidate))
+    if setup is None:
+        return False
+
+    def repeat(session: Session) -> list[str]:
+        receipt = session.repeat(setup.precedent)
+        return _debug_lines(session, receipt) if receipt else []
+
+    document = decode(setup.document) | ({"name": candidate.name} if setup.is_named_after_pod else {})
+    with open_pod_netns(request.netns) as namespace:
+        _record(request, config, namespace, candidate.pod, document)
+        debug_lines = run_in_netns(namespace, repeat, config.backend)
+    if debug_lines:
+        log_prefix = candidate.pod or request.container
+        for line in setup.overrides:
+            logger.warn(f"{log_prefix}: {line}")
+        _log_success(logger, log_prefix, [*debug_lines, "reused the plan of an earlier pod"], setup.reason)
+    return bool(debug_lines)
+
+
+def _settings(config: Config, candidate: Candidate) -> object:
+    """Return everything that ``Candidate.decide`` reads, except the pod's name."""
+    return config.interception, candidate.manifest, candidate.source, bool(candidate.name)
+
+
+def _record(request: Request, config: Config, namespace: Namespace, pod: str, document: dict[str, Any]) -> None:
+    """Record the attachment. This comes before the rules, so that GC finds an ADD that failed."""
+    store = AttachmentStore(config.state_dir)
+    _reject_namespace_of_other_container(request, config, store, namespace)
+    place = (request.container, request.interface, request.netns, namespace.device, namespace.inode)
+    store.save(Attachment(config.network, *place, pod, document, request.arguments.get("K8S_POD_UID", "")))
+
+
+def _debug_lines(session: Session, receipt: Receipt) -> list[str]:
+    lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
+    return [*filter(None, lines), f"{len(receipt.changes.differences)} changes"]
+
+
+def _log_skip(request: Request, logger: Logger, decision: Decision) -> None:
+    logger.info(f"{decision.pod or request.container}: not intercepted: {decision.reason}")
+
+
+def _log_success(logger: Logger, prefix: str, debug_lines: list[str], reason: str) -> None:
+    for line in debug_lines:
+        logger.debug(f"{prefix}: {line}")
+    logger.info(f"{prefix}: intercepted: {reason}")
 
 
 def _previous_result(request: Request, config: Config) -> dict[str, Any]:

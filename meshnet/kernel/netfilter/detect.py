@@ -14,13 +14,13 @@ from typing import Literal
 
 from meshnet.kernel.netfilter import nft_table
 from meshnet.kernel.netfilter.xtables import Variant, Xtables, legacy_module_problem, nft_module_problem, tool_name
-from meshnet.kernel.process.run import find_program, install_hint, run
+from meshnet.kernel.process.run import find_program, install_hint, is_installed, run
 from meshnet.kernel.process.tasks import Task, try_all
 from meshnet.model import names
 from meshnet.model.cidr import Family
 from meshnet.model.errors import MeshnetError, ToolError, UnsupportedError
 from meshnet.model.text import printable, split_tokens
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace
 
 Backend = Literal["iptables-nft", "iptables-legacy", "libiptc", "nftables"]
 
@@ -30,7 +30,7 @@ COUNTERS_RULE_SEPARATOR = "] -A "
 BACKEND: dict[Variant, Backend] = {"nft": "iptables-nft", "legacy": "iptables-legacy"}
 
 
-@value
+@rare_value
 class VariantState:
     """The state of one iptables variant for one address family.
 
@@ -53,7 +53,7 @@ class VariantState:
         return self.installed and not self.problem
 
 
-@value
+@rare_value
 class FamilyState:
     """The state of both iptables variants for one address family.
 
@@ -75,7 +75,7 @@ class FamilyState:
         return next(state for state in self.variants if state.variant == variant)
 
 
-@value
+@rare_value
 class BackendChoice:
     """The chosen backend and a human-readable reason for the choice."""
 
@@ -84,19 +84,22 @@ class BackendChoice:
 
 
 def inspect_iptables(
-    families: tuple[Family, ...] = (4, 6), while_waiting: Callable[[], object] | None = None
+    families: tuple[Family, ...] = (4, 6),
+    while_waiting: Callable[[], object] | None = None,
+    *,
+    find_default: bool = True,
 ) -> tuple[FamilyState, ...]:
     """Return the iptables state of each family, without creating any tables.
 
     A missing tool is not an error. iptables-save runs in the background, and ``while_waiting`` is called meanwhile so
-    that the caller can do other work.
+    that the caller can do other work. Only ``choose_backend`` needs ``find_default``, which may run a program.
     """
     pairs = [(family, variant) for family in families for variant in VARIANTS]
     installed = [(family, variant) for family, variant in pairs if not _missing_tool(family, variant)]
     outputs = dict(zip(installed, try_all(_begin_save, installed, while_waiting), strict=True))
     states = {pair: _variant_state(*pair, outputs.get(pair)) for pair in pairs}
     _mark_unsupported_variants(states)
-    default_variant, default_program = _default_variant(families)
+    default_variant, default_program = _default_variant(families if find_default else ())
     return tuple(
         FamilyState(family, tuple(states[family, variant] for variant in VARIANTS), default_variant, default_program)
         for family in families
@@ -283,7 +286,7 @@ def _describe_unusable(states: Sequence[FamilyState], *, only_unreadable: bool =
 def _missing_tool(family: Family, variant: Variant) -> str:
     """Return the name of the variant's first missing program, or "" if both save and restore are installed."""
     tools = (tool_name(family, variant, verb) for verb in ("save", "restore"))
-    return next((tool for tool in tools if not find_program(tool)), "")
+    return next((tool for tool in tools if not is_installed(tool)), "")
 
 
 def _begin_save(family_and_variant: tuple[Family, Variant]) -> Task[str]:

@@ -1,5 +1,9 @@
 """Routes, links, sockets and connections, over netlink."""
 
-from meshnet.compat import former_module
+from typing import Any
 
-__getattr__ = former_module(__name__, "client")
+
+def __getattr__(name: str) -> Any:
+    from meshnet.compat import former_module  # the per-pod programs don't need it
+
+    return former_module(__name__, "client")(name)

@@ -31,7 +31,7 @@ from meshnet.model.names import (
     RULE_PRIORITY,
 )
 from meshnet.model.routing import ACTIONS, DEFAULT_METRIC, DEFAULT_TABLE, TYPES, PolicyRule, Route
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 GET_ADDRESS, GET_ROUTE, GET_RULE = 22, 26, 34
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH = 1, 4, 5, 6, 7, 9
@@ -82,7 +82,7 @@ LINK_LOCAL4 = bytes((169, 254))
 """RFC 3927. Pods in IPv6 clusters use such an address for IPv4 egress. It has global scope but is unreachable."""
 
 
-@value
+@rare_value
 class InterfaceAddress:
     """An address assigned to the interface ``link``.
 
@@ -110,7 +110,7 @@ class InterfaceAddress:
         return f"{format_address(self.family, self.number)}/{self.prefix}"
 
 
-@value
+@rare_value
 class RoutingState:
     """The policy rules and routes of one family. ``loopback`` lists the addresses on ``lo`` in CIDR notation."""
 
@@ -123,7 +123,7 @@ def read_routing(family: Family, protocol: int = 0, with_kernel_tag: bool = Fals
     """Return the policy rules, the routes in all tables, and the addresses on ``lo``.
 
     If ``protocol`` is not 0, return only the rules and routes with that protocol number, as in ``ip route show proto``.
-    ``with_kernel_tag`` adds those with KERNEL_PROTOCOL outside the kernel's own tables.
+    ``with_kernel_tag`` takes those with KERNEL_PROTOCOL too, but never for the kernel's own tables.
     Raises ToolError on failure.
     """
     try:
@@ -131,14 +131,18 @@ def read_routing(family: Family, protocol: int = 0, with_kernel_tag: bool = Fals
             # The policy rules are only a consistent snapshot if they all arrive in one datagram. A socket's first dump
             # uses smaller datagrams, so dump the addresses before the rules.
             all_addresses = _dump_addresses(netlink, family)
-            rules = [parse_rule(family, body) for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE))]
+            rules = [
+                parse_rule(family, body)
+                for body in _dump_family(netlink, GET_RULE, family, bytes(RTMSG_SIZE))
+                if not (with_kernel_tag and _is_kernels_own_rule(body))
+            ]
             # Let the kernel filter by protocol, because a router may have a million routes.
             route_messages = [
                 body
                 for number in ((protocol, KERNEL_PROTOCOL) if protocol and with_kernel_tag else (protocol,))
                 for body in _dump_family(netlink, GET_ROUTE, family, header=struct.pack("=5xB6x", number))
                 if number in (0, body[RTM_PROTOCOL_OFFSET])  # older kernels don't filter
-                and (number == protocol or body[RTM_TABLE_OFFSET] < DEFAULT_TABLE)  # a table above 255 appears as 252
+                and not (with_kernel_tag and _is_kernels_own_route(body))
             ]
     except OSError as error:
         raise ToolError(f"cannot read IPv{family} rules and routes: {error.strerror}") from error
@@ -149,6 +153,16 @@ def read_routing(family: Family, protocol: int = 0, with_kernel_tag: bool = Fals
         tuple(parse_route(family, body) for body in route_messages),
         tuple(str(address) for address in all_addresses if address.on_loopback),
     )
+
+
+def _is_kernels_own_rule(rule: bytes) -> bool:
+    protocol = _int_attribute(parse_attributes(rule, RTMSG_SIZE), FRA_PROTOCOL)
+    return protocol == KERNEL_PROTOCOL and rule[RTM_TABLE_OFFSET] >= DEFAULT_TABLE
+
+
+def _is_kernels_own_route(route: bytes) -> bool:
+    """A table above 255 appears as 252 here."""
+    return route[RTM_PROTOCOL_OFFSET] == KERNEL_PROTOCOL and route[RTM_TABLE_OFFSET] >= DEFAULT_TABLE
 
 
 def policy_rules(family: Family) -> list[PolicyRule]:

@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from meshnet.kernel import libc
 from meshnet.model.errors import MissingToolError, ToolError
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
 DEFAULT_TIMEOUT = 30.0
 """In seconds. Restoring 20,000 rules takes under a second, so a tool that takes this long is stuck."""
@@ -41,7 +41,7 @@ PACKAGES = {"nft": "nftables", "ip": "iproute2", "ss": "iproute2", "conntrack": 
 """The Debian package for each program. Programs not listed are assumed to be in a package of the same name."""
 
 
-@value
+@rare_value
 class CommandResult:
     """The result of a finished process. ``code`` is its exit status, or -N if it was killed by signal N."""
 
@@ -66,16 +66,24 @@ def find_program(program: str) -> str | None:
     return None
 
 
+def is_installed(program: str) -> bool:
+    """Return whether ``find_program`` would find a system tool. Those are rarely early in PATH."""
+    return any(_is_executable_file(f"{directory}/{program}") for directory in SBIN) or bool(find_program(program))
+
+
 class SignalsBlocked:
     """A context manager that defers signals until the block exits.
 
     Otherwise KeyboardInterrupt could be raised between starting a process and storing its pid, leaking the process.
     """
 
-    __slots__ = ("_previous_mask",)
+    __slots__ = ("_is_nested", "_previous_mask")
 
     def __enter__(self) -> None:
         self._previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())  # only reads the mask
+        self._is_nested = self._previous_mask.issuperset(INTERRUPTING_SIGNALS)
+        if self._is_nested:
+            return
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING_SIGNALS)
         except BaseException:  # raised by the handler of a signal that was already pending
@@ -83,7 +91,8 @@ class SignalsBlocked:
             raise
 
     def __exit__(self, *_: object) -> None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
+        if not self._is_nested:
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._previous_mask)
 
 
 def run(
@@ -274,7 +283,8 @@ def _make_spawner(
         actions = [(os.POSIX_SPAWN_DUP2, stream, child_fd) for child_fd, stream in enumerate(streams)]
         # Duplicating a descriptor onto itself clears close-on-exec in the child (posix_spawn_file_actions_adddup2(3)).
         actions += [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in keep_fds]
-        variables = {**os.environ, "LC_ALL": "C", **(env or {})}
+        overrides = {os.fsencode(name): os.fsencode(text) for name, text in (env or {}).items()}
+        variables = {**os.environb, b"LC_ALL": b"C", **overrides}  # bytes, to skip decoding and encoding them all
         try:
             return os.posix_spawn(
                 path, list(argv), variables, file_actions=actions, setsigmask=(), setsigdef=DEFAULT_SIGNALS

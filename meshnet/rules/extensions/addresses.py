@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
@@ -23,7 +23,7 @@ from meshnet.rules.parsing import (
 if TYPE_CHECKING:
     from meshnet.model.nft import SetType
     from meshnet.rules.nft_tokens import NftTokens
-Side = Literal["source", "destination"]
+Side: TypeAlias = "Literal['source', 'destination']"
 
 SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.marks import FULL_MASK, Mark
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.rules.extensions.mark import (
     HasMark,
     SetMark,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from meshnet.rules.ruleset import Rule
 
 
-@value
+@rare_value
 class HasConnectionMark(Match):
     """Matches packets for which ``connection mark & mask`` is in ``numbers``. Untracked packets never match."""
 
@@ -72,7 +72,7 @@ class HasConnectionMark(Match):
         return simulator.field_test("connmark", MaskedValues(self.numbers, self.mask), self.negated)
 
 
-@value
+@rare_value
 class SetConnectionMark(Target):
     """Sets the connection mark to ``(mark & ~mask) ^ number``."""
 
@@ -95,7 +95,7 @@ class SetConnectionMark(Target):
         return _connection_action(lambda _, connection: _set_connection_mark(connection, self.number, self.mask))
 
 
-@value
+@rare_value
 class SaveMark(Target):
     """Copies the masked bits of the packet mark to the connection mark."""
 
@@ -130,7 +130,7 @@ class SaveMark(Target):
         return _connection_action(save_mark)
 
 
-@value
+@rare_value
 class RestoreMark(Target):
     """Copies the masked bits of the connection mark to the packet mark."""
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from meshnet.model.cidr import Family
-from meshnet.model.value import value
+from meshnet.model.value import rare_value, value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, Unsure, iptables_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
@@ -14,7 +14,7 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parse
 if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-Direction = Literal["", "ORIGINAL", "REPLY"]
+Direction: TypeAlias = "Literal['', 'ORIGINAL', 'REPLY']"
 
 STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 """In the order in which iptables-save prints them."""
@@ -64,7 +64,7 @@ class Conntrack(Match):
         return simulator.field_test("state", _MatchingStates(self))
 
 
-@value
+@rare_value
 class _MatchingStates:
     """The set of conntrack states that a Conntrack match accepts. Implements ``fields.Values``."""
 
@@ -103,7 +103,7 @@ class _MatchingStates:
         return test
 
 
-@value
+@rare_value
 class ConnectionField(Match):
     """Compares an address or port of the connection's original or reply tuple. ``position`` is its index there."""
 
@@ -123,7 +123,7 @@ class ConnectionField(Match):
         return simulator.custom_test(self.tokens, test=test)
 
 
-@value
+@rare_value
 class NotAssured(Match):
     """Matches the packets of a connection that conntrack hasn't seen working yet: in TCP, until the handshake ends."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
@@ -25,7 +25,7 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, 
 
 if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
-InterfaceDirection = Literal["in", "out"]
+InterfaceDirection: TypeAlias = "Literal['in', 'out']"
 
 
 @value

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.ports import PortRange
-from meshnet.model.value import value
+from meshnet.model.value import rare_value, value
 from meshnet.rules.fields import Field, RangeSet, Values
 from meshnet.rules.match import Action, NftContext, Simulator, Target, format_number_range
 from meshnet.rules.parsing import (
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
-Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
+Kind: TypeAlias = "Literal['REDIRECT', 'DNAT', 'SNAT', 'MASQUERADE']"
 
 FLAGS = ("--random", "--random-fully", "--persistent")
 NFT_FLAGS = {"random": "--random", "fully-random": "--random-fully", "persistent": "--persistent"}
@@ -108,7 +108,7 @@ KEEP_SOURCE = Translate("SNAT", ports=(1, 65535))
 _TO_ANY_PORT = Translate("DNAT", ports=(1, 65535))
 
 
-@value
+@rare_value
 class KeepDestination(Target):
     """A DNAT to any port. It changes the port only to resolve a clash in conntrack, so it forwards nothing anywhere."""
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
 from meshnet.model.ranges import Ranges
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import (
     IptablesContext,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 ANY_ID = RangeSet(((0, MAX_OWNER_ID),))
 
 
-@value
+@rare_value
 class Owner(Match):
     """Matches packets by the uid or gid that owns their socket.
 
@@ -84,7 +84,7 @@ class Owner(Match):
         return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet))
 
 
-@value
+@rare_value
 class SocketExists(Match):
     """Matches packets that were sent from a local socket."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from meshnet.model.cidr import Family
 from meshnet.model.ports import PortRange
@@ -25,7 +25,7 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parse
 
 if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
-Side = Literal["source", "destination", "either"]
+Side: TypeAlias = "Literal['source', 'destination', 'either']"
 
 MULTIPORT_SLOTS = 15
 """The number of ports that fit in one ``-m multiport``. A range counts as two (libxt_multiport)."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.marks import Mark
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 from meshnet.rules.extensions.mark import format_nft_mark_update
 from meshnet.rules.extensions.nat import parse_nft_endpoint
 from meshnet.rules.fields import Field, MaskedValues, RangeSet, Values
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from meshnet.rules.packet import Packet
 
 
-@value
+@rare_value
 class Tproxy(Target):
     """Marks the packet and assigns it to the transparent socket at ``address`` and ``port``.
 

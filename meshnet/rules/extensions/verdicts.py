@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshnet.model.cidr import Family
-from meshnet.model.value import value
+from meshnet.model.value import rare_value, value
 from meshnet.rules.match import (
     ACCEPTED,
     DROPPED,
@@ -17,7 +17,7 @@ from meshnet.rules.match import (
 )
 
 
-@value
+@rare_value
 class Accept(Target):
     ends_chain = True
 
@@ -34,7 +34,7 @@ class Accept(Target):
         return lambda _: (ACCEPTED, "ACCEPT")
 
 
-@value
+@rare_value
 class Drop(Target):
     ends_chain = True
     affects_later_tables = True
@@ -52,7 +52,7 @@ class Drop(Target):
         return lambda _: (DROPPED, "DROP")
 
 
-@value
+@rare_value
 class Return(Target):
     """Returns to the calling chain. In a built-in chain, the chain's policy applies."""
 
@@ -87,7 +87,7 @@ class Jump(Target):
         return f"{'goto' if self.goto else 'jump'} {context.chain_name(self.chain)}"
 
 
-@value
+@rare_value
 class Continue(Target):
     """A placeholder for a rule without ``-j``. Such a rule only counts packets."""
 

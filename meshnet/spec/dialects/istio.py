@@ -30,7 +30,7 @@ from meshnet.model.spec import (
     Spec,
 )
 from meshnet.model.text import printable
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace
 from meshnet.spec import scalars
 from meshnet.spec.check import command_line_hint, find_conflicts
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue, parse_go_bool
@@ -65,7 +65,7 @@ def no_lookup(name: str) -> int | None:
     return None
 
 
-@value
+@rare_value
 class IdLookup:
     """Functions that resolve the pod's user and group names to ids. They return None for an unknown name."""
 
@@ -87,7 +87,9 @@ def spec_from_options(
     reader = _OptionReader(values, id_lookup)
     spec = _build_spec(reader, profile, families)
     if not reader.problems:
-        for conflict in find_conflicts(spec, check_lengths=reader.longest_list > SHORT_LIST):
+        has_long_list = reader.longest_list > SHORT_LIST
+        # No option sets a field that is meant for hosts.
+        for conflict in find_conflicts(spec, check_lengths=has_long_list, check_host_fields=False):
             path_without_index, _, _ = conflict.path.partition("[")
             option = OPTION_BY_FIELD.get(path_without_index, "")
             location = reader.label(option) if option else conflict.path

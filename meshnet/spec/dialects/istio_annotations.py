@@ -9,22 +9,29 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from meshnet.model.errors import InvalidValue, SpecError
-from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID
+from meshnet.model.errors import SpecError
+from meshnet.model.names import SIDECAR_AGENT_PORTS, SIDECAR_ID, is_spec_name
 from meshnet.model.ports import parse_port
 from meshnet.model.spec import Families, Profile, Spec
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
 from meshnet.spec import scalars
 from meshnet.spec.dialects.istio import spec_from_options
-from meshnet.spec.dialects.istio_names import DISABLE_ENVOY, MODE_ANNOTATION, PROXY_CONTAINER, STATUS_ANNOTATION
+from meshnet.spec.dialects.istio_names import (
+    DISABLE_ENVOY,
+    DNS,
+    DUAL_STACK,
+    INIT_CONTAINERS,
+    INVALID_DROP,
+    MODE_ANNOTATION,
+    PROXY_CONTAINER,
+    PROXY_VARIABLES,
+    STATUS_ANNOTATION,
+)
 from meshnet.spec.dialects.istio_options import OptionValue, parse_go_bool
 from meshnet.spec.dialects.settings import SettingsReader, describe_value
 from meshnet.spec.fields import MAX_CIDRS, MAX_INTERFACES, MAX_PORTS
 from meshnet.spec.nearest import closest_match
-
-INIT_CONTAINERS = ("istio-init", "meshnet-init")
-"""Init containers that write the rules themselves, added by Istio or by ``meshnet init-container``."""
 
 INIT_SPEC_ANNOTATION = "meshnet/init-spec"
 """Marks a pod from ``meshnet inject`` that writes its own rules, usually in the proxy's container."""
@@ -55,7 +62,6 @@ MAX_SUGGESTIONS = 10
 DEFAULTS = {"istio-inbound-ports": "*", "istio-service-cidr": "*", "istio-local-outbound-ports-exclude": "15020"}
 """Option values used when an annotation is absent. Even an empty annotation overrides its default."""
 
-DNS, DUAL_STACK, INVALID_DROP = "ISTIO_META_DNS_CAPTURE", "ISTIO_DUAL_STACK", "INVALID_DROP"
 OPTIONS_BY_VARIABLE = {
     DNS: ("redirect-dns", "capture-all-dns"),
     DUAL_STACK: ("dual-stack",),
@@ -208,6 +214,8 @@ def _excluded_inbound_ports(pod: _Manifest) -> OptionValue:
 class _Manifest(SettingsReader):
     """The parts of a Pod manifest that affect interception. Errors are collected in ``problems``.
 
+    The CNI plugin passes only the parts that ``cni/plugin/essentials.py`` keeps.
+
     ``proxy`` is the istio-proxy container, or {} if there is none, and ``proxy_path`` is its location in the manifest.
     ``proxy_type`` is "sidecar" or "router", from container arguments such as ``proxy sidecar``.
     """
@@ -222,7 +230,7 @@ class _Manifest(SettingsReader):
         self._annotations = self.get_mapping(metadata, "annotations", prefix="metadata.")
         self._labels = self.get_mapping(metadata, "labels", prefix="metadata.")
         name = metadata.get("name")
-        self.name = name if isinstance(name, str) and _is_valid_spec_name(name) else ""
+        self.name = name if isinstance(name, str) and is_spec_name(name) else ""
         pod_spec = self.get_mapping(pod, "spec")
         self.host_network = pod_spec.get("hostNetwork") is True
         self._pod_security_context = self.get_mapping(pod_spec, "securityContext", prefix="spec.")
@@ -351,7 +359,7 @@ class _Manifest(SettingsReader):
             self.proxy, "env", prefix=f"{self.proxy_path}.", item_description="environment variables"
         ):
             name = entry.get("name") if isinstance(entry, dict) else None
-            if name not in (*OPTIONS_BY_VARIABLE, DISABLE_ENVOY):
+            if name not in PROXY_VARIABLES:
                 continue
             location = f"{self.proxy_path}.env[{name}]"
             if entry.get("valueFrom") is not None:
@@ -369,14 +377,6 @@ class _Manifest(SettingsReader):
             self.report(location, f"expected a string, got {describe_value(raw_value)}", "put the value in quotes")
             return None
         return OptionValue(raw_value.strip(), location)
-
-
-def _is_valid_spec_name(text: str) -> bool:
-    try:
-        scalars.parse_name(text)
-    except InvalidValue:
-        return False
-    return True
 
 
 spec_of_pod = spec_from_pod  # deprecated

@@ -4,3 +4,9 @@ PROXY_CONTAINER = "istio-proxy"
 STATUS_ANNOTATION = "sidecar.istio.io/status"
 MODE_ANNOTATION = "sidecar.istio.io/interceptionMode"
 DISABLE_ENVOY = "DISABLE_ENVOY"
+DNS, DUAL_STACK, INVALID_DROP = "ISTIO_META_DNS_CAPTURE", "ISTIO_DUAL_STACK", "INVALID_DROP"
+PROXY_VARIABLES = (DNS, DUAL_STACK, INVALID_DROP, DISABLE_ENVOY)
+"""The proxy's environment variables that affect interception."""
+
+INIT_CONTAINERS = ("istio-init", "meshnet-init")
+"""Init containers that write the rules themselves, added by Istio or by ``meshnet init-container``."""

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from meshnet.model.errors import InvalidValue
-from meshnet.model.value import value
+from meshnet.model.value import rare_value
 
-ValueType = Literal["value", "list", "bool", "seconds"]
+ValueType: TypeAlias = "Literal['value', 'list', 'bool', 'seconds']"
 
 
-@value
+@rare_value
 class Option:
     """An istio-iptables option. ``name`` is the long flag, and ``extra_variables`` are environment variable aliases."""
 
@@ -96,7 +96,7 @@ BEHAVIOUR_OPTIONS: tuple[Option, ...] = (
 ALL_OPTIONS: tuple[Option, ...] = (*RULE_OPTIONS, *BEHAVIOUR_OPTIONS)
 
 
-@value
+@rare_value
 class OptionValue:
     """An option's raw value. ``label`` names the flag, variable or annotation it came from, for messages."""
 

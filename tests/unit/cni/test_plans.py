@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 
 from meshnet.cni.plugin import plans
-from meshnet.cni.plugin.plans import SavedPlans
+from meshnet.cni.plugin.plans import SavedPlans, Setup
 from meshnet.compiler.pipeline import compile_spec
 from meshnet.model.cidr import parse_cidr
 from meshnet.model.facts import Facts
-from meshnet.model.plan import Plan
+from meshnet.model.plan import Precedent
 from meshnet.model.spec import Inbound, Spec
 from meshnet.model.value import replace
 from meshnet.render.plan import render
@@ -16,7 +16,7 @@ from tests import strategies
 
 FACTS = Facts(resolvers=(parse_cidr("10.96.0.10"),), node=(parse_cidr("10.0.0.1"),))
 TPROXY, REDIRECT = (Spec(inbound=Inbound(mode=mode)) for mode in ("tproxy", "redirect"))
-PLAN = render(compile_spec(TPROXY, Facts()), "iptables-nft")
+PLAN = Setup(Precedent(render(compile_spec(TPROXY, Facts()), "iptables-nft"), "here"), "{}")
 
 
 @pytest.mark.slow
@@ -24,7 +24,7 @@ PLAN = render(compile_spec(TPROXY, Facts()), "iptables-nft")
 @given(spec=strategies.specs())
 def test_a_plan_comes_back_equal(tmp_path_factory, backend, spec):
     saved = SavedPlans(str(tmp_path_factory.mktemp("state")))
-    plan = render(compile_spec(spec, FACTS), backend)
+    plan = Setup(Precedent(render(compile_spec(spec, FACTS), backend), "here"), "{}", overrides=("a", "b"))
     saved.keep((spec, backend), plan)
     assert saved.find((spec, backend)) == plan
 
@@ -41,8 +41,8 @@ def test_other_inputs_in_the_same_slot_miss(tmp_path, monkeypatch):
     saved = SavedPlans(str(tmp_path))
     saved.keep((TPROXY, Facts()), PLAN)
     assert saved.find((TPROXY, Facts(families=(4,)))) is None and saved.find((REDIRECT, Facts())) is None
-    saved.keep((REDIRECT, Facts()), Plan())
-    assert saved.find((REDIRECT, Facts())) == Plan() and len(os.listdir(tmp_path / plans.DIRECTORY)) == 1
+    saved.keep((REDIRECT, Facts()), replace(PLAN, reason="other"))
+    assert saved.find((REDIRECT, Facts())).reason == "other" and len(os.listdir(tmp_path / plans.DIRECTORY)) == 1
 
 
 def test_another_release_misses(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from meshnet.model.errors import InvalidValue
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Interfaces, Spec
-from meshnet.model.value import replace, value
+from meshnet.model.value import rare_value, replace, value
 
 
 @value
@@ -120,3 +120,18 @@ def test_introspection_shows_the_fields():
     assert str(inspect.signature(Listener)) == "(port: 'int', host: 'str' = '::') -> None"
     assert get_type_hints(Listener) == {"port": int, "host": str}
     assert str(inspect.signature(Listener(80))) == "(backlog)"
+
+
+@pytest.mark.parametrize("decorate", [value, rare_value])
+def test_both_decorators_make_the_same_kind_of_class(decorate):
+    @decorate
+    class Point:
+        x: int
+        y: int = 2
+
+    assert {Point(1), Point(y=2, x=1), copy.copy(Point(1))} == {replace(Point(1, 3), y=2)} != {Point(1, 3)}
+    assert (repr(Point(1)), list(inspect.signature(Point).parameters)) == ("Point(x=1, y=2)", ["x", "y"])
+    with pytest.raises(AttributeError, match="frozen"):
+        Point(1).y = 3
+    with pytest.raises(TypeError, match="missing required fields: x"):
+        Point(y=1)
