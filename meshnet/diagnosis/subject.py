@@ -133,7 +133,11 @@ def check_size(text: str, name: str) -> None:
     if max(text.count("\n"), text.count("\r")) > MAX_LINES:
         raise RulesError(f"{name} has more than {MAX_LINES} lines", hint)
     word_count = sum(map(text.count, (",", ";", "{", "}", "\\n")))
-    for number, line in enumerate(text.split("\n"), 1):
+    lines = text.split("\n")
+    has_few_words = word_count + len(text) // 2 < MAX_WORDS  # without splitting each line
+    if has_few_words and max(map(len, lines)) <= MAX_LINE_LENGTH:
+        return
+    for number, line in enumerate(lines, 1):
         if len(line) > MAX_LINE_LENGTH and '{"nftables"' not in line[:100]:  # nft -j prints a single line
             raise RulesError(f"{name}:{number}: the line is longer than {MAX_LINE_LENGTH >> 20} MiB", hint)
         word_count += len(line.split()) if len(line) <= MAX_LINE_LENGTH else 0

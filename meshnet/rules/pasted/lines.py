@@ -40,13 +40,22 @@ JSON_STRING = re.compile(
 )
 """Rules as the value of a JSON key or list, as Ansible prints them."""
 
+RULE_STARTS = ("-A ", ":", "}", "chain ", "ip saddr ", "ip daddr ", "meta l4proto ", "numgen random ")
+"""Most lines of a large rule set start with one of these, and no prefix does."""
+
+MARKUP = ("<", "&quot;", "`", "\\", "\r", "code]", "{code", "{noformat}")
+
 
 def clean_lines(text: str) -> Iterator[Line]:
     """Yield the lines without decoration. A log record can hold several lines, which then share its number."""
     text = ESCAPE_SEQUENCE.sub("", text).removesuffix("\x1a")
     prefix = _unknown_prefix(text)
+    is_plain = not prefix and text.isascii() and not any(mark in text for mark in MARKUP)
     # Not splitlines(): a rule's comment can contain a form feed or a carriage return.
     for number, raw_line in enumerate(text.split("\n"), 1):
+        if is_plain and (line := raw_line.strip()).startswith(RULE_STARTS):
+            yield number, line
+            continue
         start = prefix.match(raw_line) if prefix else None
         line = _strip_decoration(raw_line[start.end() :] if start else raw_line)
         if line.startswith(('"', '{"', "time=", "ts=", "level=")):
@@ -92,7 +101,7 @@ def _strip_decoration(line: str) -> str:
         line = CODE_MARKUP.sub("", line)
     if line.startswith("\\*") or ("\\_" in line and '"' not in line):  # Markdown's escapes
         line = line.replace("\\_", "_").removeprefix("\\")
-    if not line or line.startswith(("-A ", ":", "}", "chain ", "ip saddr ", "ip daddr ", "meta l4proto ")):
+    if not line or line.startswith(RULE_STARTS):
         return line
     if prefix := PREFIX.match(line):
         line = line[prefix.end() :].lstrip()
