@@ -38,6 +38,8 @@ def rare_value(cls: type[T]) -> type[T]:
     own = vars(cls)
     field_names = tuple(own.get("__annotations__", ()))
     attributes = {
+        **_FIXED_ATTRIBUTES,
+        "__init__": _init_without_slots,
         "__eq__": own.get("__eq__", _eq),
         "__hash__": own.get("__hash__") or _hash,
         "__repr__": own.get("__repr__", _repr),
@@ -45,7 +47,7 @@ def rare_value(cls: type[T]) -> type[T]:
         "_defaults": {name: own[name] for name in field_names if name in own},
         "_comparison_key": attrgetter("__class__", *field_names),
     }
-    for name, attribute in (attributes | _FIXED_ATTRIBUTES).items():
+    for name, attribute in attributes.items():
         setattr(cls, name, attribute)
     return cls
 
@@ -75,6 +77,17 @@ class _FieldSignature:
         return Signature(parameters, return_annotation=None)
 
 
+def _init_without_slots(self: Any, *args: Any, **kwargs: Any) -> None:
+    field_names, fields = self.__match_args__, vars(self)
+    fields.update(self._defaults)
+    fields.update(zip(field_names, args))  # noqa: B905 (checked below)
+    if kwargs or not len(args) <= len(field_names) == len(fields):
+        values = _bind_arguments(type(self).__name__, field_names, self._defaults, args, kwargs)
+        fields.update(zip(field_names, values, strict=True))
+    if hasattr(self, "__post_init__"):
+        self.__post_init__()
+
+
 def _first_init(self: Any, *args: Any, **kwargs: Any) -> None:
     """Most classes get no instance in a run, so the first instance builds ``__init__``."""
     value_class = next(cls for cls in type(self).__mro__ if "_defaults" in vars(cls))
@@ -89,8 +102,7 @@ def _make_init(value_class: Any) -> Callable[..., None]:
     """
     field_names, defaults = value_class.__match_args__, value_class._defaults
     has_post_init = "__post_init__" in value_class.__dict__
-    has_slots = "__slots__" in value_class.__dict__
-    setters = [value_class.__dict__[name].__set__ for name in field_names] if has_slots else []
+    setters = [value_class.__dict__[name].__set__ for name in field_names]
     field_count = len(field_names)
     required_count = field_count
     while required_count and field_names[required_count - 1] in defaults:
@@ -102,11 +114,8 @@ def _make_init(value_class: Any) -> Callable[..., None]:
             args = _bind_arguments(value_class.__name__, field_names, defaults, args, kwargs)
         elif len(args) < field_count:
             args += trailing_defaults[len(args) - required_count :]
-        if has_slots:
-            for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
-                set_field(self, field_value)
-        else:
-            vars(self).update(zip(field_names, args, strict=True))
+        for set_field, field_value in zip(setters, args):  # noqa: B905 (the lengths are equal here)
+            set_field(self, field_value)
         if has_post_init:
             self.__post_init__()
 

@@ -79,7 +79,7 @@ class KernelAccess:
         cached = self._cached_dumps
         self._cached_dumps = {}  # later calls must read the rules again
         missing = [key for key in self.adapters if key not in cached]
-        return cached | dict(zip(missing, run_all(begin_save, missing), strict=True))
+        return cached | dict(zip(missing, run_all(begin_save, missing), strict=True)) if missing else cached
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         """Return meshnet's nftables tables with their packet counts, and the names of all other inet tables."""

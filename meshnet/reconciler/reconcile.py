@@ -303,7 +303,7 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
     """
     table_key = (new.backend, new.family, new.table)
     foreign_rules = [rule for rule in earlier_rules if (rule.backend, rule.family, rule.table) == table_key]
-    for hook, new_entries, old_entries in _entries_by_hook(new, old):
+    for hook, new_entries, old_entries in _entries_by_hook(new, old) if foreign_rules else ():
         positioned_entries = [entry for entry in new_entries if entry.position != APPENDED]
         lines = [
             f"+ -I {hook} {planned.position} {installed.rule} # now after: {foreign.rule}"

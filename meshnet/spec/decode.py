@@ -9,8 +9,7 @@ from typing import Any
 from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source, Spec
 from meshnet.model.value import replace
-from meshnet.spec.check import find_conflicts
-from meshnet.spec.conflict import Conflict
+from meshnet.spec.check import Conflict, find_conflicts
 from meshnet.spec.document import dump_section
 from meshnet.spec.fields import FIELDS, HEADER, HOST_KIND, KIND, SPEC
 from meshnet.spec.host_defaults import with_host_defaults

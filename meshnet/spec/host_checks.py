@@ -9,8 +9,8 @@ from meshnet.model.cidr import LINK_LOCAL, LOOPBACK, MULTICAST
 from meshnet.model.host_spec import HostRule, HostSpec, Ids
 from meshnet.model.names import INBOUND_MARK, MARK_MASK
 from meshnet.model.spec import ALL, MAX_ID, IdRange
+from meshnet.spec.check import Conflict
 from meshnet.spec.check_hosts import check_replies
-from meshnet.spec.conflict import Conflict
 from meshnet.spec.fields import FIELDS
 from meshnet.spec.host_fields import SENDERS, TARGETS
 

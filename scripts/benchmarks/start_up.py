@@ -23,6 +23,8 @@ from tests.cni.api import FakeApi, injected_pod, self_signed_certificate
 INIT_BUDGET = 0.85
 BUDGETS = {"ADD, static": 0.85, "ADD, API": 0.6, "ADD, API, busy node": 0.6, "explain, small file": 0.85}
 """CPU time, as a ratio to the release. DEL may take as long as ADD, and the other rows have no budget."""
+MORE_ROUNDS = 3
+"""These runs are short and their budgets close. In 21 rounds, a shared machine moves a ratio by 0.02 either way."""
 REPLICAS = [f"web-{number}" for number in range(1000)]
 POD_NAMES = cycle(REPLICAS)
 """As on a real node, no two pods have the same name."""
@@ -43,6 +45,7 @@ Case = Callable[[Path], Timings]
 def run(rounds: int) -> bool:
     if os.geteuid() != 0:
         sys.exit("bench: start_up needs root")
+    rounds *= MORE_ROUNDS
     with tempfile.TemporaryDirectory(prefix="meshnet-bench-") as name, closing(FakeApi()) as api:
         directory = Path(name)
         builds = [install_release(directory / "release"), install_checkout(directory / "checkout")]

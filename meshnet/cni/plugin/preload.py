@@ -35,4 +35,5 @@ import meshnet.render.ipset
 import meshnet.render.nftables
 import meshnet.render.plan
 import meshnet.render.rewrite
+import meshnet.rules.contexts
 import meshnet.rules.terminating  # noqa: F401

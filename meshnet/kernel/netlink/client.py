@@ -150,7 +150,7 @@ class Netlink:
             data, _, flags, _ = self._socket.recvmsg(BUFFER_SIZE)
         except TimeoutError as error:
             raise ToolError(f"{self._subject}: timed out waiting for a netlink reply") from error
-        if flags & MSG_TRUNC:
+        if flags & int(MSG_TRUNC):  # an enum would look the result up
             raise ToolError(f"{self._subject}: netlink reply is longer than {BUFFER_SIZE} bytes")
         return data
 

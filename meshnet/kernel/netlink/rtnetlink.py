@@ -30,7 +30,7 @@ from meshnet.model.names import (
     ROUTE_PROTOCOL,
     RULE_PRIORITY,
 )
-from meshnet.model.routing import ACTIONS, DEFAULT_METRIC, DEFAULT_TABLE, TYPES, PolicyRule, Route
+from meshnet.model.routing import ACTIONS, DEFAULT_METRIC, DEFAULT_TABLE, LOCAL_TABLE, TYPES, PolicyRule, Route
 from meshnet.model.value import rare_value
 
 GET_ADDRESS, GET_ROUTE, GET_RULE = 22, 26, 34
@@ -156,8 +156,9 @@ def read_routing(family: Family, protocol: int = 0, with_kernel_tag: bool = Fals
 
 
 def _is_kernels_own_rule(rule: bytes) -> bool:
-    protocol = _int_attribute(parse_attributes(rule, RTMSG_SIZE), FRA_PROTOCOL)
-    return protocol == KERNEL_PROTOCOL and rule[RTM_TABLE_OFFSET] >= DEFAULT_TABLE
+    attrs = parse_attributes(rule, RTMSG_SIZE)
+    is_own_table = DEFAULT_TABLE <= _int_attribute(attrs, FRA_TABLE) <= LOCAL_TABLE
+    return is_own_table and _int_attribute(attrs, FRA_PROTOCOL) == KERNEL_PROTOCOL
 
 
 def _is_kernels_own_route(route: bytes) -> bool:

@@ -10,7 +10,7 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, SortOrder, iptables_negation
+from meshnet.rules.match import Match, PacketTest, SortOrder, iptables_negation
 from meshnet.rules.parsing import (
     Option,
     UnknownSyntax,
@@ -22,6 +22,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.model.nft import SetType
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 Side: TypeAlias = "Literal['source', 'destination']"
 

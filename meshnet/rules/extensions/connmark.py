@@ -20,17 +20,7 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_update,
 )
 from meshnet.rules.fields import Field, MaskedValues, Values
-from meshnet.rules.match import (
-    NO_VERDICT,
-    Action,
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    Target,
-    iptables_negation,
-)
+from meshnet.rules.match import NO_VERDICT, Action, Match, PacketTest, Target, iptables_negation
 from meshnet.rules.parsing import (
     Option,
     UnknownSyntax,
@@ -44,6 +34,7 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
     from meshnet.rules.ruleset import Rule

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 from meshnet.model.cidr import Family
 from meshnet.model.value import rare_value, value
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.match import IptablesContext, Match, NftContext, PacketTest, Simulator, Unsure, iptables_negation
+from meshnet.rules.match import Match, PacketTest, Unsure, iptables_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 Direction: TypeAlias = "Literal['', 'ORIGINAL', 'REPLY']"

@@ -10,20 +10,11 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.ranges import ifname_to_int, int_to_ifname
 from meshnet.model.value import value
 from meshnet.rules.fields import InterfaceNames
-from meshnet.rules.match import (
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    SortOrder,
-    check_safe_name,
-    iptables_negation,
-    nft_negation,
-)
+from meshnet.rules.match import Match, PacketTest, SortOrder, check_safe_name, iptables_negation, nft_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 InterfaceDirection: TypeAlias = "Literal['in', 'out']"
 

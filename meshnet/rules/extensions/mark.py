@@ -9,18 +9,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.value import value
 from meshnet.rules.fields import Field, MaskedValues, Values
-from meshnet.rules.match import (
-    NO_VERDICT,
-    Action,
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    Target,
-    iptables_negation,
-    nft_negation,
-)
+from meshnet.rules.match import NO_VERDICT, Action, Match, PacketTest, Target, iptables_negation, nft_negation
 from meshnet.rules.parsing import (
     BIT_OPERATORS,
     Option,
@@ -33,6 +22,7 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 

@@ -9,7 +9,7 @@ from meshnet.model.cidr import Family, format_address
 from meshnet.model.ports import PortRange
 from meshnet.model.value import rare_value, value
 from meshnet.rules.fields import Field, RangeSet, Values
-from meshnet.rules.match import Action, NftContext, Simulator, Target, format_number_range
+from meshnet.rules.match import Action, Target, format_number_range
 from meshnet.rules.parsing import (
     SERVICES,
     UnknownSyntax,
@@ -21,6 +21,7 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 

@@ -10,15 +10,7 @@ from meshnet.model.errors import UnsupportedError
 from meshnet.model.ranges import Ranges
 from meshnet.model.value import rare_value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import (
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    format_number_range,
-    iptables_negation,
-)
+from meshnet.rules.match import Match, PacketTest, format_number_range, iptables_negation
 from meshnet.rules.parsing import (
     MAX_OWNER_ID,
     Option,
@@ -29,6 +21,7 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 
 ANY_ID = RangeSet(((0, MAX_OWNER_ID),))

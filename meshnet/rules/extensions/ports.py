@@ -11,19 +11,11 @@ from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import (
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    SortOrder,
-    format_number_range,
-    iptables_negation,
-)
+from meshnet.rules.match import Match, PacketTest, SortOrder, format_number_range, iptables_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 Side: TypeAlias = "Literal['source', 'destination', 'either']"
 

@@ -8,19 +8,11 @@ from typing import TYPE_CHECKING
 from meshnet.model.cidr import Family
 from meshnet.model.value import value
 from meshnet.rules.fields import RangeSet
-from meshnet.rules.match import (
-    IptablesContext,
-    Match,
-    NftContext,
-    PacketTest,
-    Simulator,
-    SortOrder,
-    iptables_negation,
-    nft_negation,
-)
+from meshnet.rules.match import Match, PacketTest, SortOrder, iptables_negation, nft_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 PROTOCOLS = {
     "all": 0,

@@ -11,7 +11,7 @@ from meshnet.model.value import rare_value
 from meshnet.rules.extensions.mark import format_nft_mark_update
 from meshnet.rules.extensions.nat import parse_nft_endpoint
 from meshnet.rules.fields import Field, MaskedValues, RangeSet, Values
-from meshnet.rules.match import ACCEPTED, DROPPED, Action, NftContext, Simulator, Target
+from meshnet.rules.match import ACCEPTED, DROPPED, Action, Target
 from meshnet.rules.parsing import (
     UnknownSyntax,
     check_options,
@@ -23,6 +23,7 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.rules.contexts import NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 

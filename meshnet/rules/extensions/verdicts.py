@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from meshnet.model.cidr import Family
 from meshnet.model.value import rare_value, value
-from meshnet.rules.match import (
-    ACCEPTED,
-    DROPPED,
-    NO_VERDICT,
-    RETURNED,
-    Action,
-    NftContext,
-    Simulator,
-    Target,
-    check_safe_name,
-)
+from meshnet.rules.match import ACCEPTED, DROPPED, NO_VERDICT, RETURNED, Action, Target, check_safe_name
+
+if TYPE_CHECKING:
+    from meshnet.rules.contexts import NftContext, Simulator
 
 
 @rare_value
