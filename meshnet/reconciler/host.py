@@ -6,12 +6,13 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, assert_never
 
 from meshnet.kernel.netfilter import ipsets, nft_table
+from meshnet.kernel.netfilter.detect import BACKEND, Backend, FamilyState
 from meshnet.kernel.netfilter.xtables import Xtables
 from meshnet.kernel.netlink import rtnetlink
 from meshnet.kernel.netlink.rtnetlink import RoutingState
 from meshnet.kernel.process.tasks import Task, deferred_task, run_all
 from meshnet.model.cidr import Family
-from meshnet.model.errors import ToolError
+from meshnet.model.errors import ToolError, UnsupportedError
 from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES, ROUTE_PROTOCOL
 from meshnet.model.plan import Observed, Plan, SetText, Step
 from meshnet.model.routing import is_localnet_marker
@@ -181,6 +182,40 @@ class KernelAccess:
             return
         for name in step.names:
             self.adapters[step.backend, step.family].delete_empty_table(step.family, name)
+
+
+def create_kernel_access(
+    backend: Backend, families: tuple[Family, ...], family_states: tuple[FamilyState, ...]
+) -> KernelAccess:
+    """Create the object that reads and writes the namespace's rules.
+
+    It covers every usable iptables variant (nft and legacy), because an earlier run may have left rules in either.
+    """
+    dumps = {
+        (BACKEND[dump.variant], state.family): dump for state in family_states for dump in state.variants if dump.usable
+    }
+    if backend == "libiptc":  # libiptc and iptables-legacy share the same tables
+        dumps = {key: dump for key, dump in dumps.items() if dump.variant != "legacy"}
+    adapters: dict[tuple[str, Family], Xtables] = {key: Xtables(dump.variant) for key, dump in dumps.items()}
+    if backend != "nftables":
+        chosen = xtables_adapter(backend)
+        adapters |= {(backend, family): chosen for family in families}
+    return KernelAccess(adapters, {key: dump.text for key, dump in dumps.items()})
+
+
+def xtables_adapter(backend: Backend) -> Xtables:
+    """Return the adapter for an iptables-based backend. Raises UnsupportedError if libiptc is chosen but missing."""
+    if backend != "libiptc":
+        return Xtables("nft" if backend == "iptables-nft" else "legacy")
+    from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary, unavailable_reason
+
+    if problem := unavailable_reason():
+        raise UnsupportedError(
+            [problem],
+            hint="choose another backend with --backend, "
+            "or build python-iptables (requires gcc, python3-dev and libxtables-dev)",
+        )
+    return LegacyLibrary()
 
 
 class RestoreJob:

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnet.kernel import netns
 from meshnet.kernel.facts import gather_facts, needs_next_hops, runs_systemd
 from meshnet.kernel.netfilter import detect, ipsets
-from meshnet.kernel.netfilter.detect import Backend, FamilyState
-from meshnet.kernel.netfilter.xtables import Xtables
+from meshnet.kernel.netfilter.detect import Backend
 from meshnet.kernel.netlink.client import ROUTE, Netlink
 from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.kernel.process.locks import NamespaceLock
@@ -35,7 +34,8 @@ from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.model.value import replace
 from meshnet.reconciler import needs
 from meshnet.reconciler.apply import RULES_ONLY, Transaction, apply, pending_changes
-from meshnet.reconciler.host import KernelAccess
+from meshnet.reconciler.host import KernelAccess, create_kernel_access
+from meshnet.reconciler.host import xtables_adapter as xtables_adapter
 
 if TYPE_CHECKING:
     from meshnet.model.host_spec import AnySpec
@@ -340,7 +340,7 @@ class Session:
         self.families: tuple[Family, ...] = (
             (4, 6) if self.backend == "nftables" else tuple(state.family for state in self._supported_states)
         )
-        self.kernel: KernelAccess = self._create_kernel_access(family_states)
+        self.kernel: KernelAccess = create_kernel_access(backend, self.families, family_states)
         self.kernel.adopting = self._adopting
 
     def _gather_facts(self) -> None:
@@ -348,25 +348,6 @@ class Session:
         self.facts = gather_facts(self.namespace_ref)
         if self._on_facts is not None:
             self._on_facts(self.facts)
-
-    def _create_kernel_access(self, family_states: tuple[FamilyState, ...]) -> KernelAccess:
-        """Create the object that reads and writes the namespace's rules.
-
-        It covers every usable iptables variant (nft and legacy), because an earlier run may have left rules in either.
-        """
-        dumps = {
-            (detect.BACKEND[dump.variant], state.family): dump
-            for state in family_states
-            for dump in state.variants
-            if dump.usable
-        }
-        if self.backend == "libiptc":  # libiptc and iptables-legacy share the same tables
-            dumps = {key: dump for key, dump in dumps.items() if dump.variant != "legacy"}
-        adapters: dict[tuple[str, Family], Xtables] = {key: Xtables(dump.variant) for key, dump in dumps.items()}
-        if self.backend != "nftables":
-            chosen = xtables_adapter(self.backend)
-            adapters |= {(self.backend, family): chosen for family in self.families}
-        return KernelAccess(adapters, {key: dump.text for key, dump in dumps.items()})
 
     def _facts_for(self, specs: tuple[AnySpec, ...]) -> Facts:
         """Return the namespace's facts for compiling ``specs``, limited to IPv4 if ip6tables is missing.
@@ -446,18 +427,3 @@ class Session:
 
     def _add_notices(self, *notices: str) -> None:
         self.notices += [notice for notice in notices if notice not in self.notices]
-
-
-def xtables_adapter(backend: Backend) -> Xtables:
-    """Return the adapter for an iptables-based backend. Raises UnsupportedError if libiptc is chosen but missing."""
-    if backend != "libiptc":
-        return Xtables("nft" if backend == "iptables-nft" else "legacy")
-    from meshnet.kernel.libiptc.xtables_legacy import LegacyLibrary, unavailable_reason
-
-    if problem := unavailable_reason():
-        raise UnsupportedError(
-            [problem],
-            hint="choose another backend with --backend, "
-            "or build python-iptables (requires gcc, python3-dev and libxtables-dev)",
-        )
-    return LegacyLibrary()

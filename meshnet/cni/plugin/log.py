@@ -56,7 +56,9 @@ class Logger:
         if LOG_LEVELS.index(level) < self._min_level:
             return
         truncated = line if len(line) <= MAX_LINE_LENGTH else line[: MAX_LINE_LENGTH - 1] + "…"
-        escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in truncated)
+        escaped = truncated
+        if not truncated.isprintable():
+            escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in truncated)
         prefix = f"{self.prefix}: " if self.prefix else ""
         message = f"{level}: {prefix}{escaped}\n"
         _write(STDERR_FD, f"meshnet-cni: {message}")
