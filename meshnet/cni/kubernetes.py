@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -263,8 +262,7 @@ def _connect_through(proxy_url: str, host: str, port: int) -> socket.socket:
 def _tls_context(credentials: Credentials) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=credentials.ca_certificate or None)
     # Python 3.13 turns this on. It rejects certificates that Go accepts, such as a CA without a key usage extension.
-    if sys.version_info >= (3, 13):
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if credentials.insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -14,7 +14,7 @@ from typing import Literal
 
 from meshnet.kernel.netfilter import nft_table
 from meshnet.kernel.netfilter.xtables import Variant, Xtables, legacy_module_problem, nft_module_problem, tool_name
-from meshnet.kernel.process.run import find_program, install_hint, is_installed, run
+from meshnet.kernel.process.run import find_program, install_hint, run
 from meshnet.kernel.process.tasks import Task, try_all
 from meshnet.model import names
 from meshnet.model.cidr import Family
@@ -286,7 +286,7 @@ def _describe_unusable(states: Sequence[FamilyState], *, only_unreadable: bool =
 def _missing_tool(family: Family, variant: Variant) -> str:
     """Return the name of the variant's first missing program, or "" if both save and restore are installed."""
     tools = (tool_name(family, variant, verb) for verb in ("save", "restore"))
-    return next((tool for tool in tools if not is_installed(tool)), "")
+    return next((tool for tool in tools if not find_program(tool)), "")
 
 
 def _begin_save(family_and_variant: tuple[Family, Variant]) -> Task[str]:

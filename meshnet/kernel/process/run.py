@@ -66,11 +66,6 @@ def find_program(program: str) -> str | None:
     return None
 
 
-def is_installed(program: str) -> bool:
-    """Return whether ``find_program`` would find a system tool. Those are rarely early in PATH."""
-    return any(_is_executable_file(f"{directory}/{program}") for directory in SBIN) or bool(find_program(program))
-
-
 class SignalsBlocked:
     """A context manager that defers signals until the block exits.
 
