@@ -22,18 +22,13 @@ PLAN = Setup(Precedent(render(compile_spec(TPROXY, Facts()), "iptables-nft"), "h
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @given(spec=strategies.specs())
-def test_a_plan_comes_back_equal(tmp_path_factory, backend, spec):
+def test_a_plan_comes_back_equal_and_suits_a_sidecar_of_any_name(tmp_path_factory, backend, spec):
     saved = SavedPlans(str(tmp_path_factory.mktemp("state")))
     plan = Setup(Precedent(render(compile_spec(spec, FACTS), backend), "here"), "{}", overrides=("a", "b"))
     saved.keep((spec, backend), plan)
     assert saved.find((spec, backend)) == plan
-
-
-@pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
-@given(spec=strategies.specs().filter(lambda spec: spec.is_only_a_sidecar))
-def test_a_sidecars_plan_does_not_depend_on_its_name(backend, spec):
-    one, other = (render(compile_spec(replace(spec, name=name), FACTS), backend) for name in ("one", "other"))
-    assert one == other
+    if spec.is_only_a_sidecar:
+        assert render(compile_spec(replace(spec, name="other"), FACTS), backend) == plan.precedent.plan
 
 
 def test_other_inputs_in_the_same_slot_miss(tmp_path, monkeypatch):
