@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from meshnet.model.cidr import Family
 from meshnet.model.hooks import BaseChain, built_in_chain
 from meshnet.model.text import split_tokens
-from meshnet.model.value import value
+from meshnet.model.value import rare_value, value
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.match import Match, Target
 
@@ -59,7 +59,7 @@ class Chain:
         return Interface("in" if self.base.hook == "PREROUTING" else "out", self.base.devices)
 
 
-@value
+@rare_value
 class Table:
     """A parsed table. The name of an nftables table includes its family, as in ``inet meshnet``."""
 

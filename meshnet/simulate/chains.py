@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeGuard
+from weakref import WeakValueDictionary
 
 from meshnet.model.errors import RulesError
 from meshnet.model.hooks import BUILT_IN_CHAINS, BaseChain, Stage
@@ -338,13 +339,19 @@ def _guard_undecided(location: tuple[str, str, int, Rule], action: RuleAction, i
     return wrapper
 
 
+_VALID_TABLES: WeakValueDictionary[int, Table] = WeakValueDictionary()
+"""A reader validates rules, and each simulator again. They are found by identity, because hashing takes as long."""
+
+
 def validate_rules(rule_set: RuleSet, file: str = "") -> None:
     """Raise RulesError for an invalid jump or a jump loop."""
-    problems = [problem for table in rule_set.tables for problem in _jump_errors(table, file)]
+    tables = [table for table in rule_set.tables if id(table) not in _VALID_TABLES]
+    problems = [problem for table in tables for problem in _jump_errors(table, file)]
     if problems:
         raise RulesError(
             problems, hint="check the chain names in these rules; if the input is incomplete, export it again"
         )
+    _VALID_TABLES.update({id(table): table for table in tables})
 
 
 def _jump_errors(table: Table, file: str) -> Iterator[str]:

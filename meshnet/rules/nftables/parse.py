@@ -7,7 +7,7 @@ of maps, and of sets that meshnet never writes, stay text too.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from meshnet.model.errors import InvalidValue, RulesError
 from meshnet.model.nft import NftChain, NftSet, NftTable, SetType
@@ -31,6 +31,8 @@ TOKEN = re.compile(r'[^\S\n]*(?:#.*)?("[^"\n]*"|[{};\n]|[^\s{};"#]+|"|)')
 FIRST_TOKEN = re.compile(r'(?:[\s;]+|#.*)*+("[^"\n]*"|[^\s{};"#]+|.|)')
 WORDS = re.compile(r'(?:[^{};\n"#]+|"[^"\n]*"|")*+')
 NESTED_WORDS = re.compile(r'(?:[^{}"#]+|"[^"\n]*"|"|#.*)*+')
+PLAIN_RULES = re.compile(r'(?:\n\t*+(?:ip6? [sd]addr|meta l4proto|jump|goto) [^{};\n"#]++(?=\n))*')
+"""Lines that hold one whole rule each, without a brace or a comment. A node has some in every chain."""
 HANDLE = re.compile(r"[ \t;]*# handle ([0-9]{1,20})\b")
 ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
 
@@ -164,12 +166,15 @@ class _Parser:
         self._position = self._scan(FIRST_TOKEN).start(1)
         return self._position < len(self._text)
 
-    def _block_keywords(self) -> Iterator[str]:
+    def _block_keywords(self, at_start: Callable[[], None] | None = None) -> Iterator[str]:
         """Yield the first token of each statement in a ``{ … }`` block.
 
-        The caller must consume the rest of the statement before requesting the next token.
+        The caller must consume the rest of the statement before requesting the next token. ``at_start`` may consume
+        the first statements itself.
         """
         self._expect_open_brace()
+        if at_start:
+            at_start()
         while token := self._scan(FIRST_TOKEN)[1]:
             if token == "}":
                 return
@@ -260,7 +265,14 @@ class _Parser:
         name = self._next("a chain name")
         header: list[str] = []
         rules: list[str] = []
-        for keyword in self._block_keywords():
+
+        def take_plain_rules() -> None:
+            first_line = self._current_line() + 1
+            for line, text in enumerate(self._scan(PLAIN_RULES)[0].split("\n")[1:], first_line):
+                locations.lines[name, len(rules)] = line
+                rules.append(text.strip())
+
+        for keyword in self._block_keywords(at_start=take_plain_rules):
             if keyword in ("type", "policy", "comment", "flags"):
                 statement = f"{keyword} {self._rest_of_statement()};"
                 if keyword in ("type", "policy"):

@@ -53,7 +53,8 @@ def clean_lines(text: str) -> Iterator[Line]:
     is_plain = not prefix and text.isascii() and not any(mark in text for mark in MARKUP)
     # Not splitlines(): a rule's comment can contain a form feed or a carriage return.
     for number, raw_line in enumerate(text.split("\n"), 1):
-        if is_plain and (line := raw_line.strip()).startswith(RULE_STARTS):
+        line = raw_line.strip()
+        if is_plain and (not line or line.startswith(RULE_STARTS)):
             yield number, line
             continue
         start = prefix.match(raw_line) if prefix else None

@@ -1,8 +1,9 @@
 import random
+import re
 
 import pytest
 
-from meshnet.rules.nftables import statements
+from meshnet.rules.nftables import parse, statements
 from meshnet.rules.nftables.lookups import NamedSets
 from meshnet.rules.nftables.parse import parse_tables
 from meshnet.rules.nftables.plain import parse_plain_rule
@@ -49,3 +50,14 @@ def test_a_large_listing_is_followed_as_a_script_only_if_it_repeats_a_definition
     chains = [line for number in range(3000) for line in (f"chain c{number} {{", "}")]
     lines = ["table ip t {", "set s {", "type inet_service", "elements = { 1 }", "}", *chains, *more, "}"]
     assert is_listing(list(enumerate(lines, 1))) == is_plain
+
+
+@pytest.mark.parametrize("indent", ["", "\t\t"])
+def test_plain_lines_keep_their_text_number_and_handle(monkeypatch, indent):
+    rng = random.Random(1)
+    choices = (*COMPARISONS, *ENDINGS, "", "goto a ", "jump a # handle 7", "jump a; goto b", 'jump a comment "}"')
+    chains = [(f"chain c{number} {{", *rng.choices(choices, k=number % 4), "}") for number in range(300)]
+    text = "table ip t {\n" + "".join(f"{indent}{line}\n" for chain in chains for line in chain) + "}\n"
+    with_shortcut = parse_tables(text, "f")
+    monkeypatch.setattr(parse, "PLAIN_RULES", re.compile(""))
+    assert with_shortcut == parse_tables(text, "f")
