@@ -62,6 +62,7 @@ def apply(
         else:
             kernel.run_steps(changes.steps)
         if changes.steps:
+            _delete_stranded_tcp_entries(kernel, before.managed, plan)
             _delete_stale_udp_entries(kernel, before.managed, plan)
 
     try:
@@ -108,6 +109,15 @@ def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, re
             "back to the sidecar. To let connections finish first, run `meshnet remove --drain` before applying"
         )
     return replace(changes, notices=(*changes.notices, *notices))
+
+
+def _delete_stranded_tcp_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:
+    if not (before.backends and after.backends):
+        return  # a new pod needn't load the rule parsers
+    from meshnet.reconciler.connections import stranded_tcp_entries
+
+    if entries := stranded_tcp_entries(before, after, kernel.connections):
+        kernel.delete_connections(entries)
 
 
 def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from socket import IPPROTO_UDP
+from socket import IPPROTO_TCP, IPPROTO_UDP
 
 from meshnet.kernel.netlink.conntrack import Entry
 from meshnet.model.hooks import TableName
@@ -36,6 +36,7 @@ from meshnet.rules.ruleset import Rule
 
 DNS_SERVER_PORT = 53
 SEEN_REPLY = 2  # IPS_SEEN_REPLY
+ANY_NAT = 0x30  # IPS_NAT_MASK
 FORWARDING_CHAINS = (f"{CHAIN_PREFIX}TO_", "nat_to_")
 NO_LISTENER_COMMENT_SUFFIX = ".no-listener"
 SELECT_COMMENT_PREFIX = f"{COMMENT_PREFIX}mangle.select."
@@ -81,6 +82,38 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
     if old.marks <= new.marks:  # the new plan still handles every old mark
         return 0
     return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in list_connections())
+
+
+def stranded_tcp_entries(
+    old_plan: Plan, new_plan: Plan, list_connections: Callable[[], tuple[Entry, ...]]
+) -> list[Entry]:
+    """Return the entries that TPROXY no longer serves, and that would lead a SYN past the new plan's NAT.
+
+    NAT never looks at a connection twice, so it misses a SYN that is sent again or that reuses the ports.
+    """
+    served = _tcp_tproxy_marks(old_plan)
+    abandoned = served - _tcp_tproxy_marks(new_plan) if served else set()
+    if not abandoned or not any(isinstance(rule.target, Translate) for rule in parsed_rules(new_plan, "nat")):
+        return []
+    marked = ConnectionMatcher(frozenset(), frozenset(filter(None, abandoned)))
+
+    def is_stranded(entry: Entry) -> bool:
+        # Without a mark, the proxy's connections look like any other, so only unanswered ones are judged again.
+        is_waiting = not entry.status & SEEN_REPLY and not entry.mark & MARK_MASK
+        return marked.matches_mark(entry) or (None in abandoned and is_waiting)
+
+    untranslated = (one for one in list_connections() if one.protocol == IPPROTO_TCP and not one.status & ANY_NAT)
+    return list(filter(is_stranded, untranslated))
+
+
+def _tcp_tproxy_marks(plan: Plan) -> set[tuple[int, int] | None]:
+    """Return each (connection mark, mask) that TPROXY serves for TCP. None stands for a rule that tests no mark."""
+    marks: set[tuple[int, int] | None] = set()
+    for rule in parsed_rules(plan, "mangle"):
+        if isinstance(rule.target, Tproxy) and Protocol((IPPROTO_TCP,)) in rule.matches:
+            tests = [match for match in rule.matches if isinstance(match, HasConnectionMark)]
+            marks.update([(number, match.mask) for match in tests for number in match.numbers] or [None])
+    return marks
 
 
 def udp_redirect_ports(plan: Plan) -> frozenset[int]:

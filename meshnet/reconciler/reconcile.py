@@ -203,12 +203,7 @@ def _reconcile_iptables(
     differences: list[str] = []
     for family, tool in IPTABLES_BY_FAMILY.items():
         text = ""
-        order = _table_order(planned.get((family, "nat")), plan_has_filter=(family, "filter") in planned)
-        inbound_move, outbound_move = (_move(family, planned, current, one) for one in (INBOUND_CHAINS, TPROXY_CHAINS))
-        if outbound_move:
-            tables = TPROXY_FIRST if 1 in (inbound_move, outbound_move) else REDIRECT_FIRST
-            order = ("filter", *tables) if order[0] == "filter" else (*tables, "filter")
-        merged = _merged_nat(family, planned, current, plan) if inbound_move * outbound_move < 0 else None
+        order, merged = _switch_order(family, planned, current, plan)
         for name in order:
             if (family, name) not in planned and (family, name) not in current:
                 continue
@@ -222,6 +217,18 @@ def _reconcile_iptables(
                 differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []
     return steps, differences
+
+
+def _switch_order(
+    family: Family, planned: TablesByKey, current: TablesByKey, plan: Plan
+) -> tuple[tuple[TableName, ...], TableText | None]:
+    """Return the order of a family's tables, and the nat table to write before them all, if one is needed."""
+    order = _table_order(planned.get((family, "nat")), plan_has_filter=(family, "filter") in planned)
+    inbound_move, outbound_move = (_move(family, planned, current, one) for one in (INBOUND_CHAINS, TPROXY_CHAINS))
+    if outbound_move:
+        tables = TPROXY_FIRST if 1 in (inbound_move, outbound_move) else REDIRECT_FIRST
+        order = ("filter", *tables) if order[0] == "filter" else (*tables, "filter")
+    return order, _merged_nat(family, planned, current, plan) if inbound_move * outbound_move < 0 else None
 
 
 def _table_order(planned_nat: TableText | None = None, *, plan_has_filter: bool = False) -> tuple[TableName, ...]:

@@ -87,6 +87,35 @@ def test_open_connections_at_a_switch(pod, backend, family):
         assert "1 open connection will break" in notice
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [4, 6])
+@pytest.mark.parametrize("direction", ["outbound", "guest", "inbound"])
+def test_a_repeated_syn_follows_the_switch_to_redirect(pod, servers, backend, family, direction):
+    """The proxy's backlog is full, so it ignores the first SYN."""
+    guest = pod.add_guest()
+    paths = {"outbound": (pod.pod, REMOTE, 15001), "guest": (guest, REMOTE, 15001), "inbound": (pod.client, POD, 15006)}
+    caller, addresses, proxy_port = paths[direction]
+    servers.start()
+    meshnet.apply(gateway("tproxy", "tproxy"), netns=pod.name, backend=backend)
+    with pod.pod.entered():
+        listener = socket.create_server(("", proxy_port), family=INET[family], backlog=0)
+    make_transparent(listener)
+    with caller.entered():
+        filler = socket.create_connection((addresses[family], 80), timeout=5)
+        client = socket.socket(INET[family])
+    with listener, filler, client:
+        client.setblocking(False)
+        client.connect_ex((addresses[family], 80))
+        meshnet.apply(gateway("redirect", "redirect"), netns=pod.name)
+        listener.settimeout(10)
+        listener.accept()[0].close()
+        with listener.accept()[0] as proxy:
+            proxy.send(b"proxy")
+            client.settimeout(5)
+            assert client.recv(64) == b"proxy"
+    assert not servers.hits
+
+
 SWITCHES = [
     (("none", "redirect"), ("none", "tproxy")),
     (("redirect", "redirect"), ("redirect", "tproxy")),
