@@ -37,6 +37,7 @@ from meshnet.rules.ruleset import Rule
 DNS_SERVER_PORT = 53
 SEEN_REPLY = 2  # IPS_SEEN_REPLY
 ANY_NAT = 0x30  # IPS_NAT_MASK
+SYN_SENT = 1  # TCP_CONNTRACK_SYN_SENT
 FORWARDING_CHAINS = (f"{CHAIN_PREFIX}TO_", "nat_to_")
 NO_LISTENER_COMMENT_SUFFIX = ".no-listener"
 SELECT_COMMENT_PREFIX = f"{COMMENT_PREFIX}mangle.select."
@@ -99,7 +100,7 @@ def stranded_tcp_entries(
 
     def is_stranded(entry: Entry) -> bool:
         # Without a mark, the proxy's connections look like any other, so only unanswered ones are judged again.
-        is_waiting = not entry.status & SEEN_REPLY and not entry.mark & MARK_MASK
+        is_waiting = entry.tcp_state == SYN_SENT and not entry.mark & MARK_MASK
         return marked.matches_mark(entry) or (None in abandoned and is_waiting)
 
     untranslated = (one for one in list_connections() if one.protocol == IPPROTO_TCP and not one.status & ANY_NAT)

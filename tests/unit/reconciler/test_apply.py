@@ -5,6 +5,7 @@ import pytest
 from meshnet.kernel.netlink.conntrack import TCP, UDP, Entry
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import Plan
+from meshnet.model.value import replace
 from meshnet.reconciler.apply import apply, pending_changes
 from meshnet.render.plan import render
 from tests.unit.compiler.compiling import program
@@ -162,6 +163,18 @@ def test_notice_about_switching_backends():
     apply(host, LEGACY)
     assert apply(host, TPROXY).notices == ("switching backends removes meshnet's rules from iptables-legacy",)
     assert host.observe().managed.backends == ("iptables-nft",)
+
+
+def test_a_switch_to_redirect_forgets_only_plain_unanswered_connections():
+    host = MemoryHost()
+    waiting = replace(entry(TCP, 80), tcp_state=1)
+    answered, masqueraded = replace(waiting, tcp_state=2), replace(waiting, status=0x10)
+    host.conntrack_entries = (waiting, answered, masqueraded, replace(waiting, mark=0x539), entry(TCP, 80))
+    for plan in (REDIRECT, TPROXY, Plan(), TPROXY):
+        apply(host, plan)
+    assert host.deleted_connections == []
+    apply(host, REDIRECT)
+    assert host.deleted_connections == [waiting]
 
 
 def test_stale_dns_conntrack_entries_are_deleted():
