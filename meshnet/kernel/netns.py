@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import fcntl
 import os
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from meshnet.kernel import libc
 from meshnet.kernel.process.run import run
 from meshnet.model.errors import MeshnetError, NamespaceError, PermissionMissing, UsageError
 from meshnet.model.value import rare_value
 
-Kind: TypeAlias = "Literal['current', 'name', 'path', 'pid']"
+Kind = Literal["current", "name", "path", "pid"]
 
 NETNS_DIRECTORIES = ("/run/netns", "/var/run/netns")
 """Where ip-netns(8) mounts named namespaces. /var/run is usually a symlink to /run, but not in every image."""

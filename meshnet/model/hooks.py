@@ -6,12 +6,12 @@ priority. The priority orders the chains at a hook and determines whether they r
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from meshnet.model.value import rare_value
 
-Kind: TypeAlias = "Literal['filter', 'route', 'nat']"
-Stage: TypeAlias = "Literal['before_conntrack', 'before_nat', 'nat', 'after_nat']"
+Kind = Literal["filter", "route", "nat"]
+Stage = Literal["before_conntrack", "before_nat", "nat", "after_nat"]
 TableName = Literal["raw", "mangle", "nat", "filter"]
 Hook = Literal["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"]
 

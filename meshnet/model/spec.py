@@ -7,7 +7,7 @@ In list fields, ``"*"`` means all and an empty tuple means none. Attribute names
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from meshnet.model import names
 from meshnet.model.cidr import Cidr, Family, parse_cidr
@@ -16,16 +16,16 @@ from meshnet.model.marks import Mark
 from meshnet.model.ports import PortRange, Transport
 from meshnet.model.value import rare_value
 
-Ports: TypeAlias = "tuple[PortRange, ...] | Literal['*']"
-Cidrs: TypeAlias = "tuple[Cidr, ...] | Literal['*']"
-Clients: TypeAlias = "tuple[Cidr | Literal['node'], ...]"
-Groups: TypeAlias = "tuple[int, ...] | Literal['*']"
+Ports = tuple[PortRange, ...] | Literal["*"]
+Cidrs = tuple[Cidr, ...] | Literal["*"]
+Clients = tuple[Cidr | Literal["node"], ...]
+Groups = tuple[int, ...] | Literal["*"]
 InboundMode = Literal["redirect", "tproxy", "none"]
 OutboundMode = Literal["redirect", "tproxy", "none"]
 ConnectTo = Literal["original", "loopback"]
 Otherwise = Literal["direct", "reject"]
 DnsCapture = Literal["off", "resolvers", "all"]
-Families: TypeAlias = "tuple[Family, ...] | Literal['auto']"
+Families = tuple[Family, ...] | Literal["auto"]
 Profile = Literal["meshnet", "istio"]
 Transports = Literal["tcp", "udp", "all"]
 Enrol = Literal["new-connections", "any-segment"]

@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol
 
 from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.value import value
 
-Field: TypeAlias = """Literal[
-    'protocol', 'source', 'destination', 'source_port', 'port', 'in_interface', 'out_interface', 'mark', 'connmark',
-    'state', 'uid', 'gid', 'groups', 'flags', 'icmp',
-]"""
+Field = Literal[
+    "protocol",
+    "source",
+    "destination",
+    "source_port",
+    "port",
+    "in_interface",
+    "out_interface",
+    "mark",
+    "connmark",
+    "state",
+    "uid",
+    "gid",
+    "groups",
+    "flags",
+    "icmp",
+]
 
 
 class Values(Protocol):

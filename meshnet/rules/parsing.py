@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from meshnet.model.cidr import ADDRESS_BITS, OCTETS, Family, parse_address
 from meshnet.model.errors import InvalidValue
@@ -18,10 +18,10 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.value import value
 from meshnet.rules.match import Match, Target
 
-IptablesMatchParser: TypeAlias = "Callable[[list[Option], Family], Iterable[Match]]"
-IptablesTargetParser: TypeAlias = "Callable[[dict[str, str], Family], Target]"
-NftMatchParser: TypeAlias = "Callable[[Any], Iterable[Match]]"  # takes NftTokens, which builds on this module
-NftStatementParser: TypeAlias = "Callable[[Any], Target]"
+IptablesMatchParser = Callable[[list["Option"], Family], Iterable[Match]]
+IptablesTargetParser = Callable[[dict[str, str], Family], Target]
+NftMatchParser = Callable[[Any], Iterable[Match]]  # takes NftTokens, which builds on this module
+NftStatementParser = Callable[[Any], Target]
 R = TypeVar("R", bound=Callable[..., object])
 
 IPTABLES_MATCHES: dict[str, IptablesMatchParser] = {}

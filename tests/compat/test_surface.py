@@ -2,9 +2,11 @@
 
 import json
 import re
+from typing import get_args
 
 import pytest
 
+from meshnet.model import hooks, spec
 from tests.compat.bench import RELEASES
 from tests.compat.surface import OBSERVERS, ROOT_OBSERVERS
 
@@ -44,3 +46,8 @@ def test_nothing_is_lost(bench, part):
 def test_nothing_is_lost_in_a_namespace(root_bench, part):
     lost = lost_facts(part, ROOT_OBSERVERS[part](root_bench))
     assert not lost, "\n".join(lost)
+
+
+@pytest.mark.parametrize("alias", [spec.Ports, spec.Cidrs, spec.Clients, spec.Groups, spec.Families, hooks.Kind])
+def test_type_aliases_work_at_run_time(alias):
+    assert get_args(alias)

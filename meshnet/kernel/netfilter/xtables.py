@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from meshnet.kernel import libc, netns
 from meshnet.kernel.netfilter import nft_table
@@ -19,7 +19,7 @@ from meshnet.model.cidr import Family
 from meshnet.model.errors import BusyError, ToolError
 from meshnet.model.hooks import BUILT_IN_CHAINS
 
-Variant: TypeAlias = "Literal['nft', 'legacy']"
+Variant = Literal["nft", "legacy"]
 
 LOCK_TIMEOUT_SECONDS = 5
 """How long to wait for the xtables lock. By default the legacy tools wait forever, until the kubelet kills meshnet."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from meshnet.model.nft import SetType
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
-Side: TypeAlias = "Literal['source', 'destination']"
+
+Side = Literal["source", "destination"]
 
 SET_TYPES: dict[Family, SetType] = {4: "ipv4_addr", 6: "ipv6_addr"}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.value import rare_value, value
@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
-Direction: TypeAlias = "Literal['', 'ORIGINAL', 'REPLY']"
+
+Direction = Literal["", "ORIGINAL", "REPLY"]
 
 STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 """In the order in which iptables-save prints them."""

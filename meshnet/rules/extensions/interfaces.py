@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
@@ -16,7 +16,8 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
-InterfaceDirection: TypeAlias = "Literal['in', 'out']"
+
+InterfaceDirection = Literal["in", "out"]
 
 
 @value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.ports import PortRange
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
-Kind: TypeAlias = "Literal['REDIRECT', 'DNAT', 'SNAT', 'MASQUERADE']"
+Kind = Literal["REDIRECT", "DNAT", "SNAT", "MASQUERADE"]
 
 FLAGS = ("--random", "--random-fully", "--persistent")
 NFT_FLAGS = {"random": "--random", "fully-random": "--random-fully", "persistent": "--persistent"}

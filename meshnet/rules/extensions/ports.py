@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.ports import PortRange
@@ -17,7 +17,8 @@ from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parse
 if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
-Side: TypeAlias = "Literal['source', 'destination', 'either']"
+
+Side = Literal["source", "destination", "either"]
 
 MULTIPORT_SLOTS = 15
 """The number of ports that fit in one ``-m multiport``. A range counts as two (libxt_multiport)."""

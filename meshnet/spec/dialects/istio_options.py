@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from meshnet.model.errors import InvalidValue
 from meshnet.model.value import rare_value
 
-ValueType: TypeAlias = "Literal['value', 'list', 'bool', 'seconds']"
+ValueType = Literal["value", "list", "bool", "seconds"]
 
 
 @rare_value
