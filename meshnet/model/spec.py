@@ -13,7 +13,7 @@ from meshnet.model import names
 from meshnet.model.cidr import Cidr, Family, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.marks import Mark
-from meshnet.model.ports import PortRange, Transport
+from meshnet.model.ports import PortRange, Transport, parse_decimal
 from meshnet.model.value import rare_value
 
 Ports = tuple[PortRange, ...] | Literal["*"]
@@ -63,6 +63,16 @@ class IdRange:
 
     def __str__(self) -> str:
         return str(self.first) if self.first == self.last else f"{self.first}-{self.last}"
+
+
+def parse_id(text: str) -> int:
+    """Parse a numeric user or group id."""
+    number = parse_decimal(text)
+    if number is None:
+        raise InvalidValue(f"invalid id ({text})", "use a decimal number such as 1337, not a name")
+    if number > MAX_ID:
+        raise InvalidValue(f"id out of range ({text})", f"use 0 to {MAX_ID}")
+    return number
 
 
 @rare_value

@@ -13,7 +13,6 @@ from meshnet.model.cidr import Family
 from meshnet.model.hooks import TABLES, Hook, TableName
 from meshnet.model.names import rule_comment
 from meshnet.model.plan import APPENDED, ChainText, EntryText, TableText
-from meshnet.model.ranges import Ranges
 from meshnet.model.value import replace
 from meshnet.rules.extensions.protocol import Protocol
 from meshnet.rules.extensions.verdicts import Jump
@@ -21,6 +20,7 @@ from meshnet.rules.match import Match, Target
 from meshnet.rules.program import Program, SpecRule
 
 if TYPE_CHECKING:
+    from meshnet.model.ranges import Ranges
     from meshnet.render.ipset import SetRegistry
 
 MIN_SET_ENTRIES = 100

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
-from meshnet.rules.fields import Field, Values
 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext as IptablesContext
     from meshnet.rules.contexts import NftContext as NftContext
     from meshnet.rules.contexts import Simulator as Simulator
+    from meshnet.rules.fields import Field, Values
     from meshnet.rules.packet import Packet
 else:
 

@@ -12,6 +12,7 @@ from meshnet.model.marks import FULL_MASK
 from meshnet.model.names import PASSTHROUGH4, PASSTHROUGH6, is_mac, is_safe_cgroup, is_spec_name
 from meshnet.model.ports import parse_decimal
 from meshnet.model.spec import MAX_ID, NODE, IdRange
+from meshnet.model.spec import parse_id as parse_id
 
 KERNEL_TABLES = {253: "default", 254: "main", 255: "local"}
 YAML_BOOLEANS = ("true", "True", "TRUE", "false", "False", "FALSE")
@@ -20,16 +21,6 @@ MAX_INTERFACE_LENGTH = 15
 MAX_TABLE_NAME_LENGTH = 63
 FORBIDDEN_INTERFACE_CHARS = "/:\\'\"`!*,;#{}$"
 """The kernel forbids ``/`` and ``:`` (dev_valid_name). The other characters have a special meaning in rule syntax."""
-
-
-def parse_id(text: str) -> int:
-    """Parse a numeric user or group id."""
-    number = parse_decimal(text)
-    if number is None:
-        raise InvalidValue(f"invalid id ({text})", "use a decimal number such as 1337, not a name")
-    if number > MAX_ID:
-        raise InvalidValue(f"id out of range ({text})", f"use 0 to {MAX_ID}")
-    return number
 
 
 def parse_id_range(text: str) -> IdRange:

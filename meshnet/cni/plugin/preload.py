@@ -36,4 +36,5 @@ import meshnet.render.nftables
 import meshnet.render.plan
 import meshnet.render.rewrite
 import meshnet.rules.contexts
+import meshnet.rules.fields
 import meshnet.rules.terminating  # noqa: F401

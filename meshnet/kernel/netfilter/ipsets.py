@@ -28,7 +28,6 @@ from meshnet.kernel.process.run import CommandResult, find_program, start
 from meshnet.kernel.process.tasks import Task, process_task
 from meshnet.model.errors import ToolError
 from meshnet.model.plan import SetText
-from meshnet.model.ranges import merge_ranges
 
 MODULE_PATH = "/sys/module/ip_set"
 """Exists if ip_set is built in or loaded."""
@@ -118,6 +117,8 @@ def _dump_set(netlink: Netlink, name: str, flags: int) -> list[dict[int, bytes]]
 
 
 def _parse_set(name: str, messages: list[dict[int, bytes]]) -> SetText:
+    from meshnet.model.ranges import merge_ranges
+
     set_type = ""
     family = 0
     members = []

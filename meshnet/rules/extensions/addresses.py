@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
-from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, PacketTest, SortOrder, iptables_negation
 from meshnet.rules.parsing import (
     Option,
@@ -22,6 +20,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.model.nft import SetType
+    from meshnet.model.ranges import Ranges
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 
@@ -79,6 +78,8 @@ class Address(Match):
         return context.format_comparison(field, SET_TYPES[family], self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import RangeSet
+
         return simulator.field_test(self.side, RangeSet(self.ranges), self.negated)
 
 

@@ -19,7 +19,6 @@ from meshnet.rules.extensions.mark import (
     parse_nft_mark_match,
     parse_nft_mark_update,
 )
-from meshnet.rules.fields import Field, MaskedValues, Values
 from meshnet.rules.match import NO_VERDICT, Action, Match, PacketTest, Target, iptables_negation
 from meshnet.rules.parsing import (
     Option,
@@ -35,6 +34,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
+    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Connection, Packet
     from meshnet.rules.ruleset import Rule
@@ -60,6 +60,8 @@ class HasConnectionMark(Match):
         return format_nft_mark_match("ct mark", self.numbers, self.mask, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import MaskedValues
+
         return simulator.field_test("connmark", MaskedValues(self.numbers, self.mask), self.negated)
 
 
@@ -71,6 +73,8 @@ class SetConnectionMark(Target):
     mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
+        from meshnet.rules.fields import MaskedValues
+
         return [("connmark", MaskedValues((self.number,), self.mask))]
 
     def to_iptables(self, family: Family) -> str:
@@ -95,6 +99,8 @@ class SaveMark(Target):
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Return the two masks, so that the simulator knows which bits of each mark matter."""
+        from meshnet.rules.fields import MaskedValues
+
         return [
             ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
             ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),
@@ -130,6 +136,8 @@ class RestoreMark(Target):
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Tell the simulator which bits of each mark this target uses."""
+        from meshnet.rules.fields import MaskedValues
+
         return [
             ("mark", MaskedValues(numbers=(), mask=self.packet_mask)),
             ("connmark", MaskedValues(numbers=(), mask=self.connection_mask)),

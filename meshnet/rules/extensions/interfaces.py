@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.ranges import ifname_to_int, int_to_ifname
 from meshnet.model.value import value
-from meshnet.rules.fields import InterfaceNames
 from meshnet.rules.match import Match, PacketTest, SortOrder, check_safe_name, iptables_negation, nft_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parses_iptables_match, parses_nft_match
 
@@ -47,6 +45,8 @@ class Interface(Match):
         nft combines the comparisons with AND, which is correct for a negated match. A positive match needs OR, so the
         caller must first move each wildcard to a separate rule.
         """
+        from meshnet.model.ranges import ifname_to_int
+
         field = "iifname" if self.direction == "in" else "oifname"
         exact_names, wildcards = self.split_wildcards()
         encoded_names = [ifname_to_int(check_safe_name(name)) for name in exact_names]
@@ -69,6 +69,8 @@ class Interface(Match):
         return exact_names, tuple(name for name in names if name in wildcards)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import InterfaceNames
+
         return simulator.field_test(
             "in_interface" if self.direction == "in" else "out_interface", InterfaceNames(self.names), self.negated
         )
@@ -85,6 +87,8 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
 
 @parses_nft_match("iifname", "oifname", "iif", "oif")
 def from_nft(tokens: NftTokens) -> Iterable[Match]:
+    from meshnet.model.ranges import int_to_ifname
+
     (field,) = tokens.keywords
     negated = tokens.parse_negation()
     if tokens.peek().startswith("@"):  # a named set, whose interface names are stored as integers

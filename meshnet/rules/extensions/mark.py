@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from meshnet.model.cidr import Family
 from meshnet.model.marks import FULL_MASK, Mark
 from meshnet.model.value import value
-from meshnet.rules.fields import Field, MaskedValues, Values
 from meshnet.rules.match import NO_VERDICT, Action, Match, PacketTest, Target, iptables_negation, nft_negation
 from meshnet.rules.parsing import (
     BIT_OPERATORS,
@@ -23,6 +22,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
+    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
@@ -47,6 +47,8 @@ class HasMark(Match):
         return format_nft_mark_match("meta mark", self.numbers, self.mask, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import MaskedValues
+
         return simulator.field_test("mark", MaskedValues(self.numbers, self.mask), self.negated)
 
 
@@ -58,6 +60,8 @@ class SetMark(Target):
     mask: int = FULL_MASK
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
+        from meshnet.rules.fields import MaskedValues
+
         return [("mark", MaskedValues((self.number,), self.mask))]
 
     def to_iptables(self, family: Family) -> str:

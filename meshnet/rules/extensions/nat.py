@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Literal
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.ports import PortRange
 from meshnet.model.value import rare_value, value
-from meshnet.rules.fields import Field, RangeSet, Values
 from meshnet.rules.match import Action, Target, format_number_range
 from meshnet.rules.parsing import (
     SERVICES,
@@ -22,6 +21,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import NftContext, Simulator
+    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
@@ -62,6 +62,8 @@ class Translate(Target):
 
         Each value is tried as both source and destination.
         """
+        from meshnet.rules.fields import RangeSet
+
         for address in self.addresses or ():
             values = RangeSet(((address, address),))
             yield "source", values

@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.errors import UnsupportedError
-from meshnet.model.ranges import Ranges
 from meshnet.model.value import rare_value
-from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, PacketTest, format_number_range, iptables_negation
 from meshnet.rules.parsing import (
     MAX_OWNER_ID,
@@ -21,10 +19,11 @@ from meshnet.rules.parsing import (
 )
 
 if TYPE_CHECKING:
+    from meshnet.model.ranges import Ranges
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 
-ANY_ID = RangeSet(((0, MAX_OWNER_ID),))
+ALL_IDS = ((0, MAX_OWNER_ID),)
 
 
 @rare_value
@@ -66,12 +65,14 @@ class Owner(Match):
         return context.format_comparison(f"meta sk{self.field}", self.field, self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import RangeSet
+
         ranges = RangeSet(self.ranges)
         if not self.groups:
             return simulator.field_test(self.field, ranges, self.negated, if_missing=self.ownerless)
         in_primary = simulator.field_test("gid", ranges)
         in_supplementary = simulator.field_test("groups", ranges)
-        has_owner = simulator.field_test("gid", ANY_ID)
+        has_owner = simulator.field_test("gid", RangeSet(ALL_IDS))
         if self.negated:
             return lambda packet: has_owner(packet) and not (in_primary(packet) or in_supplementary(packet))
         return lambda packet: has_owner(packet) and (in_primary(packet) or in_supplementary(packet))
@@ -89,7 +90,9 @@ class SocketExists(Match):
 
     def build_test(self, simulator: Simulator) -> PacketTest:
         """Return a test for whether the packet has a uid, which means that a local socket sent it."""
-        return simulator.field_test("uid", ANY_ID, self.negated, if_missing=self.negated)
+        from meshnet.rules.fields import RangeSet
+
+        return simulator.field_test("uid", RangeSet(ALL_IDS), self.negated, if_missing=self.negated)
 
     def unsimulated_feature(self) -> str:
         return "packets without a socket" if self.negated else ""

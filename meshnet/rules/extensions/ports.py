@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import Family
 from meshnet.model.ports import PortRange
-from meshnet.model.ranges import Ranges
 from meshnet.model.value import value
 from meshnet.rules.extensions.protocol import Protocol
-from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, PacketTest, SortOrder, format_number_range, iptables_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_port_range, parses_iptables_match, parses_nft_match
 
 if TYPE_CHECKING:
+    from meshnet.model.ranges import Ranges
     from meshnet.rules.contexts import IptablesContext, NftContext, Simulator
     from meshnet.rules.nft_tokens import NftTokens
 
@@ -75,6 +74,8 @@ class Port(Match):
         return context.format_comparison(field, "inet_service", self.ranges, self.negated)
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import RangeSet
+
         ranges = RangeSet(self.ranges)
         if self.side != "either":
             return simulator.field_test("source_port" if self.side == "source" else "port", ranges, self.negated)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from meshnet.model.cidr import Family
 from meshnet.model.value import value
-from meshnet.rules.fields import RangeSet
 from meshnet.rules.match import Match, PacketTest, SortOrder, iptables_negation, nft_negation
 from meshnet.rules.parsing import Option, UnknownSyntax, parse_number, parses_iptables_match, parses_nft_match
 
@@ -67,6 +66,8 @@ class Protocol(Match):
         return f"meta l4proto {nft_negation(self.negated)}{operand}"
 
     def build_test(self, simulator: Simulator) -> PacketTest:
+        from meshnet.rules.fields import RangeSet
+
         return simulator.field_test(
             "protocol", RangeSet(tuple((number, number) for number in self.numbers)), self.negated
         )

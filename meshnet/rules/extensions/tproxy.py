@@ -10,7 +10,6 @@ from meshnet.model.marks import Mark
 from meshnet.model.value import rare_value
 from meshnet.rules.extensions.mark import format_nft_mark_update
 from meshnet.rules.extensions.nat import parse_nft_endpoint
-from meshnet.rules.fields import Field, MaskedValues, RangeSet, Values
 from meshnet.rules.match import ACCEPTED, DROPPED, Action, Target
 from meshnet.rules.parsing import (
     UnknownSyntax,
@@ -24,6 +23,7 @@ from meshnet.rules.parsing import (
 
 if TYPE_CHECKING:
     from meshnet.rules.contexts import NftContext, Simulator
+    from meshnet.rules.fields import Field, Values
     from meshnet.rules.nft_tokens import NftTokens
     from meshnet.rules.packet import Packet
 
@@ -53,6 +53,8 @@ class Tproxy(Target):
 
     def relevant_values(self) -> Iterable[tuple[Field, Values]]:
         """Yield this target's port, mark and address, so that the simulator tests packets with those values."""
+        from meshnet.rules.fields import MaskedValues, RangeSet
+
         yield "port", RangeSet(((self.port, self.port),))
         yield "mark", MaskedValues((self.mark,), self.mask)
         if self.address:
@@ -75,6 +77,7 @@ class Tproxy(Target):
 
         An established socket takes precedence over a listener. The chosen socket must be transparent.
         """
+        from meshnet.rules.fields import RangeSet
         from meshnet.rules.stops import Obstacle, Stop  # only the simulator needs them
 
         is_tcp_or_udp = simulator.field_test("protocol", RangeSet(((6, 6), (17, 17))))

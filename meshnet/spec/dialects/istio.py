@@ -28,10 +28,10 @@ from meshnet.model.spec import (
     Routing,
     Sidecar,
     Spec,
+    parse_id,
 )
 from meshnet.model.text import printable
 from meshnet.model.value import rare_value, replace
-from meshnet.spec import scalars
 from meshnet.spec.check import command_line_hint, find_conflicts
 from meshnet.spec.dialects.istio_options import RULE_OPTIONS, OptionValue, parse_go_bool
 
@@ -146,7 +146,7 @@ def limit_families(spec: Spec, families: Families) -> Spec:
 def _build_spec(reader: _OptionReader, profile: Profile, families: Families) -> Spec:
     uids, gids = reader.proxy_ids()
     mode: InboundMode = reader.get("istio-inbound-interception-mode", _parse_mode, default="redirect")
-    mark = reader.get("istio-inbound-tproxy-mark", scalars.parse_mark, names.INBOUND_MARK)
+    mark = reader.get("istio-inbound-tproxy-mark", _parse_mark, names.INBOUND_MARK)
     is_istio_profile = profile == "istio"
     fits_default_mask = (mark | names.OUTBOUND_MARK) & ~names.MARK_MASK == 0
     # istio-iptables uses all 32 bits of the mark. The meshnet profile uses a narrower mask if the marks fit.
@@ -165,11 +165,11 @@ def _build_spec(reader: _OptionReader, profile: Profile, families: Families) -> 
         outbound=_build_outbound(reader),
         dns=Dns(capture=dns_capture),
         interfaces=Interfaces(
-            exclude=reader.get_list("istio-exclude-interfaces", scalars.parse_interface),
-            guest=reader.get_list("kube-virt-interfaces", scalars.parse_interface),
+            exclude=reader.get_list("istio-exclude-interfaces", _parse_interface),
+            guest=reader.get_list("kube-virt-interfaces", _parse_interface),
         ),
         marks=Marks(inbound=mark, outbound=names.OUTBOUND_MARK, mask=mask),
-        routing=Routing(reader.get("istio-inbound-tproxy-route-table", scalars.parse_route_table, names.ROUTE_TABLE)),
+        routing=Routing(reader.get("istio-inbound-tproxy-route-table", _parse_route_table, names.ROUTE_TABLE)),
         drop_invalid=reader.get_bool("drop-invalid"),
     )
     return spec if is_istio_profile else with_meshnet_profile(spec)
@@ -292,7 +292,7 @@ def _resolve_id(text: str, lookup: Lookup, kind: str) -> int:
         if resolved_id is None:
             raise InvalidValue(f"unknown {kind} ({text})", f"use a numeric id or the name of an existing {kind}")
         return resolved_id
-    return scalars.parse_id(text)
+    return parse_id(text)
 
 
 def _parse_mode(text: str) -> InboundMode:
@@ -323,5 +323,26 @@ def parse_lenient_cidr(text: str) -> Cidr:
     return enclosing_cidr(family, address, prefix)
 
 
+# Few pods set these options, so their parsers are loaded on demand.
+def _parse_mark(text: str) -> int:
+    from meshnet.spec.scalars import parse_mark
+
+    return parse_mark(text)
+
+
+def _parse_interface(text: str) -> str:
+    from meshnet.spec.scalars import parse_interface
+
+    return parse_interface(text)
+
+
+def _parse_route_table(text: str) -> int:
+    from meshnet.spec.scalars import parse_route_table
+
+    return parse_route_table(text)
+
+
 def _parse_loopback_cidr(text: str) -> Cidr:
-    return scalars.parse_loopback_cidr(str(parse_lenient_cidr(text)))
+    from meshnet.spec.scalars import parse_loopback_cidr
+
+    return parse_loopback_cidr(str(parse_lenient_cidr(text)))
