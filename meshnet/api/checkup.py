@@ -20,7 +20,7 @@ from meshnet.observe.files import File
 from meshnet.observe.namespace import observe_namespace, to_snapshot
 from meshnet.observe.processes import add_envoy_file
 from meshnet.observe.rule_files import Rules, load_source
-from meshnet.observe.symptom import parse_symptom
+from meshnet.observe.symptom import parse_symptom, with_source_mac
 
 
 def doctor(
@@ -79,6 +79,7 @@ def doctor(
         return diagnose_snapshot(replace(snapshot, symptom=symptom), pod, thorough=thorough)
     with open_for_inspection("doctor", netns, pid, pod) as namespace:
         observation = observe_namespace(namespace, envoy_config, watch or 0)
+        symptom = with_source_mac(symptom, namespace)
     if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it
         from meshnet.observe.saved.file import write_snapshot
 

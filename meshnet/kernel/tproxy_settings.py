@@ -30,7 +30,7 @@ class DefeatedBridge:
     def __str__(self) -> str:
         return (
             f"br_netfilter defeats TPROXY for IPv{self.family} on the bridge {printable(self.name)}, so its traffic "
-            f"bypasses the proxy or is lost. Use mode redirect, or run `{self.fix}`"
+            f"bypasses the proxy or is lost. Use redirect instead, or run `{self.fix}`"
         )
 
 

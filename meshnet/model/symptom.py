@@ -19,3 +19,4 @@ class Symptom:
     source: int | None = None
     uid: int | None = None
     gid: int | None = None
+    source_mac: str | None = None

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pwd
 import re
+from contextlib import suppress
 from dataclasses import replace
 
+from meshnet.kernel.netlink.neighbours import sender_mac
+from meshnet.kernel.netns import Namespace
 from meshnet.model import arguments
 from meshnet.model.cidr import Family, parse_address
-from meshnet.model.errors import InvalidValue, UsageError
+from meshnet.model.errors import InvalidValue, MeshnetError, UsageError
 from meshnet.model.symptom import Symptom
 from meshnet.model.text import printable
 from meshnet.observe.proxies.config import parse_port
@@ -61,3 +64,12 @@ def _find_user(text: str, is_live: bool) -> tuple[int, int]:
     if not is_number:
         raise InvalidValue(f"invalid --from {printable(text)}", hint)
     return int(text), int(text)
+
+
+def with_source_mac(symptom: Symptom | None, namespace: Namespace) -> Symptom | None:
+    """Add the client's MAC address, if the kernel knows it."""
+    if symptom is None or symptom.source is None:
+        return symptom
+    with suppress(OSError, MeshnetError), namespace.entered():
+        return replace(symptom, source_mac=sender_mac(symptom.family, symptom.source))
+    return symptom

@@ -12,6 +12,7 @@ from meshnet.diagnosis.paths.questions import Question
 from meshnet.diagnosis.paths.system import APPLICATION_ID, System
 from meshnet.model.flow import Flow
 from meshnet.model.host import Listener
+from meshnet.model.names import parse_rule_id
 from meshnet.model.sockets import ListeningSocket, Process
 from meshnet.model.value import replace
 from meshnet.rules.conversation import ConversationTrace, ProxyModel
@@ -21,6 +22,9 @@ from meshnet.rules.stops import Stop
 from meshnet.rules.trace import Hop, Trace
 from meshnet.simulate.choices import outcomes
 from meshnet.simulate.conversation import simulate_connection
+
+SPEC_REJECTIONS = ("filter.in.reject.", "filter.out.reject.", "filter.out.otherwise.reject")
+"""The ids of the rules for ``action: reject`` and ``otherwise: reject`` start with one of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +105,11 @@ class Answer:
         """The rule or chain policy that drops or rejects the last packet."""
         last = self.last
         return last.hops[-1] if last.stop is Stop.RULE else None
+
+    @property
+    def is_rejected_by_spec(self) -> bool:
+        rule = self.blocker.rule if self.blocker else None
+        return rule is not None and parse_rule_id(rule.comment).startswith(SPEC_REJECTIONS)
 
     @property
     def is_refused(self) -> bool:

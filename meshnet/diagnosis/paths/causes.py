@@ -312,6 +312,10 @@ def _blocked(failure: Answer, blocker: Hop) -> Cause:
     elif question.purpose and not question.hop and blocker.hook == question.capture.last.hook:
         kind = "earlier-rule"
     details = (failure.conversation.summary,)
+    if failure.is_rejected_by_spec:
+        selections = (hop for hop in reversed(failure.last.hops) if hop.rule and ".rule:" in hop.rule.comment)
+        advice = "if it should work, allow it in the spec and apply that again"
+        return Cause(kind, f"{traffic} rejected, as the spec asks", details, advice, next(selections, blocker))
     return Cause(kind, f"{traffic} {verb} by {place}", details, f"accept this traffic before {place}", blocker)
 
 

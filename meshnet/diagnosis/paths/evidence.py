@@ -46,12 +46,19 @@ def _about_symptom(system: System, symptom: Symptom) -> Question:
     server = (symptom.transport, symptom.destination, symptom.port)
     if symptom.source is not None and not system.routing.is_local(symptom.source):
         link = _arrival_link(system, symptom.source)
-        return ask(system, Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link))
+        flow = Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link)
+        return ask(system, replace(flow, source_mac=symptom.source_mac or _container_mac(system, symptom.source)))
     uid, gid = (APPLICATION_ID if number is None else number for number in (symptom.uid, symptom.gid))
     flow = system.outbound_flow(*server, uid, gid)
     programs = [one for one in system.snapshot.processes if one.uid == uid and uid and one not in system.proxies]
     sender = programs[0] if len({(one.gid, system.cgroup_of(one)) for one in programs}) == 1 else None
     return ask(system, sent_by(system, replace(flow, source=symptom.source or flow.source), sender), sender=sender)
+
+
+def _container_mac(system: System, client: int) -> str | None:
+    devices = (device for one in system.snapshot.container_host.containers for device in one.devices)
+    owners = (device for device in devices for address in device.addresses if address.contains(system.family, client))
+    return next((device.mac for device in owners), None)
 
 
 def _arrival_link(system: System, client: int) -> str:

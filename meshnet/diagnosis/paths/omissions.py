@@ -16,6 +16,7 @@ from meshnet.diagnosis.paths.questions import Question, is_same_program
 from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model import value
+from meshnet.model.flow import Flow
 from meshnet.model.sockets import ListeningSocket
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.mac import FromMac
@@ -81,10 +82,15 @@ def _is_blocked(system: System, other: Answer) -> bool:
         return True
     if other.question.direction == "outbound":
         twin = system.outbound_flow(flow.transport, system.remote, flow.port, flow.uid or 0, flow.gid or 0)
-        return system.pod.walk(value.replace(twin, cgroup=flow.cgroup)).stop is Stop.RULE
+        return _may_be_stopped(system, value.replace(twin, cgroup=flow.cgroup))
     clients = system.neighbours(flow.interface) if flow.interface in system.addresses else []
     twins = (value.replace(flow, family=system.family, source=one, destination=system.remote) for one in clients[:1])
-    return other.question.direction == "forwarded" and any(system.pod.walk(twin).stop is Stop.RULE for twin in twins)
+    return other.question.direction == "forwarded" and any(_may_be_stopped(system, twin) for twin in twins)
+
+
+def _may_be_stopped(system: System, flow: Flow) -> bool:
+    trace = system.pod.walk(flow)
+    return trace.stop is Stop.RULE or trace.end == "undecided"
 
 
 def _missing_captures(system: System, answers: Sequence[Answer], other_family: Sequence[Answer]) -> Iterator[Cause]:

@@ -54,7 +54,7 @@ class Problem:
         needs_decision = self.cause.kind in ("half-excluded", "bypass", "client-address", "reply-address")
         needs_decision |= example.result == "works" and not self.cause.must_capture  # no trial could show a cure
         needs_decision |= self.cause.kind == "wrong-port" and example.recaptured is not None  # keep the other rules
-        needs_decision |= question.is_misdirected or self.cause.severity == "note"
+        needs_decision |= question.is_misdirected or example.is_rejected_by_spec or self.cause.severity == "note"
         return not needs_decision and (is_wanted or not is_firewall)
 
 

@@ -24,6 +24,7 @@ from meshnet.diagnosis.paths.survey import Survey
 from meshnet.diagnosis.paths.system import System
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.cidr import format_address
+from meshnet.rules.extensions.mac import FromMac
 
 
 class Verdict:
@@ -126,15 +127,20 @@ class Verdict:
             is_hidden = question.direction == "local" or not is_relevant or is_first_leg or is_unwanted
             if not question.is_symptom and (is_hidden or self.system.snapshot.symptom):
                 continue
-            path = replace(_describe_path(self.system, entry), remark=_remark(entry, self._reported.get(index)))
+            path = replace(
+                _describe_path(self.system, entry), remark=_remark(self.system, entry, self._reported.get(index))
+            )
             server = question.listener or ((is_published or question.reply_table) and flow.port)
             kind = (path.direction, path.transport, path.result, path.proxy_port, path.reply_via, path.backend)
             paths.setdefault((kind, server), path)
         return list(paths.values())
 
 
-def _remark(entry: Answer, cause: Cause | None) -> str:
+def _remark(system: System, entry: Answer, cause: Cause | None) -> str:
     if entry.question.is_symptom:
+        names_devices = any(of_kind(rule.matches, FromMac) for rule in system.own_rules(".rule:"))
+        if names_devices and entry.flow.direction == "in" and not entry.question.source_mac:
+            return "as asked with --from and --to; the client's MAC address is unknown, and assumed to be in no rule"
         return "as asked with --from and --to"
     if entry.result == "fails" and (cause is None or cause.severity == "note"):
         return f"taken as deliberate: {cause.summary if cause else f'the packet {entry.last.reason}'}"
