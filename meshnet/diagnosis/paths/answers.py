@@ -108,7 +108,8 @@ class Answer:
 
     @property
     def is_rejected_by_spec(self) -> bool:
-        rule = self.blocker.rule if self.blocker else None
+        is_for_proxy = self.question.purpose or self.question.hop  # then a lost rule is to blame
+        rule = self.blocker.rule if self.blocker and not is_for_proxy else None
         return rule is not None and parse_rule_id(rule.comment).startswith(SPEC_REJECTIONS)
 
     @property
