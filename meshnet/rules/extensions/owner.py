@@ -146,3 +146,12 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     if tokens.keywords[0] == "skuid":
         return [Owner("uid", tokens.parse_ranges("uid"), negated)]
     return [Owner("gid", tokens.parse_ranges("gid"), negated)]
+
+
+def __getattr__(name: str) -> object:
+    """Provide the released ``ANY_ID`` without loading the simulator's value sets for every pod."""
+    if name != "ANY_ID":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from meshnet.rules.fields import RangeSet
+
+    return RangeSet(ALL_IDS)
