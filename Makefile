@@ -8,13 +8,13 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup setup-demo setup-lab demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-load test-fresh test-run test-cluster test-hosts test-containers lint docs site bench bench-datapath bench-lists bench-watch bench-proxy cni-binary wheel clean
+.PHONY: setup setup-demo setup-lab setup-systems setup-containers demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-load test-fresh test-run test-cluster test-hosts test-containers lint docs site bench bench-datapath bench-lists bench-watch bench-proxy cni-binary wheel clean
 
-# Install the test dependencies. setup-demo and setup-lab install smaller subsets.
+# Install the test dependencies. setup-demo and setup-lab install less, the other two more.
 setup:
 	@bash scripts/setup.sh test
 
-setup-demo setup-lab:
+setup-demo setup-lab setup-systems setup-containers:
 	@bash scripts/setup.sh $(@:setup-%=%)
 
 demo: setup-demo
@@ -54,18 +54,17 @@ test-run:
 	python3 tests/systems/run_clients.py $(RUN)
 
 # The CNI plugin, the chart, inject and the kubectl plugin on a cluster with two nodes; CLUSTER=--help lists the options.
-test-cluster: setup
+test-cluster: setup-systems
 	$(PYTHON) -m pip install --quiet "ruamel.yaml>=0.18"  # for the inject of 0.2.0
 	$(PYTHON) tests/systems/cluster_run.py $(CLUSTER)
 
 # Units, networkd and --confirm-within with a real systemd and sshd; `make test-hosts HOSTS='-k "[12"'` selects one system.
-test-hosts: setup
-	$(PYTHON) -m pytest --timeout 3600 tests/systems/check_hosts.py $(HOSTS)
+test-hosts: setup-systems
+	MESHNET_TEST_STRICT=1 $(PYTHON) -m pytest --timeout 3600 tests/systems/check_hosts.py $(HOSTS)
 
 # Real Docker, Compose, podman and WireGuard, each test on a machine of its own; `CONTAINERS='-k podman'` selects.
-test-containers:
-	@bash scripts/setup.sh containers
-	$(PYTHON) -m pytest -n $(shell nproc) -o 'python_files=check_*.py' tests/systems/containers $(CONTAINERS)
+test-containers: setup-containers
+	MESHNET_TEST_STRICT=1 $(PYTHON) -m pytest -n $(shell nproc) -o 'python_files=check_*.py' tests/systems/containers $(CONTAINERS)
 
 fuzz: setup
 	$(PYTHON) -m tests.netns.fuzz $(SEED) $(FLOWS)

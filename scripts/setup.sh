@@ -3,6 +3,7 @@
 #   setup.sh demo   meshnet, iptables, Envoy and scapy: enough for every command except `meshnet lab`
 #   setup.sh lab    also the servers that the lab runs
 #   setup.sh test   also everything that the tests and linters need (the default)
+#   setup.sh systems      also what builds and boots Debian systems, for `make test-hosts` and `make test-cluster`
 #   setup.sh containers   also Docker, WireGuard, Compose and podman 5, for `make test-containers`
 # Only Python and meshnet itself are required. The demo and the tests do without whatever else can't be installed.
 set -euo pipefail
@@ -17,15 +18,17 @@ lab=(nftables openssl nginx-light libnginx-mod-stream haproxy go-mmproxy squid r
 test=(ipset conntrack util-linux procps tcpdump python3-dev gcc libc6-dev libxtables-dev
     containernetworking-plugins podman conmon containerd runc busybox-static curl e2fsprogs chromium
     tinyproxy-bin microsocks openssh-client dnsmasq-base bind9-dnsutils v2ray mitmproxy redsocks sslh)
+systems=(debootstrap debian-archive-keyring systemd-container)
 containers=(docker.io openssh-server tini netavark aardvark-dns wireguard-go wireguard-tools)
 python=demo extras=probe
 case $stage in
 demo) ;;
 lab) packages+=("${lab[@]}") ;;
 test) packages+=("${lab[@]}" "${test[@]}") python=test extras=probe,dev ;;
-containers) packages+=("${lab[@]}" "${test[@]}" "${containers[@]}") python=test extras=probe,dev ;;
+systems) packages+=("${lab[@]}" "${test[@]}" "${systems[@]}") python=test extras=probe,dev ;;
+containers) packages+=("${lab[@]}" "${test[@]}" "${systems[@]}" "${containers[@]}") python=test extras=probe,dev ;;
 *)
-    echo "usage: setup.sh [demo|lab|test|containers]" >&2
+    echo "usage: setup.sh [demo|lab|test|systems|containers]" >&2
     exit 2
     ;;
 esac

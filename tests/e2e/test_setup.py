@@ -93,6 +93,13 @@ def test_each_stage_adds_to_the_one_before(checkout: Checkout) -> None:
     assert "gcc" in packages["test"] - packages["lab"]
 
 
+@pytest.mark.parametrize("stage", ["systems", "containers"])
+def test_system_tests_get_what_builds_their_machines(checkout: Checkout, stage: str) -> None:
+    (checkout.tools / "micromamba").symlink_to("gcc")
+    assert checkout.setup(stage).returncode == 0
+    assert {"debootstrap", "systemd-container", "podman"} <= checkout.installed()[0]
+
+
 def test_a_second_run_does_nothing(checkout: Checkout) -> None:
     checkout.setup("test")
     packages, extras = checkout.installed()
@@ -177,4 +184,4 @@ def test_failure_shows_tool_output(checkout: Checkout) -> None:
 
 def test_unknown_stage_is_rejected(checkout: Checkout) -> None:
     result = checkout.setup("small")
-    assert (result.returncode, result.stderr) == (2, "usage: setup.sh [demo|lab|test|containers]\n")
+    assert (result.returncode, result.stderr) == (2, "usage: setup.sh [demo|lab|test|systems|containers]\n")
