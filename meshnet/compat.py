@@ -126,6 +126,7 @@ MODULES = {
     ("reconciler", "observe"): "active_rules",
     ("rules", "rules.iptables"): "iptables_rule listing saved",
     ("rules", "rules.nftables"): "nft_rule nft_ruleset",
+    ("rules.pasted", "rules.pasted.tools"): "ipsets",
     ("lab", "testbed"): "application capture certificate client installed launch process resolver servers topology",
     ("sandbox", "wire"): "dns_message hostname tls",
     ("sidecar", "wire"): "forwarded_for proxy_header",

@@ -110,3 +110,12 @@ def _stored_links(namespace: Namespace) -> list[ContainerLink]:
         current = look_up_senders(sender.name for sender in stored) if stored else ()
         return [link for now, earlier in zip(current, stored, strict=True) for link in now.keeping(earlier).links]
     return []
+
+
+def __getattr__(name: str) -> object:
+    """0.2.0 defined ``compare`` here. It is loaded on demand, because ``explain`` doesn't need it."""
+    if name != "compare":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from meshnet.api.equivalence import compare
+
+    return compare

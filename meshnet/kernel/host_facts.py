@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from meshnet.kernel import cgroups
+from meshnet.kernel.facts import needs_next_hops as needs_next_hops  # 0.2.0 defined these two here
+from meshnet.kernel.facts import runs_systemd as runs_systemd
 from meshnet.kernel.netlink.rtnetlink import policy_rules, route_to
 from meshnet.model.cidr import Cidr
 from meshnet.model.errors import ToolError

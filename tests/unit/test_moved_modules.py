@@ -20,3 +20,16 @@ def test_module_that_became_a_package_keeps_its_names():
 def test_unknown_module_is_still_missing():
     with pytest.raises(ModuleNotFoundError):
         import_module("meshnet.cni.absent")
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("compare", "api.diagnose", "api.equivalence"),
+        ("runs_systemd", "kernel.host_facts", "kernel.facts"),
+        ("needs_next_hops", "kernel.host_facts", "kernel.facts"),
+        ("is_snapshot", "observe.saved.file", "observe.saved"),
+    ],
+)
+def test_moved_function_is_still_in_its_old_module(name, old, new):
+    assert getattr(import_module(f"meshnet.{old}"), name) is getattr(import_module(f"meshnet.{new}"), name)

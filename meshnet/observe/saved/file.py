@@ -10,6 +10,7 @@ from meshnet.model.text import printable
 from meshnet.observe.files import MAX_FILE_BYTES
 from meshnet.observe.namespace import Observation
 from meshnet.observe.saved import VERSION_KEY
+from meshnet.observe.saved import is_snapshot as is_snapshot  # 0.2.0 defined it here
 from meshnet.observe.saved.schema import OBSERVATION
 
 VERSION = 5
