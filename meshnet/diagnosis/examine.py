@@ -25,7 +25,7 @@ from meshnet.diagnosis.paths.verdict import Verdict
 from meshnet.diagnosis.pod import PodSettings
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.diagnosis.subject import LoadedRules
-from meshnet.diagnosis.tunnels import check_tunnels, correct_paths, merge_findings
+from meshnet.diagnosis.tunnels import check_client, check_tunnels, correct_paths, merge_findings
 from meshnet.model.sockets import Process
 from meshnet.model.symptom import Symptom
 from meshnet.rules.extensions.nat import Translate
@@ -85,6 +85,9 @@ def diagnose_snapshot(
 def _family_findings(verdict: Verdict, other: Verdict) -> list[Finding]:
     system = verdict.system
     cgroups, tunnels = list(check_cgroups(system)), [] if system.snapshot.symptom else list(check_tunnels(system))
+    for answer in verdict.answers:
+        if answer.question.is_symptom and answer.flow.direction == "in":
+            tunnels += check_client(system, answer.flow)
     stale = of_kind(cgroups, Finding)
     symptoms = ("not-redirected", "half-rules", "earlier-rule", "one-family") if stale else ()
     own = [finding for finding in verdict.findings(other) if finding.kind not in symptoms]
@@ -126,12 +129,13 @@ def _build_diagnosis(
             merged[key] = replace(earlier, family=None, commands=earlier.commands + more, fix=fix)
     unseen = [*snapshot.unseen, *(Unseen("rules", entry.what, entry.remedy) for entry in loaded_rules.unread)]
     unseen += [entry for verdict in verdicts for entry in verdict.unseen]
+    paths = [path for verdict in verdicts for path in verdict.checked()]
     return Diagnosis(
         loaded_rules.name,
         tuple(sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))),
         tuple(notes),
         assumptions=(*filter(None, map(_describe_assumption, verdicts)), *_host_assumptions(verdicts)),
-        checked=correct_paths([path for verdict in verdicts for path in verdict.checked()], findings),
+        checked=correct_paths(paths, findings, is_symptom=snapshot.symptom is not None),
         unseen=tuple(dict.fromkeys(unseen)),
     )
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from itertools import islice, product
 
 from meshnet.diagnosis.finding import CheckedPath, Finding, Severity
-from meshnet.diagnosis.mesh import OWN_PROTOCOLS
 from meshnet.diagnosis.paths import edits
 from meshnet.diagnosis.paths.captures import is_own, of_kind, source_nat
 from meshnet.diagnosis.paths.system import System
@@ -19,7 +18,7 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.flow import Flow, FlowTransport
 from meshnet.model.host import FORWARDING_SYSCTLS
 from meshnet.model.names import LINK_TABLES
-from meshnet.model.reply_links import Slot
+from meshnet.model.reply_links import GUESS_METRIC, Slot
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.nat import Translate
@@ -34,7 +33,7 @@ FORWARD_RULE = "meshnet:nat.in.forward."
 INTERNET = {4: parse_cidr("0.0.0.0/0"), 6: parse_cidr("2000::/3")}
 TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp")
 MAX_LINKS, MAX_PORTS, MAX_CLIENTS = 8, 12, 3
-ALLOWED_IPS, REPLY_VIA = "allowed-ips", "reply-via-tunnel"
+ALLOWED_IPS, REPLY_VIA, REPLY_INTERFACE = "allowed-ips", "reply-via-tunnel", "reply-interface"
 Results = Iterator[Finding | Unseen]
 
 
@@ -45,13 +44,35 @@ def check_tunnels(system: System) -> Results:
         yield from _reply_link(system, name, slot)
     for route in system.routes:
         if route.destination.covers_all and route.device in system.addresses:
-            is_own = route.protocol in OWN_PROTOCOLS
+            is_own = route in system.reply_routes
             yield from _visitors_allowed(system, route.device, is_stated=is_own)
             if is_own and route.gateway and route.table not in LINK_TABLES and route.device in system.snapshot.tunnels:
                 yield from _reply_via(system, route.device, route.table)
     if entries := [*links, *(system.addresses if system.has_own_rule(FORWARD_RULE) else ())]:
         for flow in _visits(system, entries, [*_nat_ports(system), 8765]):
             yield from _forwarded(system, flow, is_reply_link=flow.interface in links)
+
+
+def check_client(system: System, flow: Flow) -> Results:
+    """Check what the simulator can't for the user's connection: that the interface lets this client's packets pass."""
+    name, client = flow.interface, system.format(flow.source)
+    allowed = _allowed(system, name)
+    if isinstance(allowed, Unseen):
+        yield allowed
+    elif allowed is not None and not contains(allowed.ranges(system.family), flow.source):
+        summary = f"WireGuard drops {client}, because no peer of {name} has it in AllowedIPs"
+        yield Finding(ALLOWED_IPS, system.family, summary, (), "add it to the AllowedIPs of the peer that forwards it")
+    if system.egress(flow.source) != name:
+        yield from _missing_gateway(system, name, "error")
+
+
+def _missing_gateway(system: System, name: str, severity: Severity) -> Results:
+    if any(route.device == name and route.metric == GUESS_METRIC for route in system.reply_routes):
+        family = system.family
+        summary = f"the reply interface {name} has no IPv{family} gateway, so only clients on its link get replies"
+        command = f"{system.snapshot.command_prefix}ip -{family} route add default via GATEWAY dev {shlex.quote(name)}"
+        fix = f"name one with `{command} metric 5000`, and apply the spec again"
+        yield Finding(REPLY_INTERFACE, family, summary, (), fix, severity=severity)
 
 
 def merge_findings(general: list[Finding], tunnels: list[Finding]) -> list[Finding]:
@@ -67,22 +88,27 @@ def merge_findings(general: list[Finding], tunnels: list[Finding]) -> list[Findi
     return [*general, *(one for one in tunnels if one.severity == "error" or (one.kind, one.culprit) not in known)]
 
 
-def correct_paths(paths: Sequence[CheckedPath], findings: Sequence[Finding]) -> tuple[CheckedPath, ...]:
-    """The simulator ends at the interface, so it takes a reply that WireGuard drops for a success."""
-    broken = {one.family for one in findings if one.kind in (ALLOWED_IPS, REPLY_VIA) and one.severity == "error"}
-    return tuple(
-        replace(path, result="fails", remark="") if path.reply_via and broken & {None, path.family} else path
-        for path in paths
-    )
+def correct_paths(
+    paths: Sequence[CheckedPath], findings: Sequence[Finding], *, is_symptom: bool = False
+) -> tuple[CheckedPath, ...]:
+    """The simulator ends at the interface, so it takes a reply that is lost there for a success."""
+    kinds = (ALLOWED_IPS, REPLY_VIA, REPLY_INTERFACE)
+    broken = {one.family for one in findings if one.kind in kinds and one.severity == "error"}
+
+    def is_lost(path: CheckedPath) -> bool:
+        return bool((path.reply_via or is_symptom) and broken & {None, path.family})
+
+    return tuple(replace(path, result="fails", remark="", app_sees=None) if is_lost(path) else path for path in paths)
 
 
 def _reply_link(system: System, name: str, slot: Slot) -> Results:
     link, family, again = system.network.link(name), system.family, "apply the spec again, or run meshnet watch"
     if link is None:
         summary = f"the reply interface {name} is missing or down"
-        yield Finding("reply-interface", family, summary, (), f"bring it up, and {again}", severity="warning")
+        yield Finding(REPLY_INTERFACE, family, summary, (), f"bring it up, and {again}", severity="warning")
     if link is None or name not in system.addresses:
         return
+    yield from _missing_gateway(system, name, "warning")
     own, mark = system.addresses[name].number, slot.packet_mark.number
     route = system.routing.find(system.remote, own, mark, "lo")
     if route is None or (route.link != name and route.kind != "undecided"):

@@ -13,6 +13,8 @@ from meshnet.model.text import printable
 from meshnet.model.value import value
 
 WIREGUARD_MTU = 1420
+GUESS_METRIC = 2048
+"""For a default route without the gateway that it needs. Deleting it then can't hit its successor."""
 
 
 @value

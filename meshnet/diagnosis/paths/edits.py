@@ -245,7 +245,7 @@ def raise_loopback(system: System) -> Edit:
 def disable_bridge_netfilter(system: System) -> Edit:
     setting = f"net.bridge.bridge-nf-call-{'iptables' if system.family == 4 else 'ip6tables'}=0"
     links = tuple(value.replace(link, bridge_netfilter=()) for link in system.network.links)
-    description = "turn off br_netfilter, unless Docker or Kubernetes needs it to filter bridged traffic"
+    description = "turn off br_netfilter (Docker or Kubernetes may need it to filter bridged traffic)"
     return Edit(description, _with_network(system, links=links), _command(system, "sysctl", "-w", setting))
 
 

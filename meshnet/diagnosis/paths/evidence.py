@@ -45,7 +45,7 @@ def _is_same_path(stated: Question, real: Question) -> bool:
 def _about_symptom(system: System, symptom: Symptom) -> Question:
     server = (symptom.transport, symptom.destination, symptom.port)
     if symptom.source is not None and not system.routing.is_local(symptom.source):
-        link = _arrival_link(system, symptom.source)
+        link = _arrival_link(system, symptom.source, symptom.destination)
         flow = Flow("in", system.family, symptom.transport, symptom.source, *server[1:], link)
         return ask(system, replace(flow, source_mac=symptom.source_mac or _container_mac(system, symptom.source)))
     uid, gid = (APPLICATION_ID if number is None else number for number in (symptom.uid, symptom.gid))
@@ -61,8 +61,16 @@ def _container_mac(system: System, client: int) -> str | None:
     return next((device.mac for device in owners), None)
 
 
-def _arrival_link(system: System, client: int) -> str:
-    return system.egress(client) or system.first_link
+def _arrival_link(system: System, client: int, server: int) -> str:
+    """A client arrives where its route leads, unless a spec expects distant clients at the server's address."""
+    link = system.egress(client)
+    is_neighbour = link in system.addresses and system.subnet(link).contains(system.family, client)
+    if link == system.uplink and not is_neighbour:
+        expected = {route.device for route in system.reply_routes}
+        for one in system.network.links:
+            if one.name in expected and any(own.number == server for own in one.addresses):
+                return one.name
+    return link or system.first_link
 
 
 def _about_attempt(system: System, attempt: Attempt) -> Question | None:
@@ -76,7 +84,8 @@ def _about_attempt(system: System, attempt: Attempt) -> Question | None:
         flow = replace(sent_by(system, flow, sender), source=attempt.source, mark=socket.mark if socket else 0)
         question = ask(system, flow, sender=sender)
     else:
-        link = attempt.interface if attempt.interface in system.addresses else _arrival_link(system, attempt.source)
+        is_known = attempt.interface in system.addresses
+        link = attempt.interface if is_known else _arrival_link(system, attempt.source, attempt.destination)
         question = ask(system, Flow("in", system.family, attempt.transport, attempt.source, *server, link))
     is_plausible = _is_reproduced(system, attempt, question.flow) and not _is_stray(system, attempt, question)
     return replace(question, attempt=attempt) if is_plausible else None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from meshnet.diagnosis.finding import RuleLocation, locate_rule
-from meshnet.diagnosis.mesh import Mesh, detect_mesh
+from meshnet.diagnosis.mesh import OWN_PROTOCOLS, Mesh, detect_mesh
 from meshnet.diagnosis.paths.captures import (
     Capture,
     find_captures,
@@ -124,6 +124,12 @@ class System:
     @cached_property
     def uplink(self) -> str:
         return self.egress(self.remote)
+
+    @cached_property
+    def reply_routes(self) -> list[Route]:
+        """The default routes of ``routing.replyInterfaces`` and ``routing.replyVia``."""
+        own = (route for route in self.routes if route.protocol in OWN_PROTOCOLS and route.destination.covers_all)
+        return [route for route in own if route.device in self.addresses]
 
     @cached_property
     def first_link(self) -> str:

@@ -13,15 +13,13 @@ from meshnet.kernel.netlink.interfaces import GET_LINK, IFF_UP, IFINFOMSG_SIZE
 from meshnet.kernel.netlink.rtnetlink import RTA_GATEWAY, RTA_MULTIPATH, RTA_OIF, RTA_VIA, RTMSG_SIZE, InterfaceAddress
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address, parse_cidr
 from meshnet.model.names import LINK_TABLES
-from meshnet.model.reply_links import ReplyLink
+from meshnet.model.reply_links import GUESS_METRIC, ReplyLink
 from meshnet.model.routing import MAIN_TABLE, Route, unicast_route
 from meshnet.model.value import replace
 
 IFF_POINTOPOINT, IFF_NOARP, IFLA_MTU = 0x10, 0x80, 4
 NEXT_HOP = struct.Struct("=H2xi")  # struct rtnexthop: length, interface
 MAX_COPIED_ROUTES = 64
-GUESS_METRIC = 2048
-"""For a default route without the gateway that it needs. Deleting it then can't hit its successor."""
 
 FAR_AWAY = (parse_cidr("192.88.99.1"), parse_cidr("2000::1"))
 """Only a default route leads to these."""

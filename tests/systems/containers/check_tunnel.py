@@ -114,6 +114,7 @@ def test_allowed_ips(machine):
     site.connect("10.9.0.0/24,::/0")
     (warning,) = site.apply(HOME)
     assert "add 0.0.0.0/0 to the AllowedIPs" in warning
+    assert "[allowed-ips]" in machine.meshnet(f"doctor --from {VISITOR[4]} --to {TUNNEL[4]}:7001").stdout
     machine.meshnet("doctor --save saved.json")
     assert "[allowed-ips]" in machine.meshnet("doctor saved.json").stdout
     saved = (machine.directory / "saved.json").read_text()
