@@ -40,7 +40,7 @@ The entries of a list are alternatives. Every key narrows the rule, except that 
 
 `forward` takes arriving TCP and UDP in the families of its `address`, and leaves the other family to later rules. It
 overrides other programs' MASQUERADE, and lowers the TCP segment size to fit the route. The server must answer through
-this host, for example with `routing.replyInterfaces`.
+this host, with `routing.replyInterfaces` in a tunnel, or `routing.replyVia` on a LAN.
 """,
     "routing": """\
 `replyInterfaces` also serves published container ports, and overrides MASQUERADE for them. It lowers the TCP segment

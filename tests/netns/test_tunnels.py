@@ -1,17 +1,24 @@
 """``action: forward`` and ``routing.replyInterfaces``, judged by real connections. A veth pair plays the tunnel."""
 
+import re
+
 import pytest
 
 import meshnet
+from meshnet.observe.files import parse_spec
 from meshnet.reconciler import session
 from meshnet.testbed.client import wait_until
+from tests.netns.home import DOCS
 from tests.netns.snapshot import run, snapshot
 from tests.netns.specs import host
 from tests.netns.test_under_systemd import systemd_socket
 from tests.netns.tunnels import (
     HOME,
     HOME_SPEC,
+    HOST_PORT,
     PUBLIC,
+    SETTINGS,
+    TUNNEL,
     VISITOR,
     VPS_SPEC,
     Site,
@@ -162,6 +169,48 @@ def test_warning_has_the_remedy(site, place, fault, text):
     sh(namespace, warning.split("`")[1])
     assert site.visit(4, "tcp", 8080) == VISITOR[4]
     assert not any(changes.warnings for changes in site.apply_both())
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_doctor_follows_a_visitor_through_the_reply_interface(scratch, family):
+    site = Site(scratch)
+    site.add_tunnel(prefixes=(24, 64))  # too wide to tell the gateway from
+    server = f"[{TUNNEL[6]}]" if family == 6 else TUNNEL[4]
+
+    def examine(**question):
+        with open_socket("tcp", site.home, TUNNEL[family], HOST_PORT) as listener:
+            listener.listen()
+            return meshnet.doctor(netns=site.home.ref.text, **question)
+
+    question = {"source": VISITOR[family], "to": f"{server}:{HOST_PORT}"}
+    site.apply_both()
+    assert ("reply-interface", family, "warning") in [(one.kind, one.family, one.severity) for one in examine()]
+    diagnosis = examine(**question)
+    assert [(one.kind, one.severity) for one in diagnosis] == [("reply-interface", "error")]
+    assert [path.result for path in diagnosis.checked] == ["fails"]
+    assert site.visit(family, "udp", 25, timeout=0.2) == "TimeoutError"
+
+    gateway = TUNNEL[family][:-1] + "1"
+    sh(site.home, diagnosis.findings[0].fix.split("`")[1].replace("GATEWAY", gateway))
+    site.apply_both()
+    assert site.visit(family, "tcp", 25) == VISITOR[family]
+    assert [path.result for path in examine(**question).checked] == ["works"]
+
+
+@pytest.mark.parametrize("transport", ["tcp", "udp"])
+def test_forwarded_port_of_the_gateway_guide(scratch, transport):
+    visitor, router, server = scratch(), scratch(), scratch()
+    sh(router, SETTINGS)
+    wire(router, "wan0", visitor, "198.51.100.{}/24", "2001:db8:ff::{}/64")
+    wire(server, "eth0", router, "192.168.1.{}/24", "fd01::{}/64")
+    sh(server, "ip addr add 192.168.1.30/24 dev eth0; ip route add default via 192.168.1.254")
+    section = (DOCS / "guides/gateway.md").read_text().partition("## Forward a port")[2]
+    forward, reply = re.search(r"```yaml\n(.*?)```.*?`(routing: .*?)`", section, re.DOTALL).groups()
+    ends = (visitor, "198.51.100.1"), (PUBLIC[4], 27015), (server, "192.168.1.30", 27015)
+    meshnet.apply(parse_spec(forward, "router"), netns=router.ref.text)
+    assert converse(transport, *ends, timeout=0.2) == "TimeoutError"
+    meshnet.apply(host(f"name: game\n{reply}"), netns=server.ref.text)
+    assert converse(transport, *ends) == "198.51.100.1"
 
 
 def test_under_systemd(site, monkeypatch):
