@@ -14,6 +14,16 @@ from meshnet.model.value import value
 
 SetType = Literal["ipv4_addr", "ipv6_addr", "inet_service", "uid", "gid", "ifname"]
 
+SET_KEYS: dict[SetType, str] = {
+    "ipv4_addr": "ip daddr",
+    "ipv6_addr": "ip6 daddr",
+    "inet_service": "tcp dport",
+    "uid": "meta skuid",
+    "gid": "meta skgid",
+    "ifname": "iifname",
+}
+"""For ``typeof``. If nft 1.1.3, as in the image, declares a set with ``type``, a host's 1.0.6 crashes on it."""
+
 ADOPTED_MARKER = "no meshnet comment"
 """Entry in ``NftTable.extras`` for a table created by istio-iptables. meshnet may delete it, but never writes it."""
 

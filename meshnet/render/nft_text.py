@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from meshnet.model.names import NFT_TABLE_COMMENT
-from meshnet.model.nft import NftSet, NftTable
+from meshnet.model.nft import SET_KEYS, NftSet, NftTable
 from meshnet.model.ranges import format_range
 from meshnet.model.value import replace
 
@@ -98,7 +98,7 @@ def _table_lines(table: NftTable) -> Iterator[str]:
     yield f'\tcomment "{NFT_TABLE_COMMENT}"'
     for nft_set in table.sets:
         yield f"\tset {nft_set.name} {{"
-        yield f"\t\ttype {nft_set.type}" + ("" if nft_set.type == "ifname" else "; flags interval")
+        yield f"\t\ttypeof {SET_KEYS[nft_set.type]}" + ("" if nft_set.type == "ifname" else "; flags interval")
         elements = [format_range(nft_set.type, first, last) for first, last in nft_set.ranges]
         rows = [
             ", ".join(elements[start : start + ELEMENTS_PER_LINE])

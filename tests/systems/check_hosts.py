@@ -338,7 +338,6 @@ def test_reloading_and_stopping_the_folder(machine, servers):
     assert applied_specs(machine) == {"backend": True}
     machine.run("systemctl restart meshnet")
     assert applied_specs(machine) == {"backend": True, "jail": True}
-    # The machine's own nft, because Debian 12's crashes on the rules of a later one.
     state = "nft -s list ruleset; for one in -4 -6; do ip $one rule; ip $one route show table 134; done"
     before = machine.run(state)
     machine.run("systemctl stop meshnet")

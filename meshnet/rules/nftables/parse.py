@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 
 from meshnet.model.errors import InvalidValue, RulesError
-from meshnet.model.nft import NftChain, NftSet, NftTable, SetType
+from meshnet.model.nft import SET_KEYS, NftChain, NftSet, NftTable, SetType
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
 from meshnet.rules.nft_tokens import parse_element
@@ -25,6 +25,7 @@ SET_TYPES: dict[str, SetType] = {
     "gid": "gid",
     "ifname": "ifname",
 }
+TYPE_BY_KEY = {key: set_type for set_type, key in SET_KEYS.items()}
 XT_PREFIXES = ("recent:", "match-set ", "! match-set ", "statistic ", "nfacct-name ", "rpfilter", "policy match")
 EXPECTED_TABLE = "an nftables table (table inet NAME { … })"
 TOKEN = re.compile(r'[^\S\n]*(?:#.*)?("[^"\n]*"|[{};\n]|[^\s{};"#]+|"|)')
@@ -295,6 +296,8 @@ class _Parser:
         for keyword in self._block_keywords():
             if keyword == "type":
                 type_name = self._rest_of_statement()
+            elif keyword == "typeof":
+                type_name = TYPE_BY_KEY.get(self._rest_of_statement(), "")
             elif keyword == "flags":
                 flags += self._rest_of_statement().replace(",", " ").split()
             elif keyword in ("elements", "elements="):

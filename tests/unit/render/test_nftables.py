@@ -241,7 +241,7 @@ def test_both_directions_share_a_set_of_names():
     assert (name_set.name, name_set.type) == ("inbound_mode", "ifname")
     assert [format_range("ifname", *pair) for pair in name_set.ranges] == ['"eth0"', '"eth1"']
     lines = [line.strip() for line in format_table(rendered).splitlines()]
-    assert lines[2:6] == ["set inbound_mode {", "type ifname", "elements = {", '"eth0", "eth1"']
+    assert lines[2:6] == ["set inbound_mode {", "typeof iifname", "elements = {", '"eth0", "eth1"']
 
 
 def test_each_interface_wildcard_gets_its_own_rule():
