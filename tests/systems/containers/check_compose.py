@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -83,6 +84,7 @@ def start(machine, meshnet_image, example, command):
 def disruptions(machine, compose, proxies):
     yield "start"
     assert "other" in machine.meshnet("status").stdout
+    assert "table inet meshnet" in machine.run("nft list ruleset")  # the image's nft may be newer
     compose("restart --no-deps app")
     yield "restart of the application"
     compose(f"restart --no-deps {proxies}")
@@ -150,3 +152,29 @@ def test_egress(machine, meshnet_image):
     assert set(ask()) == {"refused"}
     machine.run(f"meshnet remove --name egress; docker exec app-app-1 peer ask udp {CLIENT[4]} 7009")
     assert count("leaked")  # the counter works
+
+
+def test_one_service_through_socks(machine):
+    """The guide's recipe. The service connects as it starts, so a late rule would show."""
+    guide = (ROOT / "docs/guides/containers.md").read_text().partition("## My container should go out")[2]
+    networks, spec = re.findall(r"(?ms)^```yaml\n(.*?)^```$", guide)[:2]
+    service = {"image": IMAGE, "init": True, "command": f"sh -c 'peer ask tcp {REMOTE[4]} {PORT}; sleep 600'"}
+    services = {"web": service | {"networks": ["web"]}, "other": service}
+    machine.start_engine()
+    machine.serve()
+    machine.start(f"microsocks -i {CLIENT[4]} -b {CLIENT[4]}", machine.client)
+    machine.compose("create", f"services: {json.dumps(services)}\n{networks}")
+    bridge = json.loads(machine.run("ip -j -4 addr show br-web"))[0]["addr_info"][0]["local"]
+    settings = (ROOT / "docs/proxies/redsocks.conf").read_text()
+    machine.write("redsocks.conf", settings.replace("127.0.0.1", bridge).replace("198.51.100.7", CLIENT[4]))
+    machine.start("redsocks -c redsocks.conf")
+    wait_until(lambda: machine.run("ss -Hltn sport = :12345"))
+    machine.run("meshnet apply -", text=spec)
+
+    def seen(name):
+        return machine.compose(f"logs --no-log-prefix {name}").split()
+
+    for count, command in enumerate(("start", "restart", "restart"), 1):
+        machine.compose(command)
+        wait_until(lambda count=count: len(seen("web")) == len(seen("other")) == count)
+    assert (set(seen("web")), set(seen("other"))) == ({CLIENT[4]}, {HOST[4]})
