@@ -164,7 +164,7 @@ def test_one_service_through_socks(machine):
     machine.serve()
     machine.start(f"microsocks -i {CLIENT[4]} -b {CLIENT[4]}", machine.client)
     machine.compose("create", f"services: {json.dumps(services)}\n{networks}")
-    bridge = json.loads(machine.run("ip -j -4 addr show br-web"))[0]["addr_info"][0]["local"]
+    bridge = re.search(r"([0-9.]+) as\s+`local_ip`", guide)[1]
     settings = (ROOT / "docs/proxies/redsocks.conf").read_text()
     machine.write("redsocks.conf", settings.replace("127.0.0.1", bridge).replace("198.51.100.7", CLIENT[4]))
     machine.start("redsocks -c redsocks.conf")
@@ -178,3 +178,6 @@ def test_one_service_through_socks(machine):
         machine.compose(command)
         wait_until(lambda count=count: len(seen("web")) == len(seen("other")) == count)
     assert (set(seen("web")), set(seen("other"))) == ({CLIENT[4]}, {HOST[4]})
+    machine.run("ip addr add 169.254.7.7/32 dev lo", machine.client)
+    link_local = [machine.compose(f"exec -T {name} peer ask tcp 169.254.7.7 {PORT}") for name in services]
+    assert link_local == ["refused", HOST[4]]
