@@ -108,7 +108,7 @@ def _reply_link(system: System, name: str, slot: Slot) -> Results:
         yield Finding(REPLY_INTERFACE, family, summary, (), f"bring it up, and {again}", severity="warning")
     if link is None or name not in system.addresses:
         return
-    yield from _missing_gateway(system, name, "warning")
+    yield from _missing_gateway(system, name, "note")  # its clients may all be on the link
     own, mark = system.addresses[name].number, slot.packet_mark.number
     route = system.routing.find(system.remote, own, mark, "lo")
     if route is None or (route.link != name and route.kind != "undecided"):

@@ -184,7 +184,7 @@ def test_doctor_follows_a_visitor_through_the_reply_interface(scratch, family):
 
     question = {"source": VISITOR[family], "to": f"{server}:{HOST_PORT}"}
     site.apply_both()
-    assert ("reply-interface", family, "warning") in [(one.kind, one.family, one.severity) for one in examine()]
+    assert ("reply-interface", family, "note") in [(one.kind, one.family, one.severity) for one in examine()]
     diagnosis = examine(**question)
     assert [(one.kind, one.severity) for one in diagnosis] == [("reply-interface", "error")]
     assert [path.result for path in diagnosis.checked] == ["fails"]
