@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import meshnet
+from meshnet.model.nft import SET_KEYS
 from tests.compat.bench import RELEASES
 from tests.compat.stored import BACKENDS, SPECS, dump, restore
 
@@ -31,6 +32,24 @@ def write_files(folder, files):
         (folder / name).write_text(text)
 
 
+def dumped_lines(bench, netns, backend):
+    """A set keeps its earlier declaration, because creating it again would let packets see it empty."""
+    declarations = {f"\t\ttype {set_type}": f"\t\ttypeof {key}" for set_type, key in SET_KEYS.items()}
+    return sorted(declarations.get(line, line) for line in dump(bench, netns, backend).splitlines())
+
+
+@pytest.mark.quick_cases(1)
+def test_earlier_set_takes_other_elements(root_bench, stored):
+    netns = root_bench.new_namespace()
+    restore(root_bench, netns, stored["rules"]["nftables spec"])
+    spec = root_bench.folder / "spec.yaml"
+    spec.write_text(spec.read_text().replace("ports: [80]", "ports: [80], excludePorts: [4242, 4244]"))
+    meshnet.apply(spec, netns=netns, backend="nftables")
+    listing = root_bench.output("nft list set inet meshnet inbound_excludePorts", inside=netns)
+    assert "type inet_service" in listing and "4242" in listing
+    assert not meshnet.diff(spec, netns=netns)
+
+
 @pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("release", "backend", "spec"), RULES)
 def test_rules(root_bench, release, backend, spec):
@@ -43,9 +62,7 @@ def test_rules(root_bench, release, backend, spec):
     for netns in (upgraded, fresh):
         meshnet.apply(loaded, netns=netns, backend=backend)
     assert not meshnet.diff(loaded, netns=upgraded)
-    assert sorted(dump(root_bench, upgraded, backend).splitlines()) == sorted(
-        dump(root_bench, fresh, backend).splitlines()
-    )
+    assert dumped_lines(root_bench, upgraded, backend) == dumped_lines(root_bench, fresh, backend)
 
     assert meshnet.remove(netns=removed)
     assert dump(root_bench, removed, backend) == ""
