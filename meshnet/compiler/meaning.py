@@ -92,10 +92,16 @@ def _predict_without_entry(lists: list[CaptureList], flow: Flow) -> Prediction |
         capture = _first_match((*spec.proxy, *spec.captures), flow)
         if capture is None or not spec.is_sealed:
             continue
-        if not is_exempt and (capture.action == "reject" or (capture.is_proxied and not is_from_proxy)):
+        is_bound = capture.is_bound and any(map(_takes_local_traffic, spec.captures))
+        needs_entry = is_bound or capture.action == "reject" or (capture.is_proxied and not is_from_proxy)
+        if needs_entry and not is_exempt:
             return Prediction("dropped", capture.origin, spec.name)
         direct = direct or Prediction("direct", capture.origin, spec.name)
     return direct
+
+
+def _takes_local_traffic(capture: Capture) -> bool:
+    return capture.selector.direction == "out" and capture.action != "direct"
 
 
 def _first_match(captures: Iterable[Capture], flow: Flow) -> Capture | None:

@@ -188,14 +188,17 @@ class _Writer:
         ]
         return [*filter(None, counted), *dict.fromkeys(others)]
 
-    def _phrase(self, capture: Capture) -> str:
+    def _phrase(self, capture: Capture, everything: str = "all of it") -> str:
         selector = capture.selector
+        if capture.is_bound:
+            anywhere = replace(capture, selector=replace(selector, interfaces=None), is_bound=False)
+            return f"{self._phrase(anywhere, 'traffic')} through {_join(selector.interfaces or ())}"
         has_senders = replace(selector, transports=None, destinations=None, ports=None) != Selector(selector.direction)
         senders = f" from {self._senders(selector)}" if has_senders else ""
         subject = _transports(selector) if selector.transports else "traffic"
         is_remote = selector.destinations == Destinations(remote=FAMILIES) and not selector.ports
         rest = senders + (" for remote hosts" if is_remote else self._targets(capture))
-        return subject + rest if rest or selector.transports else "all of it"
+        return subject + rest if rest or selector.transports else everything
 
     def _senders(self, selector: Selector) -> str:
         sources = _networks(selector.sources) if selector.sources else ""

@@ -87,6 +87,7 @@ class Targets:
     ports: tuple[PortRange, ...] = ()
     domains: tuple[str, ...] = ()
     domain_files: tuple[ListFile, ...] = ()
+    interfaces: tuple[str, ...] = ()
 
     @property
     def has_domains(self) -> bool:

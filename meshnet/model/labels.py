@@ -4,6 +4,9 @@ Other programs overwrite the connection mark, but each label is a bit of its own
 it. A conntrack entry has room for labels only if some rule used labels when the entry was made.
 """
 
+BOUND = range(39, 47)
+"""A rule let the connection pass because it left through the corresponding one of ``to.interfaces``."""
+
 HAIRPIN = 47
 """The connection is forwarded to its client's own subnet, so it gets this host's address."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from meshnet.model import labels
 from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host_spec import HostProxy, HostRule, HostSpec, ListFile, Senders, Targets
@@ -59,6 +60,14 @@ def _parse_interface(text: str) -> str:
     return scalars.parse_interface(text)
 
 
+def _parse_exit_interface(text: str) -> str:
+    if text == "lo":
+        raise InvalidValue("traffic on lo goes to this host", "select it with to.cidrs: [host]")
+    if text in ("+", ALL):
+        raise InvalidValue(f"'{text}' alone would match every interface", "leave to.interfaces out")
+    return scalars.parse_interface(text)
+
+
 def _parse_reply_interface(text: str) -> str:
     if text == "lo" or text.endswith("+"):
         raise InvalidValue(f"replies cannot be routed through {text}", "name each interface in full, such as wg0")
@@ -84,6 +93,7 @@ INTERFACE = ScalarType("interface", "an interface name", "br-lan", _parse_interf
 ACTION = ScalarType(
     "action", "an action", "tproxy", scalars.choice("tproxy", "redirect", "reject", "direct", "forward", "proxy")
 )
+EXIT_INTERFACE = ScalarType("exitInterface", "an interface name", "wg0", _parse_exit_interface)
 REPLY_INTERFACE = ScalarType("replyInterface", "an interface name", "wg0", _parse_reply_interface)
 
 PROXY = (
@@ -145,6 +155,11 @@ TARGETS = (
         "domainFiles",
         ScalarList(FILE, MAX_FILES, min_items=1),
         "Files with more names: plain lists, hosts files or dnsmasq lines. Paths are relative to the spec.",
+    ),
+    Field(
+        "interfaces",
+        ScalarList(EXIT_INTERFACE, len(labels.BOUND), min_items=1),
+        "For direct and local traffic: the interfaces that it is routed through. A trailing + matches any suffix.",
     ),
 )
 

@@ -110,6 +110,12 @@ router advertisement decides how large the uplink's network is, so list CIDRs on
 Any other CIDR means exactly its addresses, even those of the host. So a `direct` rule for `private` also exempts
 the host's private addresses from a later rule for `host`, and one without `to` doesn't exempt `host` at all.
 
+`interfaces` narrows a `direct` rule to the local connections that are routed through one of them, as for
+[a VPN](../guides/hosts.md#confine-a-user-to-a-vpn). Such a connection stays bound to that entry of the list. If the
+routes change, or the entry is replaced, its packets are dropped instead of leaving another way. The route counts as
+it is before any rule changes the packet's mark, so route a user with `ip rule add uidrange`, not with a mark. All specs
+together can list 8 entries, and a spec with `action: proxy` or domains can't have any.
+
 A list file has addresses of either family, and each entry means the same as in `cidrs`. Keywords work only in `cidrs`.
 
 | Format | Example |
@@ -146,7 +152,7 @@ Specs with different names are active together, beside at most one `Interception
 
 ## Limits of the seal
 
-[The seal](../guides/status.md#what-the-seal-stopped) needs conntrack labels. meshnet keeps its state in labels 47-127.
+[The seal](../guides/status.md#what-the-seal-stopped) needs conntrack labels. meshnet keeps its state in labels 39-127.
 
 - Selected traffic under another program's NOTRACK rule is dropped.
 - After a conntrack flush, local proxied connections may hang. A confined server's connections from outside recover
@@ -158,7 +164,7 @@ Specs with different names are active together, beside at most one `Interception
 - On a router whose conntrack was off, the first `apply` waits one second to learn the open connections. Idle forwarded
   ones that the spec selects hang.
 - With an iptables backend, `iptables-save` warns "cannot open /etc/xtables/connlabel.conf" for each label rule. To stop
-  that, create the file with the line `0 unused`. Don't name labels 47-127 there, or `status` reports drift.
+  that, create the file with the line `0 unused`. Don't name labels 39-127 there, or `status` reports drift.
 
 ## Errors and warnings
 

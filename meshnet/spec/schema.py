@@ -164,6 +164,7 @@ HOST_SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
     "workers": {"title": "number", "type": "integer", "minimum": 1, "maximum": MAX_WORKERS},
     "ipv4Cidr": _string_schema(IPV4 + PREFIX4, title="IPv4 CIDR"),
     "ipv6Cidr": _string_schema(IPV6 + PREFIX6, title="IPv6 CIDR"),
+    "exitInterface": {"$ref": "#/$defs/interface", "title": "interface"},
     "replyInterface": {"title": "interface", "allOf": [{"$ref": "#/$defs/interface"}], "not": {"pattern": r"\+$"}},
 }
 
@@ -214,6 +215,10 @@ def host_properties() -> dict[str, Any]:
             "then": {"properties": {"port": False}},
         },
         {"if": {"properties": {"action": {"const": "proxy"}}}, "else": {"properties": {"via": False}}},
+        {
+            "if": {"properties": {"action": {"const": "direct"}}},
+            "else": {"properties": {"to": {"properties": {"interfaces": False}}}},
+        },
         {
             "if": {"properties": {"action": {"enum": list(ACTIONS_WITH_DOMAINS)}}},
             "else": {"properties": {"to": {"properties": {"domains": False, "domainFiles": False}}}},

@@ -32,6 +32,7 @@ FEATURES = f"""
     test_doctor_record
     test_early_demux::test_direct_datagrams_reach_a_backend_that_is_connected_to_the_proxy
     test_early_demux::test_redirect_to_two_addresses
+    test_exit_interfaces::test_nothing_leaves_when_the_tunnel_goes_down
     test_extensions
     test_localhost_replies
     test_meaning::test_application_and_sidecar_query_dns_from_the_same_port

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from meshnet.compiler.intent.host import host_captures, host_return_path
 from meshnet.compiler.intent.interception import outbound_captures
+from meshnet.model import labels
 from meshnet.model.captures import Backend, CaptureList, ReturnPath
 from meshnet.model.cidr import Family
 from meshnet.model.errors import SpecError
@@ -76,6 +77,9 @@ def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
         yield f"routing.replyVia: the specs {' and '.join(backends)} both set it; list all ports in one of them"
     if len(names := _reply_interfaces(hosts)) > len(LINK_TABLES):
         yield f"routing.replyInterfaces: the specs list {len(names)} interfaces; use at most {len(LINK_TABLES)}"
+    exits = {name for host in hosts for rule in host.rules for name in rule.to.interfaces}
+    if len(exits) > len(labels.BOUND):
+        yield f"to.interfaces: the specs list {len(exits)} interfaces; use at most {len(labels.BOUND)}, or a trailing +"
     if spec is None or not hosts:
         return
     unshared = {

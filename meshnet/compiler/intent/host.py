@@ -49,14 +49,17 @@ def own_proxy(spec: HostSpec, facts: Facts) -> OwnProxy:
 def _captures_by_rule(spec: HostSpec, facts: Facts) -> list[list[Capture]]:
     if unknown := list(_unknown_names(spec, facts)):
         raise SpecError(unknown)
-    return [
-        [
-            Capture(selector, rule.action, f"rules[{index}]", rule.port or 0, addresses=rule.address, hairpin=hairpin)
-            for hairpin in (_hairpin(rule, facts),)
-            for selector in _selectors(rule, facts)
-        ]
-        for index, rule in enumerate(spec.rules)
-    ]
+    return [list(_rule_captures(rule, f"rules[{index}]", facts)) for index, rule in enumerate(spec.rules)]
+
+
+def _rule_captures(rule: HostRule, origin: str, facts: Facts) -> Iterator[Capture]:
+    hairpin = _hairpin(rule, facts)
+    for selector in _selectors(rule, facts):
+        if rule.to.interfaces:
+            for name in rule.to.interfaces:
+                yield Capture(replace(selector, interfaces=(name,)), rule.action, origin, is_bound=True)
+        else:
+            yield Capture(selector, rule.action, origin, rule.port or 0, addresses=rule.address, hairpin=hairpin)
 
 
 def host_return_path(spec: HostSpec, captures: CaptureList) -> ReturnPath | None:

@@ -24,6 +24,7 @@ class CaptureChain:
     """Appends the rules of captures to one chain.
 
     ``target`` says what a capture's rules do. ``rule_id`` names them, given the capture and the name of its spec.
+    ``exemption`` is the ``target`` for ``direct`` captures.
     """
 
     def __init__(
@@ -32,8 +33,10 @@ class CaptureChain:
         chain: tuple[TableName, str],
         target: Callable[[Capture], Target],
         rule_id: Callable[[Capture, str], str],
+        exemption: Callable[[Capture], Target] = lambda _: Return(),
     ) -> None:
         self._draft, self._chain, self._target, self._rule_id = draft, chain, target, rule_id
+        self._exemption = exemption
 
     def exempt_proxies(self, specs: Iterable[CaptureList]) -> None:
         """Return from the chain for the traffic of these specs' proxies."""
@@ -70,7 +73,7 @@ class CaptureChain:
                 if rules and _ends_chain(rules[-1]):
                     return
                 rule_id = f"{self._rule_id(capture, name)}{generation(draft, matches)}"
-                target = Return() if capture.action == "direct" else self._target(capture)
+                target = self._exemption(capture) if capture.action == "direct" else self._target(capture)
                 draft.add(chain, rule_id, matches, target, capture.origin, family, name)
 
 

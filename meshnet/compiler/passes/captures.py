@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
-from meshnet.compiler.passes import seal, tproxy, tunnels
+from meshnet.compiler.passes import bound_interfaces, seal, tproxy, tunnels
 from meshnet.compiler.passes.capture_chain import CaptureChain, capture_label, chain_name, generation
 from meshnet.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.compiler.passes.selectors import alternatives
@@ -74,7 +74,7 @@ class _Chains:
             self._add(seal.JUDGE_CHAINS[self._direction], "enter", [], Jump(name), acting[0].origin)
         else:
             self._enter_for_new_connections(name, acting)
-        chain = CaptureChain(self._draft, (self._table, name), self._target, decision_id)
+        chain = CaptureChain(self._draft, (self._table, name), self._target, decision_id, self._exemption)
         if self._direction == "out":
             # Skip every proxy's own traffic in nat, so that no spec redirects it.
             chain.exempt_proxies(self._draft.intent.captures if self._table == "nat" else (self._spec,))
@@ -90,6 +90,11 @@ class _Chains:
             self._add(chain, "judged", [HasLabel(labels.SEEN), lacks_label(labels.SEALED)], Return(), origin)
         if not self._spec.takes_open_connections:
             self._add(chain, "mid-stream", [*MID_STREAM], Return(), origin)
+
+    def _exemption(self, capture: Capture) -> Target:
+        if capture.is_bound and self._is_judgement:
+            return Jump(bound_interfaces.binding_chain(self._draft, capture), goto=True)
+        return Return()
 
     def _target(self, capture: Capture) -> Target:
         if capture.action not in self._actions:

@@ -122,6 +122,7 @@ def _interface_lists(situation: Situation) -> Iterator[tuple[str, str, tuple[str
         if isinstance(spec, HostSpec):
             for index, rule in enumerate(spec.rules):
                 yield "the interface", f" in rules[{index}] of {spec.name}", rule.senders.interfaces
+                yield "the interface", f" in rules[{index}] of {spec.name}", rule.to.interfaces
             existing = {link.name for link in situation.facts.reply_links if link.exists}
             yield "the reply interface", "", tuple(filter(existing.__contains__, spec.routing.reply_interfaces))
         else:

@@ -15,7 +15,7 @@ MEANINGS = {
 """Each completes the sentence "the packet ..."."""
 
 CAUSES = {
-    "escaped": "a conntrack flush or timeout, another program's NAT or mark rule, or a lost policy rule",
+    "escaped": "a conntrack flush or timeout, another program's NAT or mark rule, or a lost route or policy rule",
     "untracked": "a NOTRACK rule, or late segments after a conntrack flush or timeout",
     "redirect": "clients on the same link as the next router; send_redirects=0 stops those of IPv4",
 }

@@ -11,7 +11,7 @@ from itertools import islice, product
 from typing import Any
 
 from meshnet.compiler.meaning import predict_intent
-from meshnet.model.captures import Capture, CaptureList
+from meshnet.model.captures import Capture, CaptureList, Direction
 from meshnet.model.cidr import LOCALHOST, LOOPBACK, Family, format_address
 from meshnet.model.flow import Flow, FlowTransport
 from meshnet.model.intent import Intent
@@ -57,10 +57,16 @@ def capture_probes(intent: Intent, name: str, layout: NetworkLayout) -> tuple[tu
     return tuple(probes.values()), tuple(origin for origin, reached in is_reached.items() if not reached)
 
 
-def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
-    """Return the interfaces on which the spec called ``name`` selects traffic."""
-    selectors = (capture.selector for spec in intent.captures if spec.name == name for capture in spec.captures)
+def selected_interfaces(intent: Intent, name: str, direction: Direction) -> tuple[str, ...]:
+    """Return the interfaces by which the spec called ``name`` selects arriving or local traffic."""
+    captures = (capture for spec in intent.captures if spec.name == name for capture in spec.captures)
+    selectors = (capture.selector for capture in captures if capture.selector.direction == direction)
     return tuple(dict.fromkeys(pattern for selector in selectors for pattern in selector.interfaces or ()))
+
+
+def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
+    """Return the interfaces on which the spec called ``name`` selects arriving traffic."""
+    return selected_interfaces(intent, name, "in")
 
 
 def _without(intent: Intent, capture: Capture) -> Intent:

@@ -13,9 +13,9 @@ from meshnet.model.captures import Capture
 from meshnet.model.cidr import Family
 from meshnet.model.intent import Intent
 from meshnet.model.names import is_mac
-from meshnet.model.spec import Spec
+from meshnet.model.spec import Interfaces, Spec
 from meshnet.model.value import replace
-from meshnet.probe.cases.captures import capture_probes, client_interfaces
+from meshnet.probe.cases.captures import capture_probes, client_interfaces, selected_interfaces
 from meshnet.probe.cases.flows import Probe, generate_probes
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.strays import stray_probes
@@ -52,7 +52,9 @@ class Subject:
     def testbed(self, pod: Namespace, peer: Namespace | None) -> ProbeTestbed:
         if self.interception:
             return ProbeTestbed(pod, self.interception, self.families, peer)
-        sidecar = replace(self.intent.sidecar, interfaces=Spec().interfaces)
+        # As for excluded interfaces, no probe may leave through one that is in use.
+        exits = Interfaces(exclude=selected_interfaces(self.intent, self.name, "out"))
+        sidecar = replace(self.intent.sidecar, interfaces=exits)
         return ProbeTestbed(pod, sidecar, self.families, peer, client_interfaces(self.intent, self.name))
 
     def probes(self, layout: NetworkLayout) -> tuple[tuple[Probe, ...], tuple[str, ...]]:

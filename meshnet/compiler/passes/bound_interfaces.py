@@ -1,0 +1,54 @@
+"""Keep a connection on the interface for which ``to.interfaces`` let it pass.
+
+Only a connection's first packet is judged. When a VPN goes down, the later ones would follow the next best route. So
+each interface has a conntrack label, and the last hook drops a labelled packet that is about to leave through another.
+"""
+
+from __future__ import annotations
+
+from meshnet.compiler.draft import POSTROUTING_CHAIN, Draft
+from meshnet.compiler.passes.seal import LEAVING, ORIGINAL
+from meshnet.model import labels
+from meshnet.model.captures import Capture
+from meshnet.model.hooks import TableName
+from meshnet.model.names import CHAIN_PREFIX, SEAL_DROPS
+from meshnet.model.reply_links import assign_slots
+from meshnet.rules.extensions.connlabel import HasLabel, SetLabel
+from meshnet.rules.extensions.interfaces import Interface
+from meshnet.rules.extensions.verdicts import Drop, Jump, Return
+
+CHECK_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BOUND")
+
+
+def binding_chain(draft: Draft, capture: Capture) -> str:
+    """Return the mangle chain that binds a connection to the capture's interface, and add it if it is new."""
+    draft, origin = draft.limited_to(draft.intent.families), capture.origin
+    label_of = _labels(draft)
+    label = label_of[_interface(capture)]
+    chain: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BIND{label}")
+    if not draft.rules(chain):
+        draft.add(chain, f"out.seal.bind-{label}", [], SetLabel(label), origin)
+        draft.add(chain, f"out.seal.bound-{label}", [HasLabel(label)], Return(), origin)
+        draft.add(chain, f"{SEAL_DROPS['untracked']}-{label}", [], Drop(), origin)
+    if not draft.rules(CHECK_CHAIN):
+        _add_check(draft, {label: name for name, label in label_of.items()}, origin)
+    return chain[1]
+
+
+def _add_check(draft: Draft, interfaces: dict[int, str], origin: str) -> None:
+    """A label without an interface is from an earlier spec, so nothing says any more where its connection may go."""
+    draft.add(("mangle", POSTROUTING_CHAIN), "post.seal.bound", [LEAVING, ORIGINAL], Jump(CHECK_CHAIN[1]), origin)
+    for label in labels.BOUND:
+        elsewhere = [Interface("out", (interfaces[label],), negated=True)] if label in interfaces else []
+        draft.add(CHECK_CHAIN, f"{SEAL_DROPS['escaped']}-{label}", [*elsewhere, HasLabel(label)], Drop(), origin)
+
+
+def _labels(draft: Draft) -> dict[str, int]:
+    captures = (capture for spec in draft.intent.captures for capture in spec.captures)
+    slots = assign_slots({_interface(capture) for capture in captures if capture.is_bound})
+    return {name: labels.BOUND[slot.number] for name, slot in slots.items()}
+
+
+def _interface(capture: Capture) -> str:
+    (name,) = capture.selector.interfaces or ()
+    return name
