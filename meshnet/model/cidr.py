@@ -94,6 +94,9 @@ def parse_address(text: object) -> tuple[Family, int]:
     family: Family = 6 if ":" in text else 4
     address = _parse_ipv6(text) if family == 6 else _parse_ipv4(text)
     if address is None:
+        host, _, port = text.rpartition(":")
+        if port.isdecimal() and (_parse_ipv4(host) is not None or host.endswith("]")):
+            raise InvalidValue(f"invalid address ({text})", "leave out the port here")
         raise InvalidValue(
             f"invalid IPv{family} address ({text})",
             "use 16-bit hexadecimal groups, such as 2001:db8::1"

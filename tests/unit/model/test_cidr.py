@@ -94,6 +94,13 @@ def test_invalid_cidrs(raw: object) -> None:
         parse_cidr(raw)
 
 
+@pytest.mark.parametrize("text", ["203.0.113.9:80", "[2001:db8::1]:80"])
+def test_an_address_with_a_port_says_so(text):
+    with pytest.raises(InvalidValue) as error:
+        parse_address(text)
+    assert "port" in error.value.hint
+
+
 @pytest.mark.parametrize("raw", [None, 1, 1.5, b"::"])
 def test_address_must_be_a_string(raw: object) -> None:
     with pytest.raises(InvalidValue, match="invalid address"):
