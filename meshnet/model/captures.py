@@ -97,7 +97,7 @@ class Capture:
     ``forward`` has one of ``addresses`` for each family that it selects, and keeps the port if ``port`` is 0.
     ``hairpin`` has the clients that get this host's address, or is None if the rule doesn't ask for that.
     The action ``proxy`` is never compiled. It becomes ``redirect`` with ``is_own_proxy``.
-    ``is_bound``: a ``direct`` connection may leave only through the selector's one interface, whatever the routes become.
+    ``is_bound``: a ``direct`` connection may leave only through the selector's one interface, even later.
     """
 
     selector: Selector

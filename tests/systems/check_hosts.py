@@ -122,8 +122,15 @@ def test_two_services_restart_together(machine, servers, backend):
     cgroups = "[system.slice/app.service, system.slice/slow.service]"
     install(machine, f"inbound: {{mode: none}}\noutbound: {{cgroups: {cgroups}}}\n", backend)
     machine.run("systemctl start app slow")
-    for pause in (0, 0.1, 0.4):
-        machine.run(f"systemctl restart --no-block app; sleep {pause}; systemctl restart slow")
+    # A restart just as the run ends can be missed, as the unit warns. So the run waits until the second has joined it.
+    hold = "[Service]\nExecStartPre=sh -c 'touch /run/waiting; while test -e /run/hold; do sleep 0.05; done'\n"
+    machine.run("mkdir -p /etc/systemd/system/meshnet.service.d")
+    machine.write("/etc/systemd/system/meshnet.service.d/hold.conf", hold)
+    machine.run("systemctl daemon-reload")
+    for first, second in (("app", "slow"), ("slow", "app")):
+        machine.run(f"rm -f /run/waiting; touch /run/hold; systemctl restart --no-block {first}")
+        wait_until(lambda: machine.try_run("test -e /run/waiting").returncode == 0)
+        machine.run(f"systemctl restart --no-block {second}; rm /run/hold; systemctl start app slow")
         assert answers(machine, "app") == answers(machine, "slow") == {"outbound-proxy"}
     assert "remote" not in servers.hits
 

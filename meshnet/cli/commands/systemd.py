@@ -255,6 +255,8 @@ def _place_warnings(path: Path) -> Iterator[str]:
 
 def _warnings(spec: AnySpec, path: Path) -> Iterator[str]:
     yield from _place_warnings(path)
+    if len(units := _selected_units(spec)) > 1:
+        yield f"if {' and '.join(units)} restart together, the unit can miss one of them. Put them in one slice"
     if spec.routing.reply_via and _selected_units(spec):
         yield "with cgroups, the unit doesn't put the route to routing.replyVia back after its link was down"
     if spec.routing.reply_interfaces and _selected_units(spec):

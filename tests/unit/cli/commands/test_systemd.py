@@ -42,6 +42,11 @@ def test_every_start_of_a_selected_unit_applies_the_spec(unit):
     assert "RemainAfterExit" not in text and "ExecStop" not in text
 
 
+def test_several_selected_units_get_a_warning(unit):
+    assert "a.service and b-c.slice restart together" in " ".join(unit(SERVICES)[2].split())
+    assert "together" not in unit("outbound: {cgroups: [b.slice]}\n")[2]
+
+
 @pytest.mark.parametrize("path", ["user.slice/session-3.scope", "user.slice/user@1000.service/app.slice/a.service"])
 def test_cgroups_that_no_unit_can_precede(unit, path):
     code, text, error = unit(f"outbound: {{cgroups: [{path}]}}\n")
