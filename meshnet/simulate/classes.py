@@ -102,14 +102,20 @@ def contains(ranges: Ranges, number: int) -> bool:
 
 
 def _with_sample(flows: FlowClass) -> FlowClass:
-    """Move the flow into the ranges. The first address of a range often stands for the network."""
+    """Move the flow into the ranges."""
     numbers = {}
     for name in FIELDS:
         ranges = getattr(flows, name)
         if not contains(ranges, getattr(flows.flow, name)):
             first, last = max(ranges, key=lambda span: span[1] - span[0])
-            numbers[name] = first if name == "port" else min(first + 9, (first + last + 1) // 2)
+            numbers[name] = first if name == "port" else _host_address(first, last)
     return flows._replace(flow=replace(flows.flow, **numbers))
+
+
+def _host_address(first: int, last: int) -> int:
+    """Return an address of a range. The first one often stands for the network, and the last for its broadcast."""
+    may_be_broadcast = last & 3 == 3
+    return max(first, min(first + 9, (first + last + 1) // 2, last - may_be_broadcast))
 
 
 def explore(root: FlowClass, simulate: Callable[[Flow], Iterable[Test]], limit: int) -> Iterator[FlowClass | None]:
