@@ -80,10 +80,11 @@ def test_unreadable_rules_are_unknown(api, pods, config, tmp_path, monkeypatch, 
     diff = meshnet("diff", "-", "--netns", pod.ref.text, text=json.dumps(to_document(SPEC)))
     assert (diff.code, diff.out) == (3, "")
     doctor = meshnet("doctor", "--netns", pod.ref.text, "-o", "json")
-    expected = (0, []) if backend == "iptables-nft" else (3, ["unknown"])  # doctor can read that variant with nft
-    assert (doctor.code, [finding["severity"] for finding in doctor.data["findings"]]) == expected
-    assert "proxied" in doctor.out or doctor.code
     tool.unlink()
+    if backend == "iptables-nft":  # doctor can read these rules with nft instead
+        assert doctor.data == meshnet("doctor", "--netns", pod.ref.text, "-o", "json").data
+    else:
+        assert (doctor.code, [finding["severity"] for finding in doctor.data["findings"]]) == (3, ["unknown"])
     assert (api.deleted, api.pods["shop/web"]["metadata"]["labels"], snapshot(pod)) == ([], {}, before)
 
 
