@@ -134,6 +134,23 @@ sidecar_option = click.option(
     type=click.Choice(["envoy", "embedded"]),
     help="Proxy to run in the pod.  [default: envoy if available]",
 )
+access_options = with_options(
+    click.option(
+        "--allow",
+        multiple=True,
+        metavar="HOSTS",
+        help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses or CIDRs, "
+        "each with an optional :port. Can be repeated.",
+    ),
+    click.option(
+        "--deny", multiple=True, metavar="HOSTS", help="Refuse connections to these hosts. Overrides --allow."
+    ),
+    click.option(
+        "--policy",
+        metavar="FILE",
+        help="Read rules from FILE, one `allow HOSTS` or `deny HOSTS` per line. The file is reloaded when it changes.",
+    ),
+)
 
 
 def reject_repeated(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:

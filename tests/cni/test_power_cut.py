@@ -45,7 +45,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 def test_installed_files_survive_a_power_cut(tmp_path: Path, disk: Path) -> None:
     packed, node, after = tmp_path / "packed", tmp_path / "node", tmp_path / "after"
     (packed / "lib").mkdir(parents=True)
-    (packed / "meshnet-cni").write_text('''#!/bin/sh\necho '{"supportedVersions": ["1.0.0"]}'\n''')
+    (packed / "meshnet-cni").write_text("""#!/bin/sh\necho '{"supportedVersions": ["1.0.0"]}'\n""")
     (packed / "meshnet-cni").chmod(0o755)
     for number in range(50):
         (packed / "lib" / str(number)).write_text("x" * 5000)

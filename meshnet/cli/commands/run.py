@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from meshnet.cli import output
-from meshnet.cli.options import PORT
+from meshnet.cli.options import PORT, access_options
 from meshnet.kernel.process.command_line import hide_credentials
 from meshnet.model.errors import EXIT_OK
 from meshnet.sandbox.launch.rules import sandbox_spec
@@ -33,19 +33,7 @@ def validate_log_path(context: click.Context, option: click.Parameter, value: st
 
 @click.command(context_settings={"ignore_unknown_options": False, "allow_interspersed_args": False})
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGS]…")
-@click.option(
-    "--allow",
-    multiple=True,
-    metavar="HOSTS",
-    help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses or CIDRs, "
-    "each with an optional :port. Can be repeated.",
-)
-@click.option("--deny", multiple=True, metavar="HOSTS", help="Refuse connections to these hosts. Overrides --allow.")
-@click.option(
-    "--policy",
-    metavar="FILE",
-    help="Read rules from FILE, one `allow HOSTS` or `deny HOSTS` per line. The file is reloaded when it changes.",
-)
+@access_options
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
 @click.option(
     "--with",

@@ -17,7 +17,7 @@ from meshnet.cli import output
 from meshnet.cli.commands.apply import print_summary, print_warnings
 from meshnet.cli.commands.run import validate_log_path
 from meshnet.cli.commands.watch import print_entry
-from meshnet.cli.options import backend_option, output_option
+from meshnet.cli.options import access_options, backend_option, output_option
 from meshnet.host import flag_spec
 from meshnet.host.store import read_store
 from meshnet.host.supervisor.egress_plans import Passwords, upstream_address
@@ -50,19 +50,7 @@ WATCHER_EVENTS = ("watching", "waiting")
 @click.option("--from-container", "containers", multiple=True, metavar="NAME", help="Take this container's traffic.")
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
 @click.option("--password-file", metavar="FILE", help="Read the password for the user in --proxy from FILE.")
-@click.option(
-    "--allow",
-    multiple=True,
-    metavar="HOSTS",
-    help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses or CIDRs, "
-    "each with an optional :port. Can be repeated.",
-)
-@click.option("--deny", multiple=True, metavar="HOSTS", help="Refuse connections to these hosts. Overrides --allow.")
-@click.option(
-    "--policy",
-    metavar="FILE",
-    help="Read rules from FILE, one `allow HOSTS` or `deny HOSTS` per line. The file is reloaded when it changes.",
-)
+@access_options
 @click.option("--name", metavar="NAME", help="Name of the spec that the flags make.  [default: from the senders]")
 @click.option("--print", "prints", is_flag=True, help="Print the spec that the flags make, and exit.")
 @click.option(
