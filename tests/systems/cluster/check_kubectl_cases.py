@@ -259,7 +259,7 @@ def test_ingresses_and_routes_are_named(shop, namespace, http_routes):
     route = {"apiVersion": f"{GATEWAY_API}/v1", "kind": "HTTPRoute", "metadata": {"name": "far"}, "spec": spec}
     shop.cluster.api("POST", f"{http_routes}/namespaces/{namespace}/httproutes", route)
     code, report = plugin(shop, "explain", "svc/fronted")
-    hops = [(hop["kind"], hop["name"]) for hop in report["front_proxies"] if "inject --proxy-protocol" in hop["fix"]]
+    hops = [(hop["kind"], hop["name"]) for hop in report["front_proxies"] if "inject --forwarded-for" in hop["fix"]]
     assert hops == [("Ingress", f"{shop.namespace}/front"), ("HTTPRoute", f"{namespace}/far")]
     assert (code, report["unseen"]) == (0, [])
 
