@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from dataclasses import replace
 
 from meshnet.api.destination_names import applied_specs, specs_of, with_address, with_verdict
-from meshnet.api.inputs import BACKENDS, with_container
+from meshnet.api.inputs import BACKENDS, as_callback, with_container
 from meshnet.api.inspection import open_for_inspection, require_no_namespace, require_no_overrides
 from meshnet.diagnosis.doctor.checks.health import without_server_view
 from meshnet.diagnosis.doctor.examine import diagnose, diagnose_snapshot
@@ -46,6 +47,7 @@ def doctor(
     udp: bool = False,
     watch: float | None = None,
     attempt: bool = False,
+    on_watching: Callable[[], None] | None = None,
 ) -> Diagnosis:
     """Check a pod or a set of rules for problems, and return the findings.
 
@@ -57,6 +59,7 @@ def doctor(
     ``source`` (an address, a user, a uid or a container), ``to`` (``"HOST:PORT"``) and ``udp`` name a connection
     that should work. Only that one is then judged. ``watch`` is the number of seconds to observe the traffic first. The
     result's ``timeline`` then shows what happened to that connection. With ``attempt``, doctor makes it itself.
+    ``on_watching`` is called once doctor sees the traffic, so that the caller can then repeat the connection.
 
         for finding in meshnet.doctor(netns="pod"):
             print(finding.summary, finding.fix)
@@ -66,6 +69,7 @@ def doctor(
     arguments.check_choice("backend", backend, BACKENDS)
     arguments.check_flags(thorough=thorough, udp=udp, attempt=attempt)
     arguments.check_optional_seconds("watch", watch)
+    on_watching = as_callback("on_watching", on_watching)
     symptom = parse_symptom(source, to, udp=udp, is_live=rules is None)
     if attempt and symptom is None:
         raise UsageError("--try needs --from and --to", hint="for example: --from alice --to 203.0.113.9:443 --try")
@@ -87,8 +91,9 @@ def doctor(
         if symptom and (watch or attempt):
             from meshnet.observe.recording.recorder import record
 
-            recording = record(namespace, symptom, watch or ATTEMPT_SECONDS, makes_attempt=attempt)
-        observation = observe_namespace(namespace, envoy_config, 0 if recording else watch or 0)
+            seconds = watch or ATTEMPT_SECONDS
+            recording = record(namespace, symptom, seconds, makes_attempt=attempt, on_watching=on_watching)
+        observation = observe_namespace(namespace, envoy_config, 0 if recording else watch or 0, on_watching)
         observation = replace(observation, recording=recording)
         symptom = with_source_mac(symptom, namespace)
     if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from meshnet.diagnosis.cgroups import Cgroups, with_stale_cgroups
@@ -86,9 +87,14 @@ class Observation:
     recording: Recording | None = None
 
 
-def observe_namespace(namespace: Namespace, envoy_config: File | None = None, watch: float = 0) -> Observation:
+def observe_namespace(
+    namespace: Namespace,
+    envoy_config: File | None = None,
+    watch: float = 0,
+    on_watching: Callable[[], None] = lambda: None,
+) -> Observation:
     network = read_network_config(namespace)
-    programs, dumps = read_activity(namespace, network, watch), read_rule_dumps(namespace)
+    programs, dumps = read_activity(namespace, network, watch, on_watching), read_rule_dumps(namespace)
     programs = (
         add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import chain, islice, zip_longest
 
@@ -33,9 +33,11 @@ NO_REPLY_EXPECTED = tuple(map(parse_cidr, ("224.0.0.0/3", "0.0.0.0/8", "ff00::/8
 PROBE_SOURCES = {family: parse_cidr(text) for family, text in PROBE_NETWORKS.items()}
 
 
-def read_activity(namespace: Namespace, network: NetworkConfig, watch: float = 0) -> Programs:
+def read_activity(
+    namespace: Namespace, network: NetworkConfig, watch: float = 0, on_watching: Callable[[], None] = lambda: None
+) -> Programs:
     """Return the programs and their traffic. With ``watch``, add what comes and goes during that many seconds."""
-    earlier = _watch(namespace, watch) if watch else Programs((), (), (), ())
+    earlier = _watch(namespace, watch, on_watching) if watch else Programs((), (), (), ())
     programs = read_programs(namespace)
     unseen = (*programs.unseen, *earlier.unseen)
     attempts, is_complete = list(earlier.traffic), True
@@ -68,8 +70,7 @@ def _queries(traffic: Iterable[Attempt], programs: Programs, network: NetworkCon
             yield replace(flow, uid=socket.uid, mark=socket.mark, process=socket.process)
 
 
-def _watch(namespace: Namespace, seconds: float) -> Programs:
-    deadline = time.monotonic() + seconds
+def _watch(namespace: Namespace, seconds: float, on_watching: Callable[[], None]) -> Programs:
     connections: dict[object, Connection] = {}
     attempts: dict[object, Attempt] = {}
     unseen: tuple[Unseen, ...] = ()
@@ -80,6 +81,8 @@ def _watch(namespace: Namespace, seconds: float) -> Programs:
         except OSError as error:
             arrivals = None
             unseen = (Unseen("traffic", f"cannot watch arriving packets: {error.strerror}", "add CAP_NET_RAW"),)
+        on_watching()
+        deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             (arrivals.listen if arrivals else time.sleep)(min(remaining, POLL_SECONDS))
             if len(connections) + len(attempts) < MAX_CONNECTIONS:

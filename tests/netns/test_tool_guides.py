@@ -274,7 +274,7 @@ def is_tracing(reader, prefix=""):
 def watch_attempt(reader, command, port=80):
     """Connect from the laptop while doctor watches. Return doctor's exit code and output."""
     doctor = reader.spawn(command)
-    eventually(lambda: is_tracing(reader))  # doctor prints its note before it watches
+    eventually(lambda: "repeat the failing connection now" in doctor.log.read_text())
     client = reader.spawn(f"curl -s http://{SERVER[4]}:{port}/", "laptop")
     code = doctor.wait(TIMEOUT_SECONDS)
     reader.stop(client, signal.SIGTERM)

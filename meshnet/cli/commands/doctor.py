@@ -102,8 +102,9 @@ def doctor(
         return _check_host(timeout, output_format, strict=strict, verbose=verbose or thorough, thorough=thorough)
     if is_given("timeout"):
         raise UsageError("--timeout needs --all", hint="add --all, or omit --timeout")
-    if options["watch"] and not (file or rules or rules6 or options["attempt"]):
-        output.print_notes((f"watching for {options['watch']:g} s: repeat the failing connection now",))
+    if options["watch"] and not options["attempt"]:
+        note = f"watching for {options['watch']:g} s: repeat the failing connection now"
+        options["on_watching"] = lambda: output.print_notes((note,))
     diagnosis = meshnet.doctor(select_rules(file, rules, rules6), pod=pop_pod_settings(options), **options)
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))

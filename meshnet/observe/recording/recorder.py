@@ -5,7 +5,7 @@ from __future__ import annotations
 import selectors
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
@@ -31,10 +31,18 @@ MAX_PENDING, MAX_ALIKE, MAX_DATA_PACKETS = 20_000, 4, 2000
 SAMPLE_SECONDS, SAMPLES_PER_ATTEMPT, LAST_PACKETS_SECONDS = 0.25, 10, 0.2
 
 
-def record(namespace: Namespace, symptom: Symptom, seconds: float, *, makes_attempt: bool = False) -> Recording:
+def record(
+    namespace: Namespace,
+    symptom: Symptom,
+    seconds: float,
+    *,
+    makes_attempt: bool = False,
+    on_watching: Callable[[], None] = lambda: None,
+) -> Recording:
     """Watch for ``seconds``, or until doctor's own attempt has ended. Raises PermissionMissing without CAP_NET_RAW."""
     with ExitStack() as stack:
         recorder = _Recorder(namespace, symptom, stack)
+        on_watching()
         if makes_attempt:
             with attempt(symptom, recorder.namespaces) as end_of_attempt:
                 recorder.listen(seconds, end_of_attempt)
