@@ -9,6 +9,23 @@ from cluster_control import CONTROL_ADDRESS, NODES, wait_until
 from cluster_workloads import HIDING_SPEC, PORT, deployment, service
 
 ENFORCE = "pod-security.kubernetes.io/enforce"
+HTTP_SERVER = f"""
+import signal, socket, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+server = socket.create_server(("", {PORT}))
+while True:
+    sock, (address, _) = server.accept()
+    with sock:
+        if sock.recv(9999):
+            head = "HTTP/1.1 200 OK\\r\\nConnection: close\\r\\nContent-Length: %d\\r\\n\\r\\n" % len(address)
+            sock.sendall((head + address).encode())
+"""
+HTTP_CLIENT = f"""
+import socket, sys
+sock = socket.create_connection((sys.argv[1], {PORT}), 5)
+sock.sendall(b"GET / HTTP/1.1\\r\\nHost: web\\r\\nConnection: close\\r\\nX-Forwarded-For: 203.0.113.9\\r\\n\\r\\n")
+print(sock.makefile().read().splitlines()[-1], end="")
+"""
 
 
 @pytest.mark.parametrize("rules", ["init", "cni"])
@@ -25,6 +42,19 @@ def test_application_sees_its_client_across_nodes(workloads, installed_plugin, p
     assert workloads.seen(spec["clusterIP"], 80, pod="deploy/client") == workloads.address("client")
     assert workloads.seen(NODES["node2"], spec["ports"][0]["nodePort"]) == CONTROL_ADDRESS
     assert {one["restartCount"] for pod in workloads.pods() for one in pod["status"]["initContainerStatuses"]} == {0}
+
+
+def test_application_sees_the_client_that_a_trusted_ingress_names(workloads, proxy):
+    workloads.apply(deployment("ingress", "node1"), deployment("stranger", "node1"))
+    web = deployment("web", "node2", command=["python3", "-ISc", HTTP_SERVER])
+    options = ("--forwarded-for", f"{workloads.address('ingress')}/32", *("--http", str(PORT)) * bool(proxy))
+    workloads.apply(workloads.inject(web, *proxy, *options))
+
+    def seen_from(name):
+        command = ("exec", f"deploy/{name}", "--", "python3", "-ISc", HTTP_CLIENT, workloads.address("web"))
+        return wait_until(lambda: workloads.kubectl(*command, check=False), f"no reply to {name}", 90)
+
+    assert (seen_from("ingress"), seen_from("stranger")) == ("203.0.113.9", workloads.address("stranger"))
 
 
 def test_a_pod_that_the_plugin_skipped_does_not_start(workloads, proxy):
