@@ -111,10 +111,11 @@ Any other CIDR means exactly its addresses, even those of the host. So a `direct
 the host's private addresses from a later rule for `host`, and one without `to` doesn't exempt `host` at all.
 
 `interfaces` narrows a `direct` rule to the local connections that are routed through one of them, as for
-[a VPN](../guides/hosts.md#confine-a-user-to-a-vpn). Such a connection stays bound to that entry of the list. If the
-routes change, or the entry is replaced, its packets are dropped instead of leaving another way. The route counts as
-it is before any rule changes the packet's mark, so route a user with `ip rule add uidrange`, not with a mark. All specs
-together can list 8 entries, and a spec with `action: proxy` or domains can't have any.
+[a VPN](../guides/hosts.md#confine-a-user-to-a-vpn). Every connection on which the rule's senders send through such an
+interface stays bound to that entry of the list, even one that a peer opened. If the routes change, or the entry is
+replaced, its packets are dropped instead of leaving another way. The route counts as it is before any rule changes the
+packet's mark, so route a user with `ip rule add uidrange`, not with a mark. All specs together can list 8 entries, and
+a spec with `action: proxy` or domains can't have any.
 
 A list file has addresses of either family, and each entry means the same as in `cidrs`. Keywords work only in `cidrs`.
 

@@ -10,7 +10,7 @@ import meshnet
 from meshnet.kernel import links
 from tests.leaks.packets import INET
 from tests.netns.landing import socket_owner
-from tests.netns.sites import ANY, CLIENT, SERVER, every_backend
+from tests.netns.sites import ANY, CLIENT, HOST, SERVER, every_backend
 from tests.netns.sites import site as site
 from tests.netns.snapshot import run
 from tests.netns.specs import host
@@ -131,6 +131,38 @@ def test_open_connections_stay_inside_after_a_disturbance(vpn, disturbance):
         other_program(vpn, "type filter hook output priority raw", f"th dport {PORT} notrack")
     else:
         vpn.wire.apply(host(confinement("tun0")))
+    vpn.route("del")
+    assert vpn.leaving(sockets) == set()
+
+
+@pytest.mark.quick_cases(1)
+@every_backend
+def test_connections_that_a_peer_opened_through_the_tunnel_stay_inside(vpn):
+    vpn.wire.apply(host(confinement()))
+    accepted = {uid: [] for uid in (USER, 0)}
+    for uid, (family, kind) in itertools.product(accepted, KINDS):
+        server, peer = vpn.socket(family, kind, uid), vpn.site.socket(vpn.site.client, FAR[family], kind=kind)
+        if kind == TCP:
+            server.listen()
+        peer.connect((HOST[family], port_of(server)))
+        if kind == TCP:
+            with socket_owner(uid, uid):
+                server = vpn.site.stack.enter_context(server.accept()[0])
+        else:
+            peer.send(b"hello")
+            server.connect(server.recvfrom(5)[1])
+        server.send(b"hello")
+        assert peer.recv(5) == b"hello"
+        accepted[uid].append(server)
+    vpn.route("del")
+    assert vpn.leaving([*accepted[USER], *accepted[0]]) == set(accepted[0])
+
+
+def test_connections_from_before_the_spec_are_bound_if_conntrack_has_room(vpn):
+    vpn.wire.apply(host("name: other\nrules: [{from: {interfaces: [eth9]}, action: reject}]\n"))
+    sockets = vpn.conversations()
+    vpn.wire.apply(host(confinement()))
+    assert vpn.leaving(sockets) == set()
     vpn.route("del")
     assert vpn.leaving(sockets) == set()
 

@@ -6,18 +6,21 @@ each interface has a conntrack label, and the last hook drops a labelled packet 
 
 from __future__ import annotations
 
-from meshnet.compiler.draft import POSTROUTING_CHAIN, Draft
-from meshnet.compiler.passes.seal import LEAVING, ORIGINAL
+from meshnet.compiler.draft import OUTPUT_CHAIN, POSTROUTING_CHAIN, Draft
+from meshnet.compiler.passes.capture_chain import CaptureChain, capture_label
+from meshnet.compiler.passes.seal import LEAVING
 from meshnet.model import labels
-from meshnet.model.captures import Capture
+from meshnet.model.captures import Capture, Selector
 from meshnet.model.hooks import TableName
 from meshnet.model.names import CHAIN_PREFIX, SEAL_DROPS
 from meshnet.model.reply_links import assign_slots
+from meshnet.model.value import replace
 from meshnet.rules.extensions.connlabel import HasLabel, SetLabel
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.verdicts import Drop, Jump, Return
 
 CHECK_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BOUND")
+UNJUDGED_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BIND_OPEN")
 
 
 def binding_chain(draft: Draft, capture: Capture) -> str:
@@ -32,12 +35,32 @@ def binding_chain(draft: Draft, capture: Capture) -> str:
         draft.add(chain, f"{SEAL_DROPS['untracked']}-{label}", [], Drop(), origin)
     if not draft.rules(CHECK_CHAIN):
         _add_check(draft, {label: name for name, label in label_of.items()}, origin)
+        _bind_unjudged(draft, label_of, origin)
     return chain[1]
+
+
+def _bind_unjudged(draft: Draft, label_of: dict[str, int], origin: str) -> None:
+    """Bind whatever else the senders send through the interface: replies to a peer, and older connections."""
+    draft.add(("mangle", OUTPUT_CHAIN), "out.seal.bind-open", [LEAVING], Jump(UNJUDGED_CHAIN[1]), origin)
+
+    def bind(capture: Capture) -> SetLabel:
+        return SetLabel(label_of[_interface(capture)])
+
+    def rule_id(capture: Capture, name: str) -> str:
+        return f"out.seal.{capture_label(capture, name, 'check')}"
+
+    for spec in draft.intent.captures:
+        captures = [replace(one, selector=_by_sender(one.selector)) for one in spec.captures if one.is_bound]
+        CaptureChain(draft, UNJUDGED_CHAIN, bind, rule_id, exemption=bind).decide(captures, spec.name, "out.seal")
+
+
+def _by_sender(selector: Selector) -> Selector:
+    return replace(selector, transports=None, destinations=None, ports=None)
 
 
 def _add_check(draft: Draft, interfaces: dict[int, str], origin: str) -> None:
     """A label without an interface is from an earlier spec, so nothing says any more where its connection may go."""
-    draft.add(("mangle", POSTROUTING_CHAIN), "post.seal.bound", [LEAVING, ORIGINAL], Jump(CHECK_CHAIN[1]), origin)
+    draft.add(("mangle", POSTROUTING_CHAIN), "post.seal.bound", [LEAVING], Jump(CHECK_CHAIN[1]), origin)
     for label in labels.BOUND:
         elsewhere = [Interface("out", (interfaces[label],), negated=True)] if label in interfaces else []
         draft.add(CHECK_CHAIN, f"{SEAL_DROPS['escaped']}-{label}", [*elsewhere, HasLabel(label)], Drop(), origin)
