@@ -133,7 +133,8 @@ class UnwrapRelay(DatagramRelay):
             if source.port and not is_local(source.host):  # a local port is a service's to take
                 ports.insert(0, source.port)
         if flow.client == flow.sender:
-            self._log.warn("no client", f"a header from {flow.sender} names no client; for UDP, send version 2")
+            advice = "that is normal for a health check; for a UDP client, send version 2"
+            self._log.warn("no client", f"a header from {flow.sender} names no client; {advice}")
         upstream = connect_from(path, (port for port in ports if port != path.target.port), None)
         flow.upstream_flow = (endpoint_from_sockaddr(upstream.getsockname()), path.target)
         self.attach(flow, upstream)

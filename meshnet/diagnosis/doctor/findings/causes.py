@@ -165,6 +165,8 @@ def _unsuitable_socket(system: System, direction: str, hop: Hop, socket: Listeni
         destination = system.endpoint(target.address, port)
     summary = f"the proxy's listener on {name} is bound to {bound} only"
     advice = f"bind the listener to all addresses: 0.0.0.0:{port} and [::]:{port}"
+    if not system.is_pod:
+        advice += ", and keep other networks from that port with your firewall"
     return Cause("listener-address", summary, (f"{direction} traffic is redirected to {destination}",), advice)
 
 
