@@ -59,10 +59,13 @@ def for_any_failure(system: System, failures: Sequence[Answer]) -> Iterator[Edit
         yield commands.route_loopback_replies(system)  # route_localnet would expose localhost to the network
     yield from _sysctls(system, failures)
     yield from _routing(system, failure)
-    yield from (commands.delete_rule(system, hop) for hop in hops if hop.rule and _may_misdirect(system, hop.rule))
+    suspects = [(hop, is_own(hop.rule)) for hop in hops if hop.rule and _may_misdirect(system, hop.rule)]
+    yield from (commands.delete_rule(system, hop) for hop, is_meshnets in suspects if not is_meshnets)
     if failure.way and failure.way.uses_client_address:
         yield from _return_path(system, failure.way.mark)
     yield from (commands.delete_rule(system, hop) for hop in hops if isinstance(targets(hop.rule)[-1], Accept | Return))
+    # Last, because such a rule serves other connections too, and the next apply puts it back.
+    yield from (commands.delete_rule(system, hop) for hop, is_meshnets in suspects if is_meshnets)
 
 
 def _may_misdirect(system: System, rule: Rule) -> bool:
