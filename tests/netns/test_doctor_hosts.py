@@ -148,7 +148,6 @@ def test_traps(build, command, kind, backend, tmp_path):
             "iptables-nft -t mangle -R MESHNET_PRE 1 -m connmark ! --mark 0x539 -m conntrack --ctdir REPLY"
             " -j MARK --set-mark 0x539",
         ),
-        (setups.meshnet_udp, "ip6tables-nft -t nat -A PREROUTING -p udp -j REDIRECT --to-ports 3999"),
     ],
 )
 def test_the_fix_undoes_the_change(build, command, tmp_path):
@@ -158,6 +157,15 @@ def test_the_fix_undoes_the_change(build, command, tmp_path):
         for fix in (line for finding in diagnose(site) for line in finding.commands):
             site.run_fix(fix)
         assert not damage(site)
+
+
+@pytest.mark.slow
+def test_a_redirect_that_may_be_meant_is_named_and_left_alone(tmp_path):
+    with running(setups.meshnet_udp(), "nft", tmp_path) as site:
+        site.run("ip6tables-nft -t nat -A PREROUTING -p udp -j REDIRECT --to-ports 3999")
+        assert damage(site)
+        (finding,) = diagnose(site)
+        assert "won't delete the rule '-p udp -j REDIRECT --to-ports 3999'" in str(finding) and not finding.commands
 
 
 @pytest.mark.quick_cases(1)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 
 from meshnet.diagnosis.conversations.answers import Answer, answer
+from meshnet.diagnosis.conversations.capture_rules import is_own
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings.causes import Cause
 from meshnet.diagnosis.doctor.fixes import commands, propose
@@ -153,7 +154,9 @@ class Remedies:
         best: tuple[int, Edit] | None = None
         for edit in islice(candidates, max(min(self._remaining, MAX_CANDIDATES), 0)):
             self._remaining -= 1
-            if not problem.is_cured_by(edit):
+            # A cure that was refused names the real cause, which deleting one of meshnet's rules would only hide.
+            hides_cause = problem.refused is not None and any(is_own(hop.rule) for hop in edit.deleted)
+            if hides_cause or not problem.is_cured_by(edit):
                 continue
             count = self._count_failures(edit)
             if best is not None and count >= best[0]:
