@@ -85,7 +85,11 @@ class HttpConnection:
             self._socket.sendall(
                 f"GET {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: {connection_header}\r\n\r\n".encode()
             )
-            return self._read_response()
+            body = self._read_response()
+            if close and self.endpoints.source_port and body != "timeout":
+                # Whoever closes first keeps the port in TIME_WAIT, and the next request needs it.
+                select.select([self._socket], [], [], TIMEOUT_SECONDS)
+            return body
         except TimeoutError:
             return "timeout"
         except SSLError:  # with TLS 1.3, a missing client certificate is reported only after the handshake
