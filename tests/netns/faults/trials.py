@@ -30,10 +30,16 @@ class Trial:
         return any(finding.severity == "error" for finding in self.findings)
 
     @property
+    def only_reports_lost_rule(self):
+        """A missing rule of meshnet's is an error by the manual, even if no probe needs that rule."""
+        errors = {finding.kind for finding in self.findings if finding.severity == "error"}
+        return errors == {"lost-rules"} and '"meshnet:' in self.change
+
+    @property
     def mistake(self):
         if self.damage and not self.findings:
             return "missed"
-        if self.has_error and not self.damage:
+        if self.has_error and not (self.damage or self.only_reports_lost_rule):
             return "false alarm"
         return "bad fix" if self.fix_problem else ""
 
