@@ -2,6 +2,7 @@
 
 import errno
 import os
+import secrets
 import socket
 import struct
 from pathlib import Path
@@ -20,7 +21,7 @@ CTA_TUPLE_ORIG, CTA_TIMEOUT, NESTED = 1, 7, 0x8000
 
 class Conntrack:
     def __init__(self, host):
-        self._host = host
+        self._host, self._ping_offset = host, secrets.randbelow(0xFFFF)
         with host.entered():
             self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
         self.flush()  # loads the module, and with it the sysctls
@@ -28,16 +29,24 @@ class Conntrack:
     def close(self):
         self._socket.close()
 
+    def port_on_wire(self, traffic, port):
+        """Return a flow's port, or for a ping an identifier that differs from site to site.
+
+        Older kernels, such as 5.10, can give a reply to a ping socket with the same identifier in another namespace.
+        """
+        return (port + self._ping_offset) % 0xFFFF + 1 if traffic.transport == "icmp" else port
+
     def flush(self):
         self._request(DELETE, socket.AF_UNSPEC, b"")
 
     def delete(self, traffic, port):
         """Delete the entry that the sender's next packet would find, whichever side has created it."""
-        self._request(DELETE, INET[traffic.family], _tuple(traffic, port))
+        self._request(DELETE, INET[traffic.family], _tuple(traffic, self.port_on_wire(traffic, port)))
 
     def expire(self, traffic, port):
         """Let that entry time out now."""
-        self._request(UPDATE, INET[traffic.family], _tuple(traffic, port) + _attribute(CTA_TIMEOUT, bytes(4)))
+        key = _tuple(traffic, self.port_on_wire(traffic, port))
+        self._request(UPDATE, INET[traffic.family], key + _attribute(CTA_TIMEOUT, bytes(4)))
 
     def original_ports(self, arrival):
         """Return the ports that a TCP segment at the far end had before any NAT, or None if it has no entry."""

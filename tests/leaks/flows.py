@@ -36,7 +36,7 @@ class Connection:
             source, destination = traffic.source, (traffic.server, traffic.port)
         if kind == socket.SOCK_DGRAM and traffic.family == 4:
             sock.setsockopt(*PATH_MTU_DISCOVERY, 0)  # so that it sends fragments
-        sock.bind((source, flow.port))
+        sock.bind((source, site.conntrack.port_on_wire(traffic, flow.port)))
         sock.connect_ex(destination)
         self.opener = End(loop, sock)
 
@@ -73,7 +73,7 @@ class Connection:
 
 
 class Flow:
-    """``port`` is the opener's port or ping identifier. No other flow of the round has it, so it names the flow.
+    """``port`` is the opener's port, or decides its ping identifier. No other flow of the round has it.
 
     ``traffic`` is what travels towards the far end. Of a connection from outside, that is the replies.
     ``must_work`` says that it is a loss if the flow stops while its twin continues.
