@@ -8,6 +8,7 @@ import pytest
 
 import meshnet
 from meshnet.kernel import links
+from meshnet.model.value import replace
 from meshnet.probe.listen import ListenerConfig, Listeners
 from meshnet.probe.traffic.frames import parse_frame
 from meshnet.testbed.services import Services
@@ -169,7 +170,11 @@ def test_return_path_must_serve_every_process(router):
 @pytest.mark.parametrize("seed", range(12))
 def test_random_specs_pass(router, seed):
     applied = []
-    for one in random_specs(random.Random(seed)):
+    existing = links.interface_names(router)
+    for drawn in random_specs(random.Random(seed)):
+        # verify rightly fails for a reply interface that doesn't exist.
+        replying = tuple(name for name in drawn.routing.reply_interfaces if name in existing)
+        one = replace(drawn, routing=replace(drawn.routing, reply_interfaces=replying))
         try:
             meshnet.apply(one, netns=router.ref.text, backend=BACKENDS[seed % 3])
         except meshnet.SpecError:  # it would loop, or capture the same packet as another
