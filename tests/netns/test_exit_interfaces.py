@@ -2,12 +2,14 @@
 
 import contextlib
 import itertools
+import os
 import socket
 
 import pytest
 
 import meshnet
-from meshnet.kernel import links
+from meshnet.kernel import cgroups, links
+from meshnet.probe.traffic.cgroup_socket import open_in_cgroup
 from tests.leaks.packets import INET
 from tests.netns.landing import socket_owner
 from tests.netns.sites import ANY, CLIENT, HOST, SERVER, every_backend
@@ -16,6 +18,7 @@ from tests.netns.snapshot import run
 from tests.netns.specs import host
 from tests.netns.test_what_can_leave import DIRECT, FAMILIES, TCP, UDP, USER, port_of, send
 from tests.netns.test_what_can_leave import wire as wire
+from tests.sweep import fresh_name
 
 FAR, PORT = {4: "10.7.0.7", 6: "fd00:7::7"}, 8080
 KINDS = list(itertools.product(FAMILIES, (TCP, UDP)))
@@ -201,3 +204,31 @@ def test_verify_probes_only_an_interface_that_it_creates(vpn, interface):
     assert result.ok, [probe for probe in result.probes if not probe.ok]
     probed = {probe.spec_field for probe in result.probes if probe.flow.interface == interface}
     assert ("rules[1]" in probed, bool(result.not_probed)) == (interface == "wg0", interface == "lan0")
+
+
+@pytest.mark.slow
+@pytest.mark.needs("cgroup v2")
+@every_backend
+def test_a_cgroup_is_confined_beside_another_spec(vpn):
+    name = fresh_name()
+    os.mkdir(cgroups.directory(name))
+    vpn.site.stack.callback(os.rmdir, cgroups.directory(name))
+    vpn.wire.apply(host(confinement("wan0")))
+    rules = confinement().replace("name: vpn", "name: service").replace(f"users: [{USER}]", f"cgroups: [{name}]")
+    vpn.wire.apply(host(rules))
+    assert meshnet.status(netns=vpn.wire.netns).differences == ()
+    with vpn.site.host.entered():
+        sock = vpn.site.stack.enter_context(open_in_cgroup(name, lambda: socket.socket(INET[4], UDP)))
+    sock.settimeout(8)
+    sock.connect((FAR[4], PORT))
+    sock.send(b"hello")
+    vpn.servers[4, UDP].sendto(*vpn.servers[4, UDP].recvfrom(5))
+    assert sock.recv(5) == b"hello"
+    vpn.route("del")
+    assert vpn.leaving([sock]) == set()  # although the other spec lets its user take the uplink
+
+
+def test_the_specs_together_have_at_most_eight_interfaces(vpn):
+    vpn.wire.apply(host(confinement(", ".join(f"tun{number}" for number in range(8)))))
+    with pytest.raises(meshnet.SpecError, match="the specs list 9 interfaces"):
+        vpn.wire.apply(host(confinement().replace("name: vpn", "name: second")))
