@@ -7,6 +7,7 @@ from meshnet.host.warnings.inputs import Situation
 from meshnet.host.warnings.lockout import REMOTE_CLIENTS
 from meshnet.kernel import links, tproxy_settings
 from meshnet.kernel.netlink import rtnetlink
+from meshnet.kernel.release import kernel_has_ipv6
 from meshnet.model.captures import Addresses, Capture
 from meshnet.model.cidr import Family, format_address
 from meshnet.model.flow import Flow, FlowTransport
@@ -27,7 +28,8 @@ def forwarding_warnings(situation: Situation) -> Iterator[str]:
     gateways = list(islice((one for one in gateways if _is_for_others(situation, one)), MAX_SAMPLES))
     exemptions = [one for one in captures if one.action == "direct"][:MAX_SAMPLES]
     for family, sysctl in FORWARDING_SYSCTLS.items():
-        if links.read_sysctl(situation.namespace, sysctl) != "0":
+        is_missing = family == 6 and not kernel_has_ipv6()
+        if is_missing or links.read_sysctl(situation.namespace, sysctl) != "0":
             continue
         flows = (flow for one in gateways for flow in _flows(situation, one, exemptions, family))
         if flow := next((flow for flow in flows if _is_lost(situation, flow)), None):
