@@ -5,10 +5,14 @@ import os
 import signal
 import socket
 import subprocess
+from dataclasses import replace
 
 import pytest
 
 import meshnet
+from meshnet.observe.processes import read_programs
+from meshnet.observe.proxies.config import master_pid
+from meshnet.observe.proxies.discover import add_proxy_configurations
 from tests.netns import commands
 from tests.netns.unwrapping import ANY, CLIENT, HOST, LOCAL, LOOPBACK, SENDER, Site, eventually, exchange, v1, v2
 
@@ -266,6 +270,18 @@ def test_doctor_knows_the_targets_without_a_connection(site, udp):
     with site.host.entered():
         diagnosis = meshnet.doctor()
     assert diagnosis.complete and not diagnosis.with_severity("error", "warning"), str(diagnosis)
+
+
+def test_doctor_reads_the_arguments_whichever_process_it_finds_first(site):
+    """Once pids wrap around, that is the main process, whose parent here is another Python program."""
+    site.unwrap("--listen 127.0.0.1:2525 --to 127.0.0.1:25")
+    programs = read_programs(site.host)
+    (listener,) = programs.sockets
+    pid = listener.process.pid
+    main_pid = pid if master_pid(pid) == os.getpid() else master_pid(pid)
+    owned = replace(listener, process=replace(listener.process, pid=main_pid))
+    configured = add_proxy_configurations(replace(programs, sockets=(owned,))).envoy_listeners
+    assert [(one.program, one.port) for one in configured] == [("unwrap", 2525)]
 
 
 @pytest.mark.parametrize("family", [4, 6])

@@ -73,7 +73,8 @@ def _read(process: Process, sockets: Sequence[ListeningSocket]) -> tuple[list[En
     reader, ports = READERS.get(process.name, UNWRAP), {(sock.transport, sock.port) for sock in sockets}
     texts: list[str] = []
     try:
-        files = ConfigFiles(master_pid(process.pid))
+        # unwrap's workers have its arguments, and a parent with the same name may be any other Python program.
+        files = ConfigFiles(process.pid if reader is UNWRAP else master_pid(process.pid))
         texts = files.texts
         configured = list(islice(reader.read(files), MAX_LISTENERS))
     except UNREADABLE as error:
