@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from meshnet.model.errors import InvalidValue
 from meshnet.model.hostname import normalise_host_name
 from meshnet.model.ports import parse_port_range
@@ -39,3 +41,8 @@ def covering_patterns(name: str) -> list[str]:
         name = name.partition(".")[2]
         patterns.append(f"*.{name}" if name else "*")
     return patterns
+
+
+def with_ports(domains: Iterable[str]) -> Iterable[str]:
+    """Return the entries that have the form ``pattern:PORTS``."""
+    return [domain for domain in domains if ":" in domain]
