@@ -17,6 +17,7 @@ from meshnet.proxy.tcp.connector import NotAllowed
 from meshnet.proxy.udp.conntrack import Conntrack, Original, Timeouts
 from meshnet.proxy.udp.flows import Flow, Send, discard
 from meshnet.proxy.udp.relay import MAX_DATAGRAM_BYTES, DatagramRelay
+from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 MAX_FLOWS = 4096
 MAX_PENDING_DATAGRAMS = 256
@@ -121,8 +122,8 @@ class DatagramForwarder(QueueingRelay):
             self.attach(flow, connect_datagrams(target))
 
 
-def connect_datagrams(target: Endpoint) -> socket.socket:
-    sock = socket.socket(target.address_family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+def connect_datagrams(target: Endpoint, way: WayOut = OWN_WAY) -> socket.socket:
+    sock = way.socket(socket.SOCK_DGRAM, target)
     try:
         sock.connect((target.host, target.port))
     except OSError:

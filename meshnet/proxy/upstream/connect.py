@@ -8,15 +8,18 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import chain, zip_longest
+from typing import Any
 
-from meshnet.model.errors import TunnelForbidden
+from meshnet.model.errors import NotAllowed, TunnelForbidden
 from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.lookup import CachingResolver
+from meshnet.proxy.original_destination import endpoint_from_sockaddr
 from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.connections import reset_on_close
 from meshnet.proxy.upstream.http_tunnel import open_http_tunnel
 from meshnet.proxy.upstream.socks_tunnel import open_socks_tunnel
 from meshnet.proxy.upstream.tls_tunnel import open_tls_tunnel
+from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 ATTEMPT_DELAY_SECONDS = 0.25
 """The Happy Eyeballs connection attempt delay (RFC 8305 section 5)."""
@@ -34,6 +37,7 @@ async def connect(
     addresses: Sequence[str],
     timeout: float,
     on_failure: Callable[[OSError], object] | None = None,
+    way: WayOut = OWN_WAY,
 ) -> socket.socket:
     """Return a non-blocking TCP socket connected to the destination.
 
@@ -43,8 +47,8 @@ async def connect(
     """
     async with described(proxy, timeout):
         if proxy is None:
-            return await connect_to_any(addresses, port)
-        return await _connect_through_proxy(proxy, host, port, on_failure)
+            return await connect_to_any(addresses, port, way)
+        return await _connect_through_proxy(proxy, host, port, on_failure, way)
 
 
 @contextlib.asynccontextmanager
@@ -67,18 +71,19 @@ def with_description(error: OSError | EOFError, proxy: ProxyAddress | None, time
     return result
 
 
-async def connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
+async def connect_to_any(addresses: Sequence[str], port: int, way: WayOut = OWN_WAY) -> socket.socket:
     """Start staggered connection attempts to ``addresses``, and return the first socket that connects.
 
-    Raises ConnectionError, listing the distinct reasons, if they all fail.
+    Raises ConnectionError, listing the distinct reasons, if they all fail, or NotAllowed if ``way`` refuses all.
     """
     untried = _alternate_families(addresses)
     attempts: set[asyncio.Task[socket.socket]] = set()
     reasons: dict[str, None] = {}  # ordered set
+    refusal: NotAllowed | None = None
     try:
         while untried or attempts:
             if untried:
-                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), port)))
+                attempts.add(asyncio.create_task(_connect_to(untried.pop(0), port, way)))
             delay = ATTEMPT_DELAY_SECONDS if untried else None
             done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
@@ -86,21 +91,25 @@ async def connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
                 error = attempt.exception()
                 if error is None:
                     return attempt.result()
-                reasons[_describe_error(error)] = None
+                if isinstance(error, NotAllowed):
+                    refusal = error
+                else:
+                    reasons[_describe_error(error)] = None
     finally:
         for attempt in attempts:
             attempt.cancel()
             attempt.add_done_callback(_close_unused)
+    if refusal and not reasons:
+        raise refusal
     raise ConnectionError(", ".join(reasons) or "the host has no IP address")
 
 
-async def _connect_to(address: str, port: int) -> socket.socket:
-    family, socket_type, _, _, sockaddr = socket.getaddrinfo(
+async def _connect_to(address: str, port: int, way: WayOut) -> socket.socket:
+    sockaddr: Any = socket.getaddrinfo(
         address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
-    )[0]
-    sock = socket.socket(family, socket_type)
+    )[0][4]
+    sock = way.socket(socket.SOCK_STREAM, endpoint_from_sockaddr(sockaddr))
     try:
-        sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         await tcp_socket.connect(sock, sockaddr)
     except BaseException:
@@ -110,10 +119,10 @@ async def _connect_to(address: str, port: int) -> socket.socket:
 
 
 async def _connect_through_proxy(
-    proxy: ProxyAddress, host: str, port: int, on_failure: Callable[[OSError], object] | None
+    proxy: ProxyAddress, host: str, port: int, on_failure: Callable[[OSError], object] | None, way: WayOut
 ) -> socket.socket:
     """Open a tunnel through the proxy. If the proxy forbids CONNECT to port 80, fall back to plain HTTP."""
-    tunnel = await connect_to_proxy(proxy)
+    tunnel = await connect_to_proxy(proxy, way)
     open_tunnel = open_socks_tunnel if proxy.scheme == "socks5" else open_http_tunnel
     try:
         await open_tunnel(tunnel, proxy, host, port)
@@ -126,12 +135,12 @@ async def _connect_through_proxy(
     # h11 is slow to import, so ``run`` preloads this only for an HTTP proxy.
     from meshnet.proxy.upstream.plain_http import forward_request
 
-    return forward_request(await connect_to_proxy(proxy), proxy, host, port, on_failure)
+    return forward_request(await connect_to_proxy(proxy, way), proxy, host, port, on_failure)
 
 
-async def connect_to_proxy(proxy: ProxyAddress) -> socket.socket:
+async def connect_to_proxy(proxy: ProxyAddress, way: WayOut = OWN_WAY) -> socket.socket:
     """Return a plain socket connected to the proxy. For an https proxy, TLS is handled in the background."""
-    sock = await connect_to_any(await _PROXY_ADDRESSES.resolve(proxy.host), proxy.port)
+    sock = await connect_to_any(await _PROXY_ADDRESSES.resolve(proxy.host), proxy.port, way)
     if proxy.scheme != "https":
         return sock
     try:

@@ -17,7 +17,7 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.poller import Poller
 from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.connections import Connection
-from meshnet.proxy.tcp.dial import NON_BLOCKING_STREAM
+from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire.socks import Handshake
 
 Done = Callable[[Connection, OSError | EOFError | None], None]
@@ -42,10 +42,17 @@ class QuickConnects:
         self._attempts: dict[Connection, _Attempt] = {}
 
     def start(
-        self, poller: Poller, connection: Connection, target: Endpoint, steps: Handshake | None, done: Done
+        self,
+        poller: Poller,
+        connection: Connection,
+        target: Endpoint,
+        steps: Handshake | None,
+        done: Done,
+        way: WayOut = OWN_WAY,
     ) -> None:
+        """Start an attempt. If ``way`` raises NotAllowed, so does this, and ``done`` is not called."""
         try:
-            sock = connection.upstream = tcp_socket.Socket(target.address_family, NON_BLOCKING_STREAM)
+            sock = connection.upstream = way.socket(socket.SOCK_STREAM, target)
             if (code := sock.connect_ex(target.sockaddr)) not in (0, errno.EINPROGRESS):
                 raise OSError(code, os.strerror(code))
         except OSError as error:

@@ -10,6 +10,7 @@ from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
 from meshnet.proxy.upstream.connect import connect_to_proxy, described
 from meshnet.proxy.upstream.socks_tunnel import run_handshake, start_handshake
+from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire import socks
 
 NO_UDP = "the proxy doesn't carry UDP"
@@ -36,13 +37,13 @@ class Association:
         return size - start
 
 
-async def associate(proxy: ProxyAddress, host: str, port: int, timeout: float) -> Association:
+async def associate(proxy: ProxyAddress, host: str, port: int, timeout: float, way: WayOut = OWN_WAY) -> Association:
     """Ask the proxy for a relay. Raises like ``connect``, with TunnelRefused as the cause if it has none."""
     async with described(proxy, timeout):
-        control = await connect_to_proxy(proxy)
+        control = await connect_to_proxy(proxy, way)
         try:
             relay = await _request_relay(control, proxy)
-            datagrams = socket.socket(relay.address_family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+            datagrams = way.socket(socket.SOCK_DGRAM, relay)
         except BaseException:
             control.close()
             raise

@@ -115,14 +115,14 @@ def test_unresponsive_address_is_overtaken_and_cancelled(monkeypatch: pytest.Mon
     real_connect_to = upstream._connect_to
     cancelled = []
 
-    async def connect_to(address: str, port: int) -> socket.socket:
+    async def connect_to(address: str, port: int, way) -> socket.socket:
         if address == "192.0.2.1":
             try:
                 await asyncio.sleep(3600)
             except asyncio.CancelledError:
                 cancelled.append(address)
                 raise
-        return await real_connect_to(address, port)
+        return await real_connect_to(address, port, way)
 
     monkeypatch.setattr(upstream, "_connect_to", connect_to)
     monkeypatch.setattr(upstream, "ATTEMPT_DELAY_SECONDS", 0.01)
