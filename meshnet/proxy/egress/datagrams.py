@@ -16,12 +16,15 @@ from meshnet.proxy.egress.queries import Queries, Question
 from meshnet.proxy.egress.routes import NO_RULE, Route, Router
 from meshnet.proxy.gateway import CONNECT_TIMEOUT_SECONDS
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
+from meshnet.proxy.settings import DEFAULT_FLOWS
 from meshnet.proxy.udp.conntrack import Timeouts, read_timeouts
 from meshnet.proxy.udp.flows import Flow, Send
 from meshnet.proxy.udp.forwarder import QueueingRelay, connect_datagrams
 from meshnet.proxy.udp.sockets import parse_destination, sender_from_listener
 from meshnet.proxy.udp.unreachable import Unreachable
-from meshnet.proxy.upstream.socks_datagrams import associate
+
+PEERS_PER_FILE = 4
+"""A peer needs no socket of its own, and about a quarter of the memory."""
 
 MAX_QUERIES, MAX_QUERIES_PER_CLIENT = 1024, 256
 """Limits on the queries that wait for a resolver. Clients repeat one that is dropped."""
@@ -38,11 +41,10 @@ class EgressRelay(QueueingRelay):
         unreachable: Unreachable,
         report: Callable[[ConnectionRecord], None] | None,
     ) -> None:
-        super().__init__(max_flows, None, report)
+        super().__init__(min(DEFAULT_FLOWS, PEERS_PER_FILE * max_flows), None, report, max_files=max_flows)
         self._router, self._queries, self._unreachable = router, queries, unreachable
         self._waiting: Counter[str] = Counter()
         self._query_tasks: set[asyncio.Task[None]] = set()
-        self._controls: dict[Flow, socket.socket] = {}
 
     def timeouts(self) -> Timeouts:
         return read_timeouts()
@@ -94,39 +96,30 @@ class EgressRelay(QueueingRelay):
         addresses = await self._router.addresses(route)
         # UDP can't try several, and the client has no way to fall back. So prefer the family that it chose.
         preferred = min(addresses, key=lambda address: (":" in address) != (route.destination.family == 6))
-        if not self.is_open(flow):
-            return
-        try:
-            upstream = connect_datagrams(Endpoint(preferred, route.destination.port))
-        except OSError:  # this host has no route in that family
-            upstream = connect_datagrams(Endpoint(addresses[0], route.destination.port))
-        self.attach(flow, upstream)
+        if preferred != addresses[0]:
+            try:
+                connect_datagrams(Endpoint(preferred, route.destination.port)).close()
+            except OSError:  # this host has no route in that family
+                preferred = addresses[0]
+        self.ports.connect_directly(flow, Endpoint(preferred, route.destination.port))
 
     async def _connect_through_upstream(self, flow: Flow, route: Route) -> None:
         try:
             upstream = self._router.upstream(route.via)
             if upstream is None or upstream.scheme != "socks5":
                 raise NotAllowed(f"{route.via} is an HTTP proxy, which can't carry UDP")
-            association = await associate(upstream, route.host, route.destination.port, CONNECT_TIMEOUT_SECONDS)
+            await self.ports.connect_through(
+                flow, upstream, (route.host, route.destination.port), CONNECT_TIMEOUT_SECONDS
+            )
         except OSError as error:
             if self._router.note_attempt(route.via, error):
                 raise
             raise NotAllowed(str(error)) from error
         self._router.note_attempt(route.via, None)
-        if not self.is_open(flow):
-            association.datagrams.close()
-            association.control.close()
-            return
-        self.attach(flow, association.datagrams)
-        flow.send, flow.receive = association.send, association.receive
-        self._controls[flow] = association.control
-        asyncio.get_running_loop().add_reader(association.control, self.close, flow)  # the upstream has ended it
 
     def refuse(self, flow: Flow) -> Send:
         return self._unreachable.sender(flow.local, flow.sender)
 
-    def close(self, flow: Flow) -> None:
-        if control := self._controls.pop(flow, None):
-            asyncio.get_running_loop().remove_reader(control)
-            control.close()
-        super().close(flow)
+    def note_limit(self, client: Endpoint) -> None:
+        self._router.usage.note_limit(client.host, "UDP peers")
+        self._router.log.warn("UDP share", f"{client.host} has reached its share of the UDP peers")

@@ -20,8 +20,8 @@ from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.hello_filter import HelloFilter
-from meshnet.proxy.tcp.server import Proxy
-from meshnet.proxy.upstream.connect import connect, with_description
+from meshnet.proxy.tcp.server import LIMIT_REACHED, Proxy
+from meshnet.proxy.upstream.connect import connect, sockets_needed, with_description
 from meshnet.proxy.upstream.quick_connect import QuickConnects, literal_endpoint
 from meshnet.proxy.upstream.socks_tunnel import start_handshake
 
@@ -34,6 +34,8 @@ class EgressProxy(Proxy):
         self._router, self._queries = router, queries
         self._port = 0  # of the connection that was admitted last
         self._quick = QuickConnects(CONNECT_TIMEOUT_SECONDS)
+        self._pool = self._pools["outbound"]
+        self._pool.on_limit = lambda client: router.usage.note_limit(client.host, "connections")
 
     async def serve(self, listeners: Sequence[Listener]) -> None:
         await asyncio.gather(super().serve(listeners), self._quick.expire_periodically())
@@ -107,6 +109,8 @@ class EgressProxy(Proxy):
             upstream = router.upstream(route.via)
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 addresses = () if upstream else await router.addresses(route)
+            if not self._pool.resize(connection, 1 + sockets_needed(upstream, port, addresses)):
+                raise NotAllowed(LIMIT_REACHED)
             on_failure = partial(router.note_attempt, route.via)
             connection.upstream = await connect(
                 upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure
@@ -119,6 +123,7 @@ class EgressProxy(Proxy):
             raise
         router.note_attempt(route.via, None)
         if upstream is None:
+            self._pool.resize(connection, 2)
             with contextlib.suppress(OSError):  # already reset, but the server's last words are still readable
                 connection.address = str(connection.upstream.getpeername()[0])
 

@@ -1,4 +1,4 @@
-"""Count the names that each rule takes, and remember which upstreams fail. ``status`` shows both."""
+"""Count the names that each rule takes, and remember failing upstreams and limited clients, for ``status``."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ HEALTH_PREFIX = "proxy-"
 MAX_NAMES_PER_RULE = 512
 MAX_REPORTED_BYTES = 96 << 10
 MAX_REASON_LENGTH = 200
+MAX_LIMITED_CLIENTS = 32
 
 
 class RuleUsage:
@@ -34,6 +35,7 @@ class Usage:
         self.rules: dict[str, RuleUsage] = {}
         self._reached_at: dict[str, float] = {}
         self._failures: dict[str, tuple[Streak, str]] = {}
+        self._limited: dict[tuple[str, str], tuple[int, float]] = {}  # the count and the last time, oldest first
 
     def count(self, origin: str, host: str, *, is_name: bool, is_refused: bool, connections: int = 1) -> None:
         usage = self.rules.get(origin) or self.rules.setdefault(origin, RuleUsage())
@@ -55,6 +57,13 @@ class Usage:
         self._failures[upstream] = streak, printable(str(error), MAX_REASON_LENGTH)
         return True
 
+    def note_limit(self, client: str, resource: str) -> None:
+        """Record that a client has reached its share of the "connections", "UDP peers" or "lookups"."""
+        count, _ = self._limited.pop((client, resource), (0, 0.0))
+        self._limited[client, resource] = count + 1, time.monotonic()
+        if len(self._limited) > MAX_LIMITED_CLIENTS:
+            del self._limited[next(iter(self._limited))]
+
     def report(self) -> dict[str, Any]:
         """Return the busiest names of each rule, as many as fit in one message, and the upstreams' recent fate."""
         now, share = time.monotonic(), MAX_REPORTED_BYTES // max(1, 2 * len(self.rules))
@@ -66,7 +75,8 @@ class Usage:
         for name, (streak, reason) in self._failures.items():
             failures = {"failures": [now - at for at in streak.times], "timed_out": bool(streak.code), "reason": reason}
             upstreams[name] = upstreams.get(name, {}) | failures
-        return {"rules": rules, "upstreams": upstreams}
+        limited = [(*key, count, now - at) for key, (count, at) in self._limited.items()]
+        return {"rules": rules, "upstreams": upstreams, "limited": limited}
 
 
 def _top(names: Counter[str], size: int) -> dict[str, int]:

@@ -36,6 +36,7 @@ class Connection:
         address, host, server_name: The destination's IP address, host name and TLS server name, for the log.
         sent, received: The number of bytes that the client sent and received.
         refusal_reason: Why the proxy refused the connection, or None if it is allowed.
+        places: How many connections it counts as, because it needs more than two sockets.
     """
 
     __slots__ = (
@@ -52,6 +53,7 @@ class Connection:
         "half_closed",
         "host",
         "last_used",
+        "places",
         "process",
         "real_client",
         "received",
@@ -84,6 +86,7 @@ class Connection:
         self.process: Process | None = None
 
         self.started = self.last_used = time.monotonic()
+        self.places = 1
         self.half_closed = False
         self.upload_finished = False  # whether the client's EOF has been forwarded
         self.sent = self.received = 0
@@ -132,6 +135,8 @@ class ConnectionPool:
         self._abort = abort
         self._by_client: dict[str, OrderedDict[Connection, None]] = {}  # least recently used first
         self._count = 0
+        self.on_limit: Callable[[Endpoint], None] = lambda _: None
+        """Gets each client that is refused a connection, or loses one to another."""
 
     def __len__(self) -> int:
         return self._count
@@ -153,9 +158,23 @@ class ConnectionPool:
         is_full = self._count >= self.limit or self._count + opposite_count >= self._shared_limit
         if (is_full or len(client_connections) >= self.client_limit) and not self._make_room(client_connections):
             self._ledger.limit_refused += 1
+            self.on_limit(connection.real_client)
             return False
         connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
-        self._count += 1
+        self._count += connection.places
+        return True
+
+    def resize(self, connection: Connection, sockets: int) -> bool:
+        """Count a connection by the sockets that it needs. Return False if it must be refused for lack of room."""
+        places, queue = (sockets + 1) // 2, connection._client_queue
+        connection.mark_active()  # so that it isn't evicted for its own sake
+        while self._count + places - connection.places > self.limit:
+            if not self._make_room(queue):
+                self._ledger.limit_refused += 1
+                self.on_limit(connection.real_client)
+                return False
+        self._count += places - connection.places
+        connection.places = places
         return True
 
     def _make_room(self, client_connections: OrderedDict[Connection, None]) -> bool:
@@ -178,6 +197,7 @@ class ConnectionPool:
             return False
         self._ledger.evicted += 1
         pool.remove(oldest)
+        self.on_limit(oldest.real_client)
         self._log.warn("eviction", f"evicted {oldest.real_client} -> {oldest.destination}: connection limit reached")
         self._abort(oldest, "closed to make room for a new connection")
         return True
@@ -188,7 +208,7 @@ class ConnectionPool:
         client_connections = self._by_client.get(client, NO_CONNECTIONS)
         if connection in client_connections:
             del client_connections[connection]
-            self._count -= 1
+            self._count -= connection.places
             if not client_connections:
                 del self._by_client[client]
 

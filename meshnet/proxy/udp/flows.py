@@ -7,6 +7,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
+from typing import Any, Generic, Protocol, TypeVar
 
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.ledger import Direction
@@ -99,7 +100,7 @@ class FlowTable:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._new, self._established = _FlowsByClient(), _FlowsByClient()
+        self._new, self._established = ByClient[Flow](), ByClient[Flow]()
         self.by_key: dict[Hashable, Flow] = {}
 
     def add(self, flow: Flow) -> None:
@@ -123,29 +124,42 @@ class FlowTable:
         return (self._new if has_enough_new else self._established).oldest_of_largest_client()
 
 
-class _FlowsByClient:
-    """Every operation takes constant time, because a flood evicts a flow with each datagram."""
+class Owned(Protocol):
+    client: Endpoint
+    direction: Direction
+    queue: OrderedDict[Any, None]
+
+
+Item = TypeVar("Item", bound=Owned)
+
+
+class ByClient(Generic[Item]):
+    """Each client's flows or ports. Every operation takes constant time, because a flood evicts with each datagram."""
 
     def __init__(self) -> None:
         self.count = 0
-        self._queues: dict[str, OrderedDict[Flow, None]] = {}
+        self._queues: dict[str, OrderedDict[Item, None]] = {}
         self._clients_by_size: dict[int, OrderedDict[str, None]] = {}
         self._largest = 0
 
-    def add(self, flow: Flow) -> None:
-        client = client_key(flow.client.host, flow.direction)
-        flow.queue = self._queues.setdefault(client, OrderedDict())
-        flow.queue[flow] = None
-        self._resize(client, len(flow.queue) - 1, len(flow.queue))
+    def add(self, item: Item) -> None:
+        client = client_key(item.client.host, item.direction)
+        item.queue = self._queues.setdefault(client, OrderedDict())
+        item.queue[item] = None
+        self._resize(client, len(item.queue) - 1, len(item.queue))
 
-    def remove(self, flow: Flow) -> None:
-        client = client_key(flow.client.host, flow.direction)
-        del flow.queue[flow]
-        if not flow.queue:
+    def remove(self, item: Item) -> None:
+        client = client_key(item.client.host, item.direction)
+        del item.queue[item]
+        if not item.queue:
             del self._queues[client]
-        self._resize(client, len(flow.queue) + 1, len(flow.queue))
+        self._resize(client, len(item.queue) + 1, len(item.queue))
 
-    def oldest_of_largest_client(self) -> Flow:
+    def count_of(self, flow: Flow) -> int:
+        """Return how many items the client of ``flow`` has."""
+        return len(self._queues.get(client_key(flow.client.host, flow.direction), ()))
+
+    def oldest_of_largest_client(self) -> Item:
         client = next(iter(self._clients_by_size[self._largest]))
         return next(iter(self._queues[client]))
 

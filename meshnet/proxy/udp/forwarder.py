@@ -1,9 +1,10 @@
-"""Forward redirected UDP whose destination may be a name, with one upstream socket per flow."""
+"""Forward redirected UDP whose destination may be a name, with one outside port for each client socket."""
 
 from __future__ import annotations
 
 import abc
 import asyncio
+import math
 import select
 import socket
 from collections.abc import Callable, Sequence
@@ -16,6 +17,7 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.tcp.connector import NotAllowed
 from meshnet.proxy.udp.conntrack import Conntrack, Original, Timeouts
 from meshnet.proxy.udp.flows import Flow, Send, discard
+from meshnet.proxy.udp.port_table import PortTable, ShareUsed
 from meshnet.proxy.udp.relay import MAX_DATAGRAM_BYTES, DatagramRelay
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 
@@ -30,30 +32,57 @@ IDLE_TIMEOUT_SECONDS = 120.0
 class QueueingRelay(DatagramRelay):
     """Relays redirected datagrams, and queues those of a new flow until ``connect_flow`` has finished.
 
-    ``conntrack_socket`` is a netlink socket in the clients' namespace, or None for the current one.
+    ``conntrack_socket`` is a netlink socket in the clients' namespace, or None for the current one. ``max_files``
+    limits the sockets of the outside ports, by default to one for each flow.
     """
 
     def __init__(
-        self, max_flows: int, conntrack_socket: socket.socket | None, report: Callable[[ConnectionRecord], None] | None
+        self,
+        max_flows: int,
+        conntrack_socket: socket.socket | None,
+        report: Callable[[ConnectionRecord], None] | None,
+        max_files: int | None = None,
     ) -> None:
         super().__init__("outbound", max_flows, Ledger(), report)
         self._conntrack = Conntrack(conntrack_socket)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[Flow, asyncio.Task[None]] = {}
+        self.ports = PortTable(self, max_files or max_flows, self._pass_error, self.note_limit)
 
     @abc.abstractmethod
     async def connect_flow(self, flow: Flow) -> None:
-        """Call ``attach`` if the flow is still open. Raises NotAllowed or OSError."""
+        """Give the flow to ``ports``. This is cancelled if the flow closes. Raises NotAllowed or OSError."""
 
     def refuse(self, _flow: Flow, /) -> Send:
         """Return what to do with the datagrams of a flow that has no upstream socket."""
         return discard
 
+    def note_limit(self, _client: Endpoint, /) -> None:
+        """Report that a client has reached its share of the flows or ports."""
+
+    def _pass_error(self, flow: Flow, error: OSError) -> None:
+        self.fail(flow, error)
+        if isinstance(error, ConnectionRefusedError):
+            self.refuse(flow)(memoryview(b""))
+
     async def serve(self, sockets: Sequence[socket.socket]) -> None:
         try:
             await super().serve(sockets)
         finally:
-            for task in self._tasks:
-                task.cancel()
+            self.ports.expire(math.inf)
+
+    def sweep(self, now: float) -> None:
+        super().sweep(now)
+        self.ports.expire(now)
+
+    def evict(self, flow: Flow) -> None:
+        self.note_limit(flow.client)
+        super().evict(flow)
+
+    def close(self, flow: Flow) -> None:
+        if task := self._tasks.pop(flow, None):
+            task.cancel()
+        self.ports.release(flow)
+        super().close(flow)
 
     def has_unsent(self, sockets: list[socket.socket]) -> bool:
         """Return whether datagrams are waiting in ``sockets``, or for a name lookup."""
@@ -78,20 +107,23 @@ class QueueingRelay(DatagramRelay):
             return 0
 
         flow.send = enqueue
-        task = asyncio.create_task(self._open_upstream(flow, pending))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[flow] = asyncio.create_task(self._open_upstream(flow, pending))
 
     async def _open_upstream(self, flow: Flow, pending: list[bytes]) -> None:
-        """Open the flow's upstream socket and send the queued datagrams."""
+        """Connect the flow and send the queued datagrams. A refused flow stays, so that it is logged only once."""
         try:
             await self.connect_flow(flow)
-        except NotAllowed as refusal:
+        except ShareUsed as refusal:
             flow.refusal_reason = refusal.rule
+            self.refuse(flow)(memoryview(b""))
+            self.close(flow)  # the client's next datagram may find room
+        except NotAllowed as refusal:
+            flow.refusal_reason, flow.send = refusal.rule, self.refuse(flow)
         except OSError as error:
             self.fail(flow, error)
-        if flow.upstream is None:  # the flow stays, so that it is logged only once
             flow.send = self.refuse(flow)
+        finally:
+            self._tasks.pop(flow, None)
         for data in pending:
             try:
                 flow.sent += flow.send(memoryview(data))
@@ -118,8 +150,7 @@ class DatagramForwarder(QueueingRelay):
             raise ConnectionRefusedError(UNASSIGNED_ADDRESS)
         host, port = flow.host or flow.destination.host, flow.destination.port
         target = Endpoint((await self._gateway.allowed_addresses(host, port))[0], port)
-        if self.is_open(flow):
-            self.attach(flow, connect_datagrams(target))
+        self.ports.connect_directly(flow, target)
 
 
 def connect_datagrams(target: Endpoint, way: WayOut = OWN_WAY) -> socket.socket:

@@ -1,4 +1,4 @@
-"""Copy datagrams between clients and one upstream socket per flow."""
+"""Copy datagrams between clients and the sockets that lead to their destinations."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import select
 import socket
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from meshnet.proxy.connection_log import ConnectionRecord, error_text
@@ -50,7 +51,7 @@ class DatagramRelay(abc.ABC):
         self._report = report
         self._timeouts = Timeouts()
         self._listeners: dict[int, socket.socket] = {}
-        self._flows_by_fd: dict[int, Flow] = {}
+        self._readers: dict[int, Callable[[float], None]] = {}
         self._buffer = memoryview(bytearray(MAX_DATAGRAM_BYTES))
         self._epoll: select.epoll
 
@@ -81,14 +82,18 @@ class DatagramRelay(abc.ABC):
             loop.add_reader(self._epoll, self._handle_events)
             try:
                 while True:
-                    self._timeouts, now = self.timeouts(), time.monotonic()
-                    for flow in [flow for flow in self.table.by_key.values() if flow.has_expired(now, self._timeouts)]:
-                        self._expire(flow)
+                    self.sweep(time.monotonic())
                     await asyncio.sleep(SWEEP_SECONDS)
             finally:
                 loop.remove_reader(self._epoll)
                 for flow in list(self.table.by_key.values()):
                     self.close(flow)
+
+    def sweep(self, now: float) -> None:
+        """Close what has been idle for too long."""
+        self._timeouts = self.timeouts()
+        for flow in [flow for flow in self.table.by_key.values() if flow.has_expired(now, self._timeouts)]:
+            self._expire(flow)
 
     def listen_on(self, sockets: Sequence[socket.socket]) -> None:
         """Read from these listeners, and from no others. Call this while ``serve`` runs."""
@@ -102,8 +107,16 @@ class DatagramRelay(abc.ABC):
     def attach(self, flow: Flow, upstream: socket.socket) -> None:
         """Give a flow its connected socket, which the relay closes."""
         flow.upstream, flow.send, flow.receive = upstream, upstream.send, upstream.recv_into
-        self._flows_by_fd[upstream.fileno()] = flow
-        self._epoll.register(upstream, select.EPOLLIN)
+        self.watch(upstream, partial(self._forward_replies, flow))
+
+    def watch(self, sock: socket.socket, read: Callable[[float], None]) -> None:
+        """Call ``read`` with the time whenever the socket is readable."""
+        self._readers[sock.fileno()] = read
+        self._epoll.register(sock, select.EPOLLIN)
+
+    def unwatch(self, sock: socket.socket) -> None:
+        """Forget a socket that is about to be closed."""
+        del self._readers[sock.fileno()]
 
     def is_open(self, flow: Flow) -> bool:
         return self.table.by_key.get(flow.key) is flow
@@ -112,7 +125,7 @@ class DatagramRelay(abc.ABC):
         self.table.remove(flow)
         self.ledger.remove((flow.client, flow.destination), flow.upstream_flow)
         if flow.upstream is not None:
-            del self._flows_by_fd[flow.upstream.fileno()]
+            self.unwatch(flow.upstream)
             flow.upstream.close()
         flow.send = flow.receive = flow.reply = discard  # they may refer to the flow
         self.report(flow)
@@ -148,8 +161,8 @@ class DatagramRelay(abc.ABC):
                 return
             now = time.monotonic()
             for fd, _mask in events:
-                if flow := self._flows_by_fd.get(fd):
-                    self._forward_replies(flow, now)
+                if read := self._readers.get(fd):
+                    read(now)
                 elif listener := self._listeners.get(fd):
                     self._forward_requests(listener, now)
 
@@ -224,16 +237,9 @@ class DatagramRelay(abc.ABC):
         return flow
 
     def _forward_replies(self, flow: Flow, now: float) -> None:
-        buffer = self._buffer
-        try:
-            # Without its entry, an answer would leave from the wrong port, or start an entry in the wrong direction.
-            if now - flow.last_used >= RECHECK_SECONDS and not self._is_alive(flow, now):
-                self._expire(flow)
-                return
-        except OSError as error:
-            self.fail(flow, error)
-            self.close(flow)
+        if not self.takes_replies(flow, now):
             return
+        buffer = self._buffer
         for _ in range(BATCH_SIZE):
             try:
                 size = flow.receive(buffer)
@@ -242,17 +248,32 @@ class DatagramRelay(abc.ABC):
             except OSError as error:  # an ICMP error, such as "port unreachable"
                 self.fail(flow, error)
                 return
-            if (not flow.replies or flow.error) and self.direction == "inbound":
-                self.ledger.outcomes.reach(_target(flow), now)
-            if not flow.replies:
-                flow.review_at = 0.0  # the client's next datagram establishes the flow
-            flow.replies += 1
-            flow.last_used = now
-            flow.queue.move_to_end(flow)
-            try:
-                flow.received += flow.reply(buffer[:size])
-            except OSError as error:
-                self.fail(flow, error)
+            self.pass_reply(flow, buffer[:size], now)
+
+    def takes_replies(self, flow: Flow, now: float) -> bool:
+        """Return whether conntrack still knows a flow, and close it if not."""
+        try:
+            # Without its entry, an answer would leave from the wrong port, or start an entry in the wrong direction.
+            if now - flow.last_used < RECHECK_SECONDS or self._is_alive(flow, now):
+                return True
+            self._expire(flow)
+        except OSError as error:
+            self.fail(flow, error)
+            self.close(flow)
+        return False
+
+    def pass_reply(self, flow: Flow, data: memoryview, now: float) -> None:
+        if (not flow.replies or flow.error) and self.direction == "inbound":
+            self.ledger.outcomes.reach(_target(flow), now)
+        if not flow.replies:
+            flow.review_at = 0.0  # the client's next datagram establishes the flow
+        flow.replies += 1
+        flow.last_used = now
+        flow.queue.move_to_end(flow)
+        try:
+            flow.received += flow.reply(data)
+        except OSError as error:
+            self.fail(flow, error)
 
 
 def _target(flow: Flow) -> Endpoint:

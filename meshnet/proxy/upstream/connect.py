@@ -51,6 +51,14 @@ async def connect(
         return await _connect_through_proxy(proxy, host, port, on_failure, way)
 
 
+def sockets_needed(proxy: ProxyAddress | None, port: int, addresses: Sequence[str]) -> int:
+    """Return how many sockets ``connect`` may hold at once. TLS and plain HTTP each add the two of a bridge."""
+    if proxy is None:
+        return max(1, len(addresses))
+    bridges = (proxy.scheme == "https") + (proxy.scheme != "socks5" and port == HTTP_PORT)
+    return 1 + 2 * bridges
+
+
 @contextlib.asynccontextmanager
 async def described(proxy: ProxyAddress | None, timeout: float) -> AsyncIterator[None]:
     """Limit the time of an attempt to connect, and raise its errors ``with_description``."""

@@ -1,4 +1,4 @@
-"""Carry one UDP flow through a SOCKS5 proxy (RFC 1928 section 7)."""
+"""Carry UDP through a SOCKS5 proxy (RFC 1928 section 7)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshnet.proxy.upstream.socks_tunnel import run_handshake, start_handshake
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire import socks
 
-NO_UDP = "the proxy doesn't carry UDP"
+NO_UDP = socks.NO_UDP
 
 
 class Association:
@@ -38,7 +38,16 @@ class Association:
 
 
 async def associate(proxy: ProxyAddress, host: str, port: int, timeout: float, way: WayOut = OWN_WAY) -> Association:
-    """Ask the proxy for a relay. Raises like ``connect``, with TunnelRefused as the cause if it has none."""
+    """Return an association for one destination. Raises like ``open_relay``."""
+    datagrams, control = await open_relay(proxy, timeout, way)
+    return Association(control, datagrams, host, port)
+
+
+async def open_relay(proxy: ProxyAddress, timeout: float, way: WayOut = OWN_WAY) -> tuple[socket.socket, socket.socket]:
+    """Ask the proxy for a relay, and return the socket that leads to it and the control connection.
+
+    Raises like ``connect``, with TunnelRefused as the cause if the proxy gives none.
+    """
     async with described(proxy, timeout):
         control = await connect_to_proxy(proxy, way)
         try:
@@ -53,7 +62,7 @@ async def associate(proxy: ProxyAddress, host: str, port: int, timeout: float, w
             datagrams.close()
             control.close()
             raise
-        return Association(control, datagrams, host, port)
+        return datagrams, control
 
 
 async def _request_relay(control: socket.socket, proxy: ProxyAddress) -> Endpoint:
@@ -61,7 +70,7 @@ async def _request_relay(control: socket.socket, proxy: ProxyAddress) -> Endpoin
     steps = start_handshake(proxy, "::" if peer.family == 6 else "0.0.0.0", 0, socks.UDP_ASSOCIATE)  # noqa: S104
     try:
         host, port = await run_handshake(control, steps) or ("", 0)
-    except (TunnelRefused, EOFError, ConnectionResetError) as error:  # ssh -D just closes the connection
+    except (EOFError, ConnectionResetError) as error:  # ssh -D just closes the connection
         raise TunnelRefused(NO_UDP) from error
     try:
         is_usable = parse_address(host)[1] != 0 and Endpoint(host, port).is_loopback == peer.is_loopback

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Generator
 from functools import lru_cache
 
@@ -16,6 +17,10 @@ PASSWORD_AUTH_VERSION = b"\1"
 PORT_BYTES, MAX_FIELD_BYTES = 2, 255
 AUTH_NONE, AUTH_PASSWORD = 0, 2
 IPV4, DOMAIN_NAME, IPV6 = 1, 3, 4
+COMMAND_NOT_SUPPORTED = 7
+IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+NO_UDP = "the proxy doesn't carry UDP"
 
 REPLY_ERRORS = {
     1: "general failure",
@@ -57,8 +62,7 @@ def handshake(
     if version != VERSION or (reply == SUCCESS and address_type not in (IPV4, DOMAIN_NAME, IPV6)):
         raise ConnectionError("the proxy's reply to CONNECT is not SOCKS5")  # its end would be unknown
     if reply != SUCCESS:
-        reason = REPLY_ERRORS.get(reply, f"unknown error {reply}")
-        raise TunnelRefused(f"cannot connect to {join_host_port(host, port)}: {reason}")
+        raise TunnelRefused(_describe_refusal(command, reply, host, port))
     if address_type == DOMAIN_NAME:
         (address_size,) = yield b"", 1
     else:
@@ -69,6 +73,13 @@ def handshake(
     address = int.from_bytes(bound[:address_size])
     relay = "" if address_type == DOMAIN_NAME else format_address(6 if address_type == IPV6 else 4, address)
     return relay, int.from_bytes(bound[address_size:])
+
+
+def _describe_refusal(command: int, reply: int, host: str, port: int) -> str:
+    reason = REPLY_ERRORS.get(reply, f"unknown error {reply}")
+    if command == CONNECT:
+        return f"cannot connect to {join_host_port(host, port)}: {reason}"
+    return NO_UDP if reply == COMMAND_NOT_SUPPORTED else f"the proxy refused a UDP association: {reason}"
 
 
 def datagram_header(host: str, port: int) -> bytes:
@@ -83,6 +94,20 @@ def datagram_header_size(datagram: memoryview) -> int | None:
     address_size = {IPV4: 4, IPV6: 16, DOMAIN_NAME: 1 + datagram[4]}.get(datagram[3])
     size = None if address_size is None else 4 + address_size + PORT_BYTES
     return size if size is not None and size <= len(datagram) else None
+
+
+@lru_cache(maxsize=1024)
+def datagram_source(header: bytes) -> tuple[str, int]:
+    """Return the address or name, and the port, in a header that ``datagram_header_size`` has measured."""
+    address, port = header[4:-PORT_BYTES], int.from_bytes(header[-PORT_BYTES:])
+    if header[3] == DOMAIN_NAME:
+        return address[1:].decode("latin-1").lower(), port
+    address = address.removeprefix(IPV4_MAPPED)
+    return socket.inet_ntop(socket.AF_INET if len(address) == 4 else socket.AF_INET6, address), port
+
+
+def is_name(host: str) -> bool:
+    return _encode_address(host)[0] == DOMAIN_NAME
 
 
 @lru_cache(maxsize=1024)
