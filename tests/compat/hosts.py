@@ -38,8 +38,8 @@ def results(bench, source):
     return [json.loads(bench.output(f"meshnet explain {source} {packet} -o json"))["result"] for packet in PACKETS]
 
 
-def printed_specs(bench, netns):
-    texts = {name: bench.output(f"meshnet status --netns {netns} --spec {name} -o json") for name in HOSTS}
+def printed_specs(bench, netns, names=HOSTS):
+    texts = {name: bench.output(f"meshnet status --netns {netns} --spec {name} -o json") for name in names}
     return {name: json.loads(text.replace(str(bench.folder), "FOLDER")) for name, text in texts.items()}
 
 

@@ -6,6 +6,7 @@ import yaml
 
 from tests.compat.bench import CLIENT, HERE, POD
 from tests.compat.hosts import record_hosts
+from tests.compat.names import record_names
 
 INJECTIONS = {
     "embedded": "--image IMAGE --spec spec.yaml",
@@ -92,4 +93,5 @@ RECORDERS = {
     "units": record_units,
     "chart": record_chart,
     "hosts": record_hosts,
+    "domains": record_names,
 }

@@ -63,6 +63,10 @@ def test_the_plugin_loads_the_spec_of_an_annotation(root_bench, recorded):
     entry = root_bench.write_entry(runtimeConfig={"io.kubernetes.cri.pod-annotations": annotations})
     result = root_bench.plugin("ADD", entry)
     assert result.returncode == 0, result.stdout
+    spec = yaml.safe_load((root_bench.folder / "spec.yaml").read_text())
+    if port := json.loads(annotations["meshnet/spec"])["inbound"].get("validationPort"):  # inject adds it since 0.4.0
+        spec["inbound"]["validationPort"] = port
+    (root_bench.folder / "spec.yaml").write_text(json.dumps(spec))
     assert not meshnet.diff(root_bench.folder / "spec.yaml", netns=root_bench.pod)
 
 
@@ -84,8 +88,9 @@ def test_a_unit_starts_reloads_and_stops(root_bench, recorded, name, spec):
 
 
 @pytest.mark.slow
-def test_the_unit_for_a_folder_starts_and_reloads(root_bench):
-    unit = json.loads((HERE / "releases/0.3.0/units.json").read_text())["folder"]
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_the_unit_for_a_folder_starts_and_reloads(root_bench, release):
+    unit = json.loads((HERE / f"releases/{release}/units.json").read_text())["folder"]
     commands = dict(re.findall(r"(?m)^Exec(\w+)=PYTHON(.*)", unit.replace("FOLDER", str(root_bench.folder))))
     (root_bench.folder / "specs").mkdir()
     (root_bench.folder / "user.yaml").rename(root_bench.folder / "specs/user.yaml")
