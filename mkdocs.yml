@@ -78,6 +78,7 @@ nav:
       - Beside other programs: reference/other-programs.md
       - UDP flows: reference/udp-flows.md
       - Names and upstreams: reference/names.md
+      - Lists of domains: reference/domain-lists.md
       - Client addresses from headers: reference/headers.md
       - Docker, podman and Tailscale: reference/containers.md
       - What inject adds: reference/inject.md

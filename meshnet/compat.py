@@ -148,6 +148,7 @@ MODULES = {
     ("probe", "probe.cases"): "captures clash conditions flows layout samples subject",
     ("probe", "probe.checks"): "replies settings=interface_settings source_nat",
     ("probe", "probe.traffic"): "cgroup_socket client craft frames sink testbed=network",
+    ("proxy.egress", "model"): "packed_domains",
     ("reconciler", "api"): "compiled=compile_result",
     ("reconciler", "host"): "applied=applied_specs changes=change_results drain probe_counts read_status=status "
     "status=status_report store store_format unconfirmed=confirm watchdog=confirm_watchdog",

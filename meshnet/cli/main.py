@@ -165,6 +165,10 @@ def run_command_line(
         # The pipe was closed, as in `meshnet compile … | head`. Exit quietly.
         sys.stderr.close()
         return 0
+    except MemoryError:
+        problem = ToolError("out of memory", hint="raise the memory limit, or use shorter lists")
+        output.print_error(problem, _detect_output_format(argv))
+        return EXIT_FAILED
     except OSError as error:
         command_name = next((word for word in argv if word in COMMANDS), "the command")
         output.print_error(ToolError(f"{command_name} failed: {describe_error(error)}"), _detect_output_format(argv))

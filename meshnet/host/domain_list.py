@@ -1,88 +1,163 @@
-"""Parse a list of domains: plain names, a hosts file, or dnsmasq's ``server=`` lines."""
+"""Parse a list of domains, in any of the formats in ``domain_formats/``.
+
+Most lines show their format, so a file may mix them. The first such line decides what the other lines mean.
+"""
 
 from __future__ import annotations
 
+import base64
+import binascii
+import codecs
+import contextlib
 import io
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import repeat
 
-from meshnet.model.cidr import parse_address
-from meshnet.model.domains import parse_domain
+from meshnet.host.domain_formats import adblock, clash, v2fly
+from meshnet.host.domain_formats.entries import Entries
+from meshnet.host.domain_formats.plain import DNSMASQ_OPTIONS as DNSMASQ_OPTIONS
+from meshnet.host.domain_formats.plain import OWN_NAMES as OWN_NAMES
+from meshnet.host.domain_formats.plain import PARENT_PREFIXES as PARENT_PREFIXES
+from meshnet.host.domain_formats.plain import PlainLines
+from meshnet.host.domain_formats.sing_box import add_rule_set
 from meshnet.model.errors import InvalidValue, SpecError
 from meshnet.model.host_spec import EMPTY_MARKER, ListFile
+from meshnet.model.packed_domains import PackedDomains
 from meshnet.model.text import printable
 from meshnet.spec.host_fields import MAX_ENTRIES
 
 MAX_BAD_LINES = 10
-DNSMASQ_OPTIONS = ("server", "address", "local", "ipset", "nftset")
-PARENT_PREFIXES = (".", "+.")
-"""Squid and Clash write these before a name that includes those below it."""
+MARKED_LINE = re.compile(
+    rf"(?P<adblock>\||@@)|(?P<clash>{clash.START})|(?P<v2fly>{v2fly.START})"
+    r"|(?P<gfwlist>\[AutoProxy)|(?P<browser>\[(?i:Adblock|uBlock|AdGuard))"
+)
+MARKS = (b"|", b"@", b"&", b"[", b",", b":", b"- ")
+"""Every marked line has one of these, which are much quicker to search for."""
 
-OWN_NAMES = frozenset(("localhost", "localhost.localdomain", "local", "broadcasthost", "0.0.0.0"))  # noqa: S104
-"""Public hosts files start with these, and with names such as ip6-loopback. They are not part of the list."""
+JSON_START = re.compile(rb'\s*+(?:\{|\[\s*+["{\[\]])')
+BASE64_START = re.compile(rb"\s*+(?:W0F1dG9Qcm94|[A-Za-z0-9+/]{64})")  # "[AutoProx", or too long for a label
+BARE_NAME = re.compile(r"[\w-][\w.-]*+\s*+(?:#.*)?")
+NAME_AMONG_FILTERS = re.compile(r"(?:[*+]\.)?[^\W_][\w-]*+(?:\.[\w-]++)++(?:\s.*)?|[\da-f:]++\s.*|[a-z]++=/.*")
 
 
-def parse_domain_list(text: str, path: str, name: str) -> ListFile:
+def parse_domain_list(text: str | bytes, path: str, name: str) -> ListFile:
     """Return the list that a spec calls ``path``. Raises SpecError with the bad lines of the file ``name``."""
-    domains: set[str] = set()
-    problems: list[str] = []
-    has_marker = False
-    for number, raw_line in enumerate(io.StringIO(text, newline=None), 1):
-        line = raw_line.strip(" \t\n\xa0\ufeff")
-        if not line or line[0] in "#;!":
-            has_marker = has_marker or "".join(line.lower().split()) == EMPTY_MARKER.replace(" ", "")
-            continue
-        try:
-            domains.update(map(parse_domain, _entries(line)))
-        except InvalidValue as error:
-            if len(problems) == MAX_BAD_LINES:
-                problems.append(f"{name}:{number}: more invalid lines: the rest of the file was not checked")
-                break
-            problems.append(f"{name}:{number}: {printable(error.message)}: {error.hint}")
-        if len(domains) > MAX_ENTRIES:
-            problems.append(f"{name}:{number}: more than {MAX_ENTRIES:,} entries: use patterns such as *.example.org")
-            break
-    if problems:
+    reader = _Reader()
+    data = text.encode(errors="replace") if isinstance(text, str) else text
+    if problems := [f"{name}:{problem}" for problem in reader.read(data.removeprefix(codecs.BOM_UTF8))]:
         raise SpecError(problems)
-    return ListFile(path, count=len(domains), is_meant_empty=has_marker and not domains, domains=frozenset(domains))
+    entries = reader.entries
+    has_names, omission, notes = entries.count > entries.exceptions, reader.plain.omission(), tuple(entries.notes())
+    domains = PackedDomains.from_text(entries.text() if has_names else b"")
+    if entries.count > MAX_ENTRIES:
+        raise SpecError(f"{name}: {_too_many()}")
+    count, is_meant_empty = entries.count if has_names else 0, reader.has_empty_marker and not has_names
+    return ListFile(path, count=count, is_meant_empty=is_meant_empty, domains=domains, notes=notes, omission=omission)
 
 
-def _entries(line: str) -> Iterator[str]:
-    option, equals, value = line.partition("=")
-    if equals and option.strip() in DNSMASQ_OPTIONS:
-        yield from _dnsmasq_entries(value.strip())
-        return
-    words = line.partition("#")[0].replace(",", " ").split()
-    if len(words) > 1 and _is_address(words[0]):
-        yield from (word for word in words[1:] if word not in OWN_NAMES and not word.startswith("ip6-"))
-        return
-    if len(words) > 1 and not all("." in word for word in words):  # prose would pass for a list of short names
-        raise InvalidValue(f"not a list of names ({line})", "put one name on each line, and comments after #")
-    for word in words:
-        prefix = next((prefix for prefix in PARENT_PREFIXES if word.startswith(prefix)), None)
-        yield from (word,) if prefix is None else _with_subdomains(word.removeprefix(prefix))
+class _Reader:
+    def __init__(self) -> None:
+        self.entries = Entries()
+        self.plain = PlainLines(self.entries)
+        self.has_empty_marker = False
+        self._format: str | None = None
+        self._marked: dict[str | None, Callable[[str], None]] = {
+            "adblock": partial(adblock.add_filter, self.entries),
+            "clash": clash.ClashLines(self.entries).add,
+            "v2fly": partial(v2fly.add_line, self.entries),
+        }
+
+    def read(self, data: bytes) -> Iterator[str]:
+        """Fill ``entries``, and yield the problems, each after its line number."""
+        try:
+            if JSON_START.match(data):
+                add_rule_set(self.entries, data)
+            else:
+                yield from self._read_lines(_decode_base64(data) if BASE64_START.match(data) else data)
+        except InvalidValue as error:
+            yield f" {error}"
+
+    def _read_lines(self, data: bytes) -> Iterator[str]:
+        self._format = _find_format(data)
+        add = self._add if self._format else self.plain.add
+        entries, bad_lines, limit = self.entries, 0, MAX_ENTRIES
+        for entries.line_number, line in enumerate(_lines(data), 1):
+            if not line or line[0] in "#;!":
+                self._add_comment(line)
+                continue
+            try:
+                add(line)
+            except InvalidValue as error:
+                bad_lines += 1
+                if bad_lines > MAX_BAD_LINES:
+                    yield f"{entries.line_number}: more invalid lines: the rest of the file was not checked"
+                    return
+                yield f"{entries.line_number}: {printable(error.message, 100)}: {error.hint}"
+            if entries.count > limit:
+                entries.text()  # which stops counting repeated entries
+                if entries.count > MAX_ENTRIES:
+                    yield f"{entries.line_number}: {_too_many()}"
+                    return
+                limit = entries.count + MAX_ENTRIES
+
+    def _add_comment(self, line: str) -> None:
+        if "".join(line.lower().split()) == EMPTY_MARKER.replace(" ", ""):
+            self.has_empty_marker = True
+        elif self._format in ("adblock", "browser") and line[:1] == "#" and adblock.COSMETIC.match(line):
+            adblock.add_filter(self.entries, line)
+
+    def _add(self, line: str) -> None:
+        if mark := MARKED_LINE.match(line):
+            if add := self._marked.get(mark.lastgroup):  # a header has none
+                add(line)
+            return
+        match self._format:
+            case "gfwlist":
+                adblock.add_filter(self.entries, line, is_gfwlist=True)
+            case "adblock" | "browser":
+                self._add_among_filters(line)
+            case "v2fly" if BARE_NAME.fullmatch(line):
+                v2fly.add_line(self.entries, line)
+            case "clash" if line in ("---", "...") or line.startswith("//"):
+                pass
+            case _:
+                self.plain.add(line)
+
+    def _add_among_filters(self, line: str) -> None:
+        """Add a line without an anchor. DNS blockers take plain names and the lines of a hosts file there."""
+        if NAME_AMONG_FILTERS.fullmatch(line):
+            with contextlib.suppress(InvalidValue):
+                self.plain.add(line)
+                return
+        adblock.add_filter(self.entries, line)
 
 
-def _dnsmasq_entries(value: str) -> Iterator[str]:
-    """Yield the domains between the slashes of ``/a.example/b.example/192.0.2.1``."""
-    first, *domains = value.split("/")
-    if first or len(domains) < 2:
-        raise InvalidValue(f"this dnsmasq line names no domain ({value})", "remove it, or write server=/example.org/")
-    for domain in domains[:-1]:
-        if domain == "#":
-            yield "*"
-        elif domain.startswith("*."):
-            yield domain
-        else:
-            yield from _with_subdomains(domain.lstrip("."))
+def _lines(data: bytes) -> Iterator[str]:
+    stream = io.TextIOWrapper(io.BytesIO(data), "utf-8", "replace")  # comments may be in any encoding
+    return map(str.strip, stream, repeat(" \t\n\xa0\ufeff"))
 
 
-def _with_subdomains(name: str) -> tuple[str, str]:
-    return name, f"*.{name}"
+def _find_format(data: bytes) -> str | None:
+    """Return the format of the first line that shows one. A web page has none, whatever its scripts look like."""
+    if data[:100].lstrip().startswith(b"<"):
+        return None
+    blocks = iter(partial(_read_block, io.BytesIO(data)), b"")
+    lines = (line for block in blocks if any(mark in block for mark in MARKS) for line in _lines(block))
+    return next((mark.lastgroup for mark in map(MARKED_LINE.match, lines) if mark), None)
 
 
-def _is_address(word: str) -> bool:
+def _read_block(stream: io.BytesIO) -> bytes:
+    return stream.read(1 << 16) + stream.readline()
+
+
+def _decode_base64(data: bytes) -> bytes:
     try:
-        parse_address(word.partition("%")[0])
-    except InvalidValue:
-        return False
-    return True
+        return base64.b64decode(data.translate(None, b" \t\r\n"), validate=True)
+    except binascii.Error:
+        raise InvalidValue("the file starts like gfwlist, but is not valid base64", "download it again") from None
+
+
+def _too_many() -> str:
+    return f"more than {MAX_ENTRIES:,} entries: use a shorter list, or patterns such as *.example.org"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import os
 import re
 import stat
@@ -27,7 +28,7 @@ from meshnet.reconciler.session import Session
 
 DIRECTORY = Path(LOCK_DIRECTORIES[0], "specs")
 FILE_NAME = re.compile(r"\d+\.(\d+)\.\d+\.(json|new)")
-MAX_HEADER_BYTES = 4096
+MAX_HEADER_BYTES, MAX_READ_BYTES = 4096, 1 << 20
 REMEDY = "run `meshnet remove`, which removes all of meshnet's rules, and apply each spec again"
 
 
@@ -38,7 +39,7 @@ def store_path(namespace: Namespace) -> Path:
 
 def read_store(namespace: Namespace) -> Stored:
     """Return what is stored, which may be nothing. Raises StoreError if that is unknown."""
-    data = read_bytes(namespace)
+    data = _read_content(namespace)
     if data is None:
         return Stored()
     try:
@@ -65,14 +66,21 @@ def _is_surely_the_same(namespace: Namespace) -> bool:
 
 def read_bytes(namespace: Namespace) -> bytes | None:
     """Return the namespace's file, or None if there is none or the store belongs to another user."""
+    content = _read_content(namespace)
+    return None if content is None else bytes(content)
+
+
+def _read_content(namespace: Namespace) -> store_format.Content | None:
+    """Like ``read_bytes``, but map a large file, because most readers never look at its lists."""
     path = store_path(namespace)
     try:
         if not is_private():
             return None
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            status = os.fstat(file.fileno())
+            if not stat.S_ISREG(status.st_mode):
                 raise OSError(errno.EINVAL, "not a regular file")
-            return file.read()
+            return mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) if status.st_size > MAX_READ_BYTES else file.read()
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -1,8 +1,12 @@
-"""The file format of the store: two lines of JSON. The first names the version and the namespace."""
+"""The file format of the store: two lines of JSON. The first names the version and the namespace.
+
+Long lists of domains follow as an appendix. Only a file with one has version 2, so older releases can read the others.
+"""
 
 from __future__ import annotations
 
 import json
+import mmap
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, get_args
@@ -17,9 +21,10 @@ from meshnet.model.observed.containers import BRIDGE, ContainerLink, NamedSender
 from meshnet.model.rule_id import RuleId
 from meshnet.model.spec import MAX_ID
 from meshnet.model.text import MAX_DISPLAY_LENGTH, printable
-from meshnet.spec.record import from_record, to_record
+from meshnet.spec.record import Appendix, from_record, to_record
 
-VERSION_KEY, VERSION = "meshnet_store", 1
+VERSION_KEY, VERSION = "meshnet_store", 2
+Content = bytes | mmap.mmap
 DAMAGE = (LookupError, TypeError, ValueError, AttributeError, RecursionError, MeshnetError)
 
 
@@ -73,9 +78,10 @@ class Stored:
 def encode(owner: Owner, stored: Stored) -> bytes:
     header = {VERSION_KEY: VERSION, "boot": owner.boot, "cookie": owner.cookie, "pid_namespace": owner.pid_namespace}
     header["handle"] = owner.handle.hex()
+    appendix: Appendix = []
     specs = [
         {
-            **to_record(entry.spec),
+            **to_record(entry.spec, appendix),
             "path": entry.path,
             "users": dict(entry.facts.uids),
             "groups": dict(entry.facts.gids),
@@ -88,7 +94,9 @@ def encode(owner: Owner, stored: Stored) -> bytes:
     body: dict[str, object] = {"backend": stored.backend, "rule_ids": sorted(stored.rule_ids), "specs": specs}
     if stored.probe_packets:
         body["probe_packets"] = stored.probe_packets
-    return f"{json.dumps(header)}\n{json.dumps(body)}\n".encode()
+    if not appendix:
+        header[VERSION_KEY] = 1
+    return b"".join((f"{json.dumps(header)}\n{json.dumps(body)}\n".encode(), *appendix))
 
 
 def _encode_containers(senders: tuple[NamedSender, ...]) -> dict[str, object]:
@@ -108,10 +116,10 @@ def _decode_link(entry: Any) -> ContainerLink:
     return ContainerLink(engine, bridge, mac, tuple(map(parse_cidr, _typed(addresses, list))))
 
 
-def decode_owner(data: bytes) -> Owner:
+def decode_owner(data: Content) -> Owner:
     """Read the first line, which every version starts with. Raises ValueError if it is damaged."""
     try:
-        header = json.loads(data.partition(b"\n")[0])
+        header = json.loads(data[: _line_end(data)])
         cookie, pid_namespace = _typed(header["cookie"], int), _typed(header["pid_namespace"], int)
         return Owner(_typed(header["boot"], str), cookie, pid_namespace, bytes.fromhex(header["handle"]))
     except DAMAGE as error:
@@ -119,12 +127,15 @@ def decode_owner(data: bytes) -> Owner:
         raise ValueError(_describe(error)) from error
 
 
-def decode(data: bytes) -> Stored:
+def decode(data: Content) -> Stored:
     """Raises NewerVersion, or ValueError if the file is damaged."""
     _require_known_version(data)
     try:
-        body = json.loads(data.partition(b"\n")[2])
-        specs = tuple(map(_decode_spec, _typed(body["specs"], list)))
+        start = _line_end(data)
+        has_appendix = json.loads(data[:start])[VERSION_KEY] > 1
+        end = _line_end(data, start) if has_appendix else len(data)
+        body, appendix = json.loads(data[start:end]), memoryview(data)[end:]
+        specs = tuple(_decode_spec(record, appendix) for record in _typed(body["specs"], list))
         rule_ids = frozenset(RuleId(_typed(one, str)) for one in _typed(body["rule_ids"], list))
         probe_packets = {rule_id: _typed(count, int) for rule_id, count in body.get("probe_packets", {}).items()}
         stored = Stored(specs, body["backend"], rule_ids, probe_packets)
@@ -137,9 +148,13 @@ def decode(data: bytes) -> Stored:
     return stored
 
 
-def _require_known_version(data: bytes) -> None:
+def _line_end(data: Content, start: int = 0) -> int:
+    return data.find(b"\n", start) + 1 or len(data)
+
+
+def _require_known_version(data: Content) -> None:
     try:
-        version = _typed(json.loads(data.partition(b"\n")[0])[VERSION_KEY], int)
+        version = _typed(json.loads(data[: _line_end(data)])[VERSION_KEY], int)
     except DAMAGE as error:
         raise ValueError(_describe(error)) from error
     if version > VERSION:
@@ -148,7 +163,7 @@ def _require_known_version(data: bytes) -> None:
         raise ValueError("invalid version")
 
 
-def _decode_spec(record: Any) -> StoredSpec:
+def _decode_spec(record: Any, appendix: memoryview) -> StoredSpec:
     uids, gids = (
         tuple((name, _typed(number, int)) for name, number in record[key].items()) for key in ("users", "groups")
     )
@@ -158,7 +173,7 @@ def _decode_spec(record: Any) -> StoredSpec:
     links = record.get("containers", {})
     containers = tuple(NamedSender(name, tuple(map(_decode_link, _typed(one, list)))) for name, one in links.items())
     facts = Facts(uids=uids, gids=gids, resolvers=resolvers, node=node, containers=containers)
-    return StoredSpec(from_record(record, "spec"), _typed(record["path"], str), facts)
+    return StoredSpec(from_record(record, "spec", appendix), _typed(record["path"], str), facts)
 
 
 def _typed(data: Any, expected: type) -> Any:

@@ -23,6 +23,7 @@ File = str | PathLike[str]
 BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
 STDIN_NAME, STREAMS = "<stdin>", ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
 MAX_FILE_BYTES = 64 * 1024 * 1024
+LONG_LIST_BYTES = 1 << 16
 SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20, "manifest": 16 << 20}
 """By file type. The readers of specs have their own limit."""
 
@@ -109,24 +110,39 @@ def read_list(directory: Path, path: str, *, of_domains: bool = False) -> ListFi
     """Read a list file of a spec in ``directory``. Raises UsageError if it is unreadable, SpecError if invalid."""
     from meshnet.host.address_list import parse_list
     from meshnet.host.domain_list import parse_domain_list
-    from meshnet.spec.host_fields import MAX_LIST_BYTES
+    from meshnet.spec.host_fields import MAX_DOMAIN_LIST_BYTES, MAX_LIST_BYTES
 
     file, entry = str(directory / path), "name" if of_domains else "CIDR"
+    limit = MAX_DOMAIN_LIST_BYTES if of_domains else MAX_LIST_BYTES
     try:
         # Without O_NONBLOCK, opening a FIFO would wait for a writer.
         with open(file, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK | os.O_NOCTTY)) as stream:
-            if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            status = os.fstat(stream.fileno())
+            if not stat.S_ISREG(status.st_mode):
                 raise UsageError(f"{file} is not a regular file", "save the list in a file")
-            data = stream.read(MAX_LIST_BYTES + 1)
+            data = stream.read(limit + 1)
     except OSError as error:
         raise UsageError(f"cannot read {file} ({error.strerror})", "use a path relative to the spec") from error
-    if len(data) > MAX_LIST_BYTES:
-        raise UsageError(f"{file} is larger than {MAX_LIST_BYTES >> 20} MiB", f"check that it is a list of {entry}s")
+    if len(data) > limit:
+        raise UsageError(f"{file} is larger than {limit >> 20} MiB", f"check that it is a list of {entry}s")
     data = _from_wide_encoding(data)
     if b"\0" in data:
         raise UsageError(f"{file} is not text", f"use a text file with one {entry} on each line")
-    parse = parse_domain_list if of_domains else parse_list
-    return parse(data.decode(errors="replace"), path, file)  # comments may be in any encoding
+    if of_domains:
+        return replace(parse_domain_list(data, path, file), stamp=_stamp(status) if len(data) > LONG_LIST_BYTES else "")
+    return parse_list(data.decode(errors="replace"), path, file)  # comments may be in any encoding
+
+
+def is_unchanged(content: ListFile, file: str) -> bool:
+    """Return whether a list's file is known to be as it was read, without reading it."""
+    try:
+        return content.stamp == _stamp(Path(file).stat())
+    except OSError:
+        return False
+
+
+def _stamp(status: os.stat_result) -> str:
+    return f"{status.st_dev}.{status.st_ino}.{status.st_size}.{status.st_ctime_ns}"
 
 
 def with_absolute_lists(spec: AnySpec) -> AnySpec:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from meshnet.model.errors import InvalidValue
 from meshnet.model.hostname import normalise_host_name
+from meshnet.model.packed_domains import PackedDomains
 from meshnet.model.ports import parse_port_range
 
 
@@ -45,4 +46,6 @@ def covering_patterns(name: str) -> list[str]:
 
 def with_ports(domains: Iterable[str]) -> Iterable[str]:
     """Return the entries that have the form ``pattern:PORTS``."""
+    if isinstance(domains, PackedDomains):
+        return domains.with_ports()
     return [domain for domain in domains if ":" in domain]

@@ -5,14 +5,17 @@ An empty tuple is a key that was left out. Attribute names are the YAML keys in 
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.captures import Action, Addresses
 from meshnet.model.cidr import Cidr, Family
 from meshnet.model.own_proxy import Names, UnwrapEntry, Upstream
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange, Routing, Source, Spec, Transports
-from meshnet.model.value import value
+from meshnet.model.value import replace, value
+
+if TYPE_CHECKING:
+    from meshnet.model.packed_domains import PackedDomains
 
 Keyword = Literal["any", "host", "link", "private", "attached"]
 Ids = tuple[IdRange | str, ...]
@@ -56,6 +59,8 @@ class Senders:
 EMPTY_MARKER = "# meshnet: empty"
 """The line that tells a list which was emptied on purpose from a failed download."""
 
+Omission = Literal["subdomains", "parents"]
+
 
 @value
 class ListFile:
@@ -63,7 +68,9 @@ class ListFile:
 
     ``is_meant_empty``: it has no entries, and says that this is on purpose.
     ``any_families``: those for which it has 0.0.0.0/0 or ::/0. These mean ``any``, so ``addresses`` leaves them out.
-    ``domains`` is None in a file of CIDRs.
+    ``domains`` is None in a file of CIDRs. ``subdomains`` is as in the spec, and None if it is not set.
+    ``notes`` name the entries that were left out. ``omission``: the names that the list seems to mean, but lacks.
+    ``stamp``: the state in which the file of a long list was read. While it holds, the file isn't read again.
     """
 
     path: str
@@ -71,7 +78,16 @@ class ListFile:
     count: int = 0
     is_meant_empty: bool = False
     any_families: tuple[Family, ...] = ()
-    domains: frozenset[str] | None = None
+    domains: PackedDomains | None = None
+    subdomains: bool | None = None
+    notes: tuple[str, ...] = ()
+    omission: Omission | None = None
+    stamp: str = ""
+
+    def with_content(self, content: ListFile) -> ListFile:
+        """Return this use of a file, with the entries of ``content``."""
+        domains = content.domains and content.domains.with_subdomains(bool(self.subdomains))
+        return replace(content, path=self.path, subdomains=self.subdomains, domains=domains)
 
     @property
     def looks_failed(self) -> bool:

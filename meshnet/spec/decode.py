@@ -208,8 +208,12 @@ class Decoder:
             message = (
                 f"missing value ({describe_node(node)})" if is_empty else f"expected a list, got {describe_node(node)}"
             )
-            hint = f"use a list, such as [{_format_example(shape)}], or [] for none"
+            hint = f"use a list, such as [{_format_example(shape)}]{'' if shape.min_items else ', or [] for none'}"
             raise self._report(node.line, path, message, hint)
+        if len(node.items) < shape.min_items:
+            raise self._report(
+                node.line, path, "list must not be empty", f"add an entry such as {_format_example(shape)}"
+            )
         self._check_length(node, path, shape.max_items)
         if shape.is_ordered:
             return tuple(self._decode_ordered_entries(shape, node, path))
@@ -243,6 +247,8 @@ class Decoder:
 
     def _decode_list_entry(self, list_definition: SectionList, node: Node, path: str) -> object:
         """Decode one entry of a list of mappings, checking that it has the required keys."""
+        if (field := list_definition.short_form) and isinstance(node, Scalar):
+            return list_definition.entry_section.factory(**{field.attribute: self._decode_field(field, node, path)})
         if not isinstance(node, Mapping):
             raise self._report(
                 node.line,

@@ -80,7 +80,7 @@ def dump_section(section: Section, instance: object) -> dict[str, Any]:
             case Section():
                 data[field.key] = dump_section(field.shape, field_value)
             case SectionList():
-                data[field.key] = [dump_section(field.shape.entry_section, entry) for entry in field_value]
+                data[field.key] = [_dump_entry(field.shape, entry) for entry in field_value]
             case SectionMap():
                 entry_section = field.shape.entries.entry_section
                 data[field.key] = {entry.name: dump_section(entry_section, entry) for entry in field_value}
@@ -88,4 +88,11 @@ def dump_section(section: Section, instance: object) -> dict[str, Any]:
                 data[field.key] = [dump_scalar(field.shape.scalar_type, entry) for entry in field_value]
             case _:
                 data[field.key] = dump_scalar(field.shape.scalar_type, field_value)
+    return data
+
+
+def _dump_entry(shape: SectionList, entry: object) -> object:
+    data = dump_section(shape.entry_section, entry)
+    if shape.short_form and all(value is None for key, value in data.items() if key != shape.short_form.key):
+        return data[shape.short_form.key]
     return data

@@ -43,7 +43,10 @@ def _field_node(field: Field, data: Any) -> yaml.Node:
     if isinstance(shape, Section):
         return _section_node(shape, data)
     if isinstance(shape, SectionList):
-        entries = [_section_node(shape.entry_section, entry, inline=True) for entry in data]
+        entries = [
+            _text_node(entry) if isinstance(entry, str) else _section_node(shape.entry_section, entry, inline=True)
+            for entry in data
+        ]
         return yaml.SequenceNode(_Dumper.DEFAULT_SEQUENCE_TAG, entries)
     if isinstance(shape, SectionMap):
         section = shape.entries.entry_section

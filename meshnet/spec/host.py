@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from meshnet.model.errors import MAX_PROBLEMS, SpecError, UsageError
-from meshnet.model.host_spec import HostSpec, ListFile
+from meshnet.model.host_spec import HostSpec, ListFile, Targets
+from meshnet.model.packed_domains import PackedDomains
 from meshnet.model.ranges import Ranges
 from meshnet.model.spec import Routing
 from meshnet.model.value import replace
@@ -14,7 +15,7 @@ from meshnet.spec.decode import Decoder
 from meshnet.spec.document import dump_section
 from meshnet.spec.fields import API_VERSION, HOST_KIND
 from meshnet.spec.host_checks import find_conflicts, unknown_key_hint
-from meshnet.spec.host_fields import HOST, MAX_ENTRIES
+from meshnet.spec.host_fields import HOST, MAX_ENTRIES, SUBDOMAINS
 from meshnet.spec.nodes import Mapping, to_node
 from meshnet.spec.problem import Problem
 
@@ -49,11 +50,12 @@ def decode_host(root: Mapping, file: str, read_list: ListReader) -> HostSpec:
         entry_count += lists[entry.path].count
         if entry_count > MAX_ENTRIES:
             message = f"the lists have more than {MAX_ENTRIES:,} entries together"
-            decoder.problems.append(Problem(line, path, message, "merge them into larger CIDRs"))
+            hint = "merge them into larger CIDRs" if entry.domains is None else "use fewer or shorter lists"
+            decoder.problems.append(Problem(line, path, message, hint))
     if decoder.problems or bad_lines:
         problems = sorted(decoder.problems, key=lambda problem: problem.line)
         raise SpecError([*(problem.text(file) for problem in problems), *bad_lines])
-    return map_lists(spec, lambda entry: lists[entry.path])
+    return map_lists(spec, lambda entry: entry.with_content(lists[entry.path]))
 
 
 def _read(read_list: ListReader, entry: ListFile) -> ListFile:
@@ -71,26 +73,27 @@ def list_files(spec: HostSpec) -> Iterator[tuple[str, ListFile]]:
 
 def map_lists(spec: HostSpec, change: Callable[[ListFile], ListFile]) -> HostSpec:
     """Replace each list file. Two names of one file in a rule may become equal, and only one is then kept."""
-    return _map_files(spec, lambda files: tuple({entry.path: entry for entry in map(change, files)}.values()))
+
+    def changed(files: tuple[ListFile, ...]) -> tuple[ListFile, ...]:
+        return tuple({(entry.path, entry.subdomains): entry for entry in map(change, files)}.values())
+
+    return _map_targets(spec, lambda to: replace(to, files=changed(to.files), domain_files=changed(to.domain_files)))
 
 
-def _map_files(spec: HostSpec, change: Callable[[tuple[ListFile, ...]], object]) -> HostSpec:
-    targets = (
-        replace(one.to, files=change(one.to.files), domain_files=change(one.to.domain_files)) for one in spec.rules
-    )
-    return replace(spec, rules=tuple(replace(rule, to=to) for rule, to in zip(spec.rules, targets, strict=True)))
+def _map_targets(spec: HostSpec, change: Callable[[Targets], Targets]) -> HostSpec:
+    return replace(spec, rules=tuple(replace(rule, to=change(rule.to)) for rule in spec.rules))
 
 
 def host_document(spec: HostSpec) -> dict[str, Any]:
     """Return the spec as JSON-compatible data, with only the keys that are set. A list file appears as its path."""
-    with_paths = _map_files(spec, lambda files: [entry.path for entry in files])
+    with_paths = _map_targets(spec, lambda to: replace(to, files=[entry.path for entry in to.files]))
     return {**HOST_HEADER, **_without_unset(dump_section(HOST, with_paths))}
 
 
 def _without_unset(data: Any) -> Any:
     if isinstance(data, list):
         return [_without_unset(entry) for entry in data]
-    if not isinstance(data, dict):
+    if not isinstance(data, dict) or data.get(SUBDOMAINS.key) is False:  # which turns a warning off
         return data
     entries = ((key, _without_unset(entry)) for key, entry in data.items())
     return {key: entry for key, entry in entries if entry is not False and entry not in (None, [], {})}
@@ -103,6 +106,7 @@ def validate_host(spec: HostSpec, read_list: ListReader | None = None) -> HostSp
     """
     try:
         root = to_node(host_document(spec))
+        spec = _map_targets(spec, lambda to: replace(to, domain_files=tuple(map(_packed, to.domain_files))))
         problems = list(_find_unwritten_problems(spec))
     except (TypeError, AttributeError, ValueError) as error:
         raise SpecError(f"HostSpec: a field has the wrong type ({error})") from error
@@ -112,12 +116,18 @@ def validate_host(spec: HostSpec, read_list: ListReader | None = None) -> HostSp
 
     def content(path: str, *, of_domains: bool = False) -> ListFile:
         entry = lists[path]
-        entry = replace(entry, domains=frozenset(entry.domains or ()) if of_domains else None)
-        has_only_path = replace(entry, domains=entry.domains or None) == ListFile(path)
+        entry = replace(entry, domains=entry.domains if of_domains else None)
+        has_only_path = replace(entry, domains=entry.domains or None, subdomains=None) == ListFile(path)
         return _read(read_list, entry) if read_list and has_only_path else entry
 
     assert isinstance(root, Mapping)
     return replace(decode_host(root, "HostSpec", content), source=spec.source)
+
+
+def _packed(entry: ListFile) -> ListFile:
+    """Return a list of domains that a program may have given as a frozenset, or by its path alone."""
+    is_packed = isinstance(entry.domains, PackedDomains)
+    return entry if is_packed else replace(entry, domains=PackedDomains(entry.domains or ()))
 
 
 def _find_unwritten_problems(spec: HostSpec) -> Iterator[str]:
@@ -127,7 +137,7 @@ def _find_unwritten_problems(spec: HostSpec) -> Iterator[str]:
     lists: dict[str, ListFile] = {}
     for path, entry in list_files(spec):
         if entry.path in lists:
-            if lists[entry.path] != entry:
+            if entry.with_content(lists[entry.path]) != entry.with_content(entry):
                 yield f"{path}: another list has the same path and other addresses: give each list its own path"
         elif not (is_normalised(entry.addresses.ipv4, 32) and is_normalised(entry.addresses.ipv6, 128)):
             yield f"{path}: the ranges are not sorted and merged: build them with Addresses.of"

@@ -10,6 +10,7 @@ from meshnet.model.cidr import Cidr, parse_cidr
 from meshnet.model.errors import InvalidValue
 from meshnet.model.host_spec import HostProxy, HostRule, HostSpec, ListFile, Senders, Targets
 from meshnet.model.names import LINK_TABLES
+from meshnet.model.packed_domains import PackedDomains
 from meshnet.model.spec import ALL, IdRange, Routing
 from meshnet.spec import fields, scalars
 from meshnet.spec.fields import BOOL, CGROUP, MAC, MARK, MAX_CGROUPS, MAX_CIDRS, MAX_IDS, MAX_INTERFACES, PORTS
@@ -21,7 +22,7 @@ from meshnet.spec.shapes import Field, ScalarList, ScalarType, Section, SectionL
 
 MAX_RULES, MAX_MACS, MAX_FILES, MAX_MARKS = 1_000, 1_000, 64, 16
 MAX_CONTAINERS = 64
-MAX_LIST_BYTES = 32 << 20
+MAX_LIST_BYTES, MAX_DOMAIN_LIST_BYTES = 32 << 20, 64 << 20
 MAX_ENTRIES = 1_000_000
 """In all list files of a spec together."""
 
@@ -80,9 +81,12 @@ def _senders(**values: Any) -> Senders:
     return Senders(**lists)
 
 
-def _targets(files: tuple[str, ...] = (), domain_files: tuple[str, ...] = (), **values: Any) -> Targets:
-    of_domains = tuple(ListFile(path, domains=frozenset()) for path in domain_files)
-    return Targets(files=tuple(map(ListFile, files)), domain_files=of_domains, **values)
+def _targets(files: tuple[str, ...] = (), **values: Any) -> Targets:
+    return Targets(files=tuple(map(ListFile, files)), **values)
+
+
+def _domain_file(path: str, subdomains: bool | None = None) -> ListFile:
+    return ListFile(path, domains=PackedDomains(), subdomains=subdomains)
 
 
 SENDER_CIDR = ScalarType("senderCidr", "a CIDR or a keyword", "192.168.1.0/24", _cidr_or_keyword(SENDER_KEYWORDS))
@@ -134,6 +138,10 @@ SENDERS = (
     Field("cgroups", ScalarList(CGROUP, MAX_CGROUPS, min_items=1), "Local traffic from in or below these cgroups."),
 )
 
+PATH = Field("path", SingleValue(FILE), "The file, relative to the spec.")
+SUBDOMAINS = Field("subdomains", SingleValue(BOOL, optional=True), "Whether each entry means a name and all below it.")
+DOMAIN_FILE = Section(_domain_file, (PATH, SUBDOMAINS))
+
 TARGETS = (
     Field(
         "cidrs",
@@ -153,8 +161,8 @@ TARGETS = (
     ),
     Field(
         "domainFiles",
-        ScalarList(FILE, MAX_FILES, min_items=1),
-        "Files with more names: plain lists, hosts files or dnsmasq lines. Paths are relative to the spec.",
+        SectionList(DOMAIN_FILE, MAX_FILES, ("path",), ListFile("names.txt"), short_form=PATH, min_items=1),
+        "Files with more names, relative to the spec. With subdomains: true, each entry means a name and all below it.",
     ),
     Field(
         "interfaces",

@@ -25,6 +25,11 @@ INBOUND_SETTINGS = "port ports excludePorts excludeSources tunnelPort connectTo 
 OUTBOUND_TARGETS = "port udpPort cidrs ports loopbackCidr loopbackPorts"
 OUTBOUND_EXCLUSIONS = "excludeCidrs excludePorts groups excludeGroups excludeUsers users cgroups"
 
+OMISSIONS = {
+    "subdomains": "looks like a list of sites, but an entry NAME doesn't match www.NAME",
+    "parents": "looks like a list of sites, but an entry *.NAME doesn't match NAME itself",
+}
+
 
 def in_interception(spec: Spec) -> Iterator[Note]:
     reported = set()
@@ -91,6 +96,10 @@ def in_host(spec: HostSpec) -> Iterator[Note]:
     for path, entry in list_files(spec):
         if entry.looks_failed:
             yield path, f"{entry.path} has no entries, so it matches nothing; fill it, or remove it from the rule"
+        yield from ((path, f"{entry.path}: {note}") for note in entry.notes)
+        if entry.omission and entry.subdomains is None:
+            remedy = f"to match whole sites, write {{path: {entry.path}, subdomains: true}}, or else subdomains: false"
+            yield path, f"{entry.path} {OMISSIONS[entry.omission]}; {remedy}"
     has_return_path = spec.routing.return_path or spec.proxy.original_source
     routes_replies = has_return_path or spec.routing.reply_via or spec.routing.reply_interfaces
     if all(rule.action == "direct" for rule in spec.rules) and not (routes_replies or spec.unwrap):

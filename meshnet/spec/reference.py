@@ -192,6 +192,8 @@ def _describe_type(field_schema: dict[str, Any], definitions: dict[str, dict[str
         return "`null`"
     if "maxProperties" in field_schema:
         return f"up to {field_schema['maxProperties']} named entries"
+    if "properties" in field_schema:
+        return f"`{{{', '.join(field_schema['properties'])}}}`"
     if field_schema.get("type") == "array":
         item_type = _describe_type(field_schema["items"], definitions)
         return f"list of up to {field_schema['maxItems']} items ({item_type})"

@@ -258,6 +258,11 @@ def _field_schema(field: Field, default: Any) -> dict[str, Any]:
                 "maxItems": field.shape.max_items,
                 "uniqueItems": not field.shape.is_ordered,
             }
+            if field.shape.min_items:
+                value_schema["minItems"] = field.shape.min_items
+            if short := field.shape.short_form:
+                entry = value_schema["items"]
+                value_schema["items"] = {"anyOf": [entry["properties"][short.key], entry]}
         case SectionMap():
             value_schema = {
                 "type": "object",

@@ -64,6 +64,7 @@ class SectionList:
     """The shape of a field with a list of mappings. ``example`` is an entry with only the required keys set.
 
     If ``is_ordered``, entries may repeat, and an invalid one keeps its place, so that the others can be checked.
+    ``short_form`` is a field whose value may stand for a whole entry.
     """
 
     entry_section: Section
@@ -71,6 +72,8 @@ class SectionList:
     required_keys: tuple[str, ...]
     example: object
     is_ordered: bool = False
+    short_form: Field | None = None
+    min_items: int = 0
 
 
 @value

@@ -164,7 +164,7 @@ def test_a_lost_store(pod, outcomes, backend):
         (lambda data: b"", "damaged"),
         (lambda data: data[:-40], "damaged"),
         (lambda data: data.replace(b"reject", b"teleport"), "damaged"),
-        (lambda data: data.replace(b'"meshnet_store": 1', b'"meshnet_store": 2'), "has version 2"),
+        (lambda data: data.replace(b'"meshnet_store": 1', b'"meshnet_store": 3'), "has version 3"),
     ],
 )
 def test_an_unknown_store_allows_only_removal(pod, damage, message):

@@ -7,12 +7,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from meshnet.host.store_format import StoredSpec
-from meshnet.host.user_files import read_list, spec_directory
+from meshnet.host.user_files import is_unchanged, read_list, spec_directory
 from meshnet.host.watch import list_files as lists
 from meshnet.host.watch.log import Entry
 from meshnet.model.errors import MeshnetError
 from meshnet.model.host_spec import AnySpec, HostSpec, ListFile
-from meshnet.model.value import replace
 from meshnet.spec.host import list_files, map_lists
 
 
@@ -37,7 +36,7 @@ def with_previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> tuple[An
     previous = previous_lists(spec, stored)
     if not (previous and isinstance(spec, HostSpec)):
         return spec, []
-    kept = map_lists(spec, lambda one: replace(previous.get(_location(spec, one), one), path=one.path))
+    kept = map_lists(spec, lambda one: one.with_content(previous.get(_location(spec, one), one)))
     return kept, [keeping(location, lists.emptied_error(location)) for location in previous]
 
 
@@ -52,7 +51,7 @@ def list_problems(entry: StoredSpec) -> Iterator[str]:
     for applied, location in _applied_lists(entry):
         if applied.looks_failed:
             yield f"the list {location or applied.path} was applied without entries, so it matches nothing"
-        elif location:
+        elif location and not is_unchanged(applied, location):
             yield from _file_problems(applied, location)
 
 
@@ -64,7 +63,8 @@ def _file_problems(applied: ListFile, location: str) -> Iterator[str]:
     except MeshnetError as error:
         yield f"a list keeps its previous content: {error.lines()[0]}"
         return
-    if replace(content, path=applied.path, count=applied.count, is_meant_empty=applied.is_meant_empty) != applied:
+    current = applied.with_content(content)
+    if any(getattr(current, part) != getattr(applied, part) for part in ("addresses", "any_families", "domains")):
         yield (
             f"the list {location} has changed, but its previous content is in force. "
             "Apply the spec again, or see the log of `meshnet watch`, which keeps trying"

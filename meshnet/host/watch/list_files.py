@@ -16,7 +16,6 @@ from meshnet.host.store_format import StoredSpec
 from meshnet.host.user_files import read_list
 from meshnet.model.errors import UsageError
 from meshnet.model.host_spec import EMPTY_MARKER, HostSpec, ListFile
-from meshnet.model.value import replace
 from meshnet.spec.host import list_files, map_lists, validate_host
 
 QUIET_SECONDS = 0.25
@@ -86,12 +85,27 @@ def locations(entry: StoredSpec) -> dict[str, str]:
 
 def has_domains(entries: Iterable[StoredSpec], path: str) -> bool:
     """Return whether the specs use the list at an absolute path for domains."""
-    return any(
-        one.domains is not None and locations(entry).get(one.path) == path
+    return any(one.domains is not None for one in uses(entries, path))
+
+
+def uses(entries: Iterable[StoredSpec], path: str) -> list[ListFile]:
+    """Return each use that the specs make of the list at an absolute path."""
+    return [
+        one
         for entry in entries
         if isinstance(entry.spec, HostSpec)
         for _, one in list_files(entry.spec)
-    )
+        if locations(entry).get(one.path) == path
+    ]
+
+
+def describe_names(before: Iterable[StoredSpec], after: Iterable[StoredSpec], path: str) -> str:
+    """Return how many names came and went in a list, or "" for a list of addresses."""
+    for old, new in zip(uses(before, path), uses(after, path), strict=True):
+        if old != new and old.domains is not None and new.domains is not None:
+            added, removed = new.domains.changes_since(old.domains)
+            return f"{added:,} {'name' if added == 1 else 'names'} added and {removed:,} removed"
+    return ""
 
 
 def read_finished(path: str, expected: object, *, of_domains: bool = False) -> ListFile | None:
@@ -118,7 +132,7 @@ def with_list(entry: StoredSpec, path: str, content: ListFile) -> StoredSpec:
             return old
         if old.count and content.looks_failed:
             raise emptied_error(path)
-        return replace(content, path=old.path)
+        return old.with_content(content)
 
     if not isinstance(entry.spec, HostSpec) or (spec := map_lists(entry.spec, update)) == entry.spec:
         return entry

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from meshnet.host import store
 from meshnet.host.store_format import Stored, StoredSpec
+from meshnet.host.user_files import is_unchanged
 from meshnet.host.watch import list_files
 from meshnet.host.watch.emptied_lists import keeping
 from meshnet.host.watch.log import Entry, Log, count
@@ -187,7 +188,8 @@ class Check:
         names = [new.name for new, old in zip(entries, update.kept, strict=True) if new is not old]
         reloaded = combine(session, update.before, entries, names)
         changes, warnings = self._apply(reloaded)
-        self._log(Entry("applied", f"reloaded {path} with {_size(changes)}", ["the file changed"]))
+        size = list_files.describe_names(update.kept, entries, path) or _size(changes)
+        self._log(Entry("applied", f"reloaded {path} with {size}", ["the file changed"]))
         for warning in warnings:
             self._report(Entry("warning", warning))
         self._report_warnings(session)
@@ -201,6 +203,8 @@ class Check:
     def _with_list(self, entries: tuple[StoredSpec, ...], path: str) -> tuple[StoredSpec, ...]:
         """Return the entries with a list's current content, or () if they have it."""
         state = self._state.list_states[path] = self._state.readings.get(list_subject(path))
+        if all(is_unchanged(one, path) for one in list_files.uses(entries, path)):
+            return ()
         content = list_files.read_finished(path, state, of_domains=list_files.has_domains(entries, path))
         changed = tuple(list_files.with_list(entry, path, content) for entry in entries) if content else entries
         return () if changed == entries else changed

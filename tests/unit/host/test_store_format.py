@@ -31,4 +31,4 @@ def test_the_version_is_1_and_a_later_one_is_not_damage():
     header, body = encode(OWNER, stored(0)).splitlines()
     assert json.loads(header)["meshnet_store"] == 1
     with pytest.raises(NewerVersion):
-        decode(b'{"meshnet_store": 2}\n' + body)
+        decode(b'{"meshnet_store": 3}\n' + body)

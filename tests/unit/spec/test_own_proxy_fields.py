@@ -28,7 +28,7 @@ UNWRAP = "{listen: '%s', to: '%s', trust: '::1'}"
 def test_a_spec_survives_the_store_and_yaml(tmp_path):
     (tmp_path / "work.txt").write_text("server=/work.test/192.0.2.1\n")
     spec = parse_spec(HEADER + OFFICE, str(tmp_path / "office.yaml"))
-    assert spec.rules[1].to.domain_files[0].domains == {"work.test", "*.work.test"}
+    assert set(spec.rules[1].to.domain_files[0].domains) == {"work.test", "*.work.test"}
     assert from_record(to_record(spec), "spec") == parse_spec(to_yaml(spec), str(tmp_path / "again.yaml")) == spec
     for text in (HEADER + OFFICE, to_yaml(spec)):
         jsonschema.validate(yaml.safe_load(text), schema())
