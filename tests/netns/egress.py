@@ -59,6 +59,8 @@ def eventually(condition):
 class Office(Home):
     """The router's resolver knows nas.lan, and asks the ISP's for the rest. The relay has its own hosts file."""
 
+    host_header = SERVER[4]  # the proxy would check a name
+
     def __init__(self, stack, folder):
         needs("dnsmasq", "microsocks", "curl")
         super().__init__(stack)

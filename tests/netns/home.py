@@ -45,6 +45,8 @@ def proxy_file(name):
 
 
 class Home:
+    host_header = "example.test"
+
     @links.shared_handles()
     def __init__(self, stack):
         self.stack = stack
@@ -111,7 +113,7 @@ class Home:
             sock.connect((address, port))
             if tls:
                 sock = self.stack.enter_context(tls.wrap_socket(sock, server_hostname="example.test"))
-            sock.send(b"GET / HTTP/1.1\r\nHost: example.test\r\n\r\n")
+            sock.send(f"GET / HTTP/1.1\r\nHost: {self.host_header}\r\n\r\n".encode())
             answer = sock.recv(4096)
             if answer.endswith(b"\r\n\r\n"):
                 answer = sock.recv(4096)

@@ -1,10 +1,11 @@
-"""Check a client's TLS ClientHello whenever it arrives, while the server's data flows freely."""
+"""Check the site that a client names in a TLS ClientHello or an HTTP request, while the server's data flows freely."""
 
 import re
 from collections.abc import Callable
 
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, NotAllowed
 from meshnet.proxy.tcp.stream_filter import StreamFilter
+from meshnet.proxy.wire.request_hosts import RequestHosts
 from meshnet.proxy.wire.tls import HANDSHAKE, parse_server_name
 
 MAX_PREAMBLE_BYTES = 4096
@@ -22,19 +23,37 @@ HTTP_OR_SOCKS = re.compile(rb"[A-Z]+ \S+ HTTP/|[\x04\x05]")
 class HelloFilter(StreamFilter):
     """Calls ``check_name`` with the TLS server name before the server has the whole ClientHello.
 
-    With ``strict``, a ClientHello that cannot be read is refused.
+    With ``strict``, it also gets the host of each plain HTTP request, and what cannot be read is refused.
     """
+
+    watches_server = False
+    _is_past_hello = False
+    _forwarded = _needed = 0
+    _hello_offset: int | None = 0  # None while the client sends plain text
+    _message_offsets: tuple[int, ...] = (MYSQL_SSL_REQUEST_BYTES,)
 
     def __init__(self, check_name: Callable[[str], None], *, strict: bool) -> None:
         self._check_name = check_name
         self._strict = strict
         self._data = bytearray()
-        self._forwarded = 0
-        self._hello_offset: int | None = 0  # None while the client sends plain text
-        self._needed = 0
-        self._message_offsets = {MYSQL_SSL_REQUEST_BYTES}
+        self._requests = RequestHosts(check_name) if strict else None
 
     def from_client(self, data: bytes) -> bytes:
+        if self._requests is not None:
+            try:
+                self._requests.feed(data)
+            except ValueError as error:
+                raise NotAllowed(f"cannot check the host of an HTTP request: {error}") from error
+            if self._requests.finished:
+                self._requests = None
+        if not (self._is_past_hello or self._data) and HTTP_OR_SOCKS.match(data):
+            self._is_past_hello = True
+        if not self._is_past_hello:
+            data = self._follow_hello(data)
+        self.finished = self._is_past_hello and self._requests is None
+        return data
+
+    def _follow_hello(self, data: bytes) -> bytes:
         if not data:
             if self._forwarded < len(self._data):
                 self._reject_hello()
@@ -42,11 +61,16 @@ class HelloFilter(StreamFilter):
         offset = len(self._data)
         self._data += data
         self._parse_hello()
-        if self._hello_offset is None and not self.finished:
+        if self._hello_offset is None and not self._is_past_hello:
             self._find_hello(offset)
             self._parse_hello()
         # A few bytes may be a whole message of another protocol, so holding them back could stall it.
-        if self._strict and self._hello_offset == 0 and not self.finished and len(self._data) >= HELLO_START_BYTES:
+        if (
+            self._strict
+            and self._hello_offset == 0
+            and not self._is_past_hello
+            and len(self._data) >= HELLO_START_BYTES
+        ):
             return b""
         start, self._forwarded = self._forwarded, len(self._data)
         return bytes(self._data[start:])
@@ -64,19 +88,19 @@ class HelloFilter(StreamFilter):
         else:
             if name is not None:
                 self._check_name(name)
-            self.finished = hello[0] == HANDSHAKE or bool(HTTP_OR_SOCKS.match(hello))
+            self._is_past_hello = hello[0] == HANDSHAKE or bool(HTTP_OR_SOCKS.match(hello))
             self._hello_offset = None
 
     def _find_hello(self, new_offset: int) -> None:
         """Look for a ClientHello at the start of a message or line. Anywhere else, it is part of the payload."""
-        self._message_offsets.add(new_offset)
+        self._message_offsets += (new_offset,)
         for match in HELLO_START.finditer(self._data, max(1, new_offset - HELLO_START_BYTES), MAX_PREAMBLE_BYTES):
             if match.start() in self._message_offsets or self._data.endswith(b"\r\n", 0, match.start()):
                 self._hello_offset = match.start()
                 return
-        self.finished = len(self._data) >= MAX_PREAMBLE_BYTES
+        self._is_past_hello = len(self._data) >= MAX_PREAMBLE_BYTES
 
     def _reject_hello(self) -> None:
         if self._strict:
             raise NotAllowed("cannot check the TLS server name: incomplete or malformed ClientHello")
-        self.finished = True
+        self._is_past_hello = True

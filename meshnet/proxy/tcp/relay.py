@@ -46,6 +46,7 @@ class Side:
         "fd",
         "has_urgent_data",
         "is_bulk",
+        "is_filtered",
         "must_read_until_empty",
         "other",
         "resize_at",
@@ -67,7 +68,7 @@ class Side:
         self.failure: Failure | None = None  # shared by both sides
         self.must_read_until_empty = False
         """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
-        self.watching_writable = self.is_bulk = self.has_urgent_data = False
+        self.watching_writable = self.is_bulk = self.has_urgent_data = self.is_filtered = False
         self.resize_at = buffers.SMALL_AFTER_BYTES
 
 
@@ -124,7 +125,10 @@ class Relay:
         self._handlers[client.fd] = self._handlers[upstream.fd] = self._handle_events
         self._epoll.register(client.fd, READ_EVENTS)
         self._epoll.register(upstream.fd, READ_EVENTS)
-        if connection.filter is not None:
+        if connection.filter is None:
+            return
+        client.is_filtered, upstream.is_filtered = True, connection.filter.watches_server
+        if upstream.is_filtered:
             try:
                 data = connection.filter.resume()
             except NotAllowed as refusal:
@@ -223,7 +227,7 @@ class Relay:
                     return
             for _ in range(MAX_CHUNKS_PER_CALL):
                 current_side = source
-                if connection.filter is not None and not self._review_filter(source):
+                if source.is_filtered and not self._review_filter(source):
                     return
                 if source.bytes_read >= source.resize_at:
                     self._resize_buffers(source)
@@ -235,7 +239,7 @@ class Relay:
                 else:
                     size = source.socket.recv_into(source.buffer)
                     data = source.buffer[:size]
-                    if connection.filter is not None:
+                    if source.is_filtered:
                         data = self._apply_filter(source, data)
                     if not size:
                         self._handle_eof(source)
@@ -249,11 +253,11 @@ class Relay:
                     unsent = bytes(data[sent:]) if sent < len(data) else b""
                     is_empty = size < len(source.buffer)
                 connection.mark_active()
-                source.is_bulk = size >= BULK_BYTES and connection.filter is None
+                source.is_bulk = size >= BULK_BYTES and not source.is_filtered
                 if unsent:
                     self._buffer_until_writable(source, unsent)
                     return
-                if is_empty and not source.must_read_until_empty and connection.filter is None:
+                if is_empty and not source.must_read_until_empty and not (source.is_filtered and sink.is_filtered):
                     return  # a short read means that no more data is waiting
             self._postpone(source)
         except BlockingIOError:
@@ -290,6 +294,7 @@ class Relay:
         assert connection.filter is not None
         if connection.filter.finished:
             connection.filter = None
+            source.is_filtered = source.other.is_filtered = False
             return True
         if connection.filter.can_resume and not (source.unsent or source.other.unsent or source.failure):
             assert self._on_resume is not None

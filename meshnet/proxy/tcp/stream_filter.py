@@ -10,11 +10,13 @@ class StreamFilter(ABC):
 
     Attributes:
         finished: Nothing is held back, and the rest of the connection needs no inspection.
+        watches_server: It needs ``from_server``. Only such a filter may pause, or start with data of its own.
         paused: The relay must not read from the client.
         can_resume: The pause is over. The proxy assigns the connection to ``next_client`` and calls ``resume``.
     """
 
     finished = paused = can_resume = False
+    watches_server = True
     next_client: Endpoint | None = None
 
     @abstractmethod
