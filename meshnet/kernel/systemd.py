@@ -1,5 +1,6 @@
 """Work with systemd from inside meshnet's unit."""
 
+import contextlib
 import os
 import socket
 import time
@@ -75,9 +76,10 @@ def await_stops(units: Sequence[str]) -> None:
 
 
 def notify_ready() -> None:
-    """See sd_notify(3)."""
+    """Tell the service manager that start-up is complete, if one still listens. See sd_notify(3)."""
     if address := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(5)  # a socket that nobody reads fills up
             sock.sendto(b"READY=1", f"\0{address[1:]}" if address.startswith("@") else address)
 
 

@@ -38,17 +38,19 @@ async def connect(
     timeout: float,
     on_failure: Callable[[OSError], object] | None = None,
     way: WayOut = OWN_WAY,
+    may_name: Callable[[str], bool] | None = None,
 ) -> socket.socket:
     """Return a non-blocking TCP socket connected to the destination.
 
     With a proxy, ``host`` (a name or IP address) is sent to the proxy. Without one, ``addresses`` are tried directly.
     Raises TimeoutError or ConnectionError with the reason, prefixed by the proxy's URL if there is one.
-    ``on_failure`` gets an error of the proxy that shows only after this has returned.
+    ``on_failure`` gets an error of the proxy that shows only after this has returned. ``may_name`` says whether the
+    rules send a name through the same proxy, for a plain HTTP request to an address.
     """
     async with described(proxy, timeout):
         if proxy is None:
             return await connect_to_any(addresses, port, way)
-        return await _connect_through_proxy(proxy, host, port, on_failure, way)
+        return await _connect_through_proxy(proxy, host, port, on_failure, way, may_name)
 
 
 def sockets_needed(proxy: ProxyAddress | None, port: int, addresses: Sequence[str]) -> int:
@@ -127,7 +129,12 @@ async def _connect_to(address: str, port: int, way: WayOut) -> socket.socket:
 
 
 async def _connect_through_proxy(
-    proxy: ProxyAddress, host: str, port: int, on_failure: Callable[[OSError], object] | None, way: WayOut
+    proxy: ProxyAddress,
+    host: str,
+    port: int,
+    on_failure: Callable[[OSError], object] | None,
+    way: WayOut,
+    may_name: Callable[[str], bool] | None,
 ) -> socket.socket:
     """Open a tunnel through the proxy. If the proxy forbids CONNECT to port 80, fall back to plain HTTP."""
     tunnel = await connect_to_proxy(proxy, way)
@@ -143,7 +150,7 @@ async def _connect_through_proxy(
     # h11 is slow to import, so ``run`` preloads this only for an HTTP proxy.
     from meshnet.proxy.upstream.plain_http import forward_request
 
-    return forward_request(await connect_to_proxy(proxy, way), proxy, host, port, on_failure)
+    return forward_request(await connect_to_proxy(proxy, way), proxy, host, port, on_failure, may_name)
 
 
 async def connect_to_proxy(proxy: ProxyAddress, way: WayOut = OWN_WAY) -> socket.socket:

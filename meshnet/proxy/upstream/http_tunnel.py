@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import re
 import socket
 
 from meshnet.model.errors import TunnelForbidden, TunnelRefused
@@ -14,6 +15,13 @@ from meshnet.proxy.receive import wait_readable
 
 MAX_HEAD_BYTES = 1 << 16
 END_OF_HEADERS = b"\r\n\r\n"
+HEAD_END = re.compile(rb"\n\r?\n")
+"""A recipient may take a bare line feed for the end of a line (RFC 9112 section 2.2)."""
+
+INTERIM_STATUS = re.compile(rb"HTTP/1\.[01] 1(?!01)\d\d")
+CHALLENGES = re.compile(rb"\nproxy-authenticate:([^\r\n]*)", re.IGNORECASE)
+QUOTED = re.compile(rb'"(?:[^"\\]|\\.)*+"?')
+SCHEME = re.compile(rb"(?:^|,)\s*+([\w-]++)(?!\s*[=*])")
 
 
 async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str, port: int) -> None:
@@ -24,7 +32,9 @@ async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str
     target = join_host_port(host, port)
     lines = [f"CONNECT {target} HTTP/1.1".encode(), f"Host: {target}".encode(), *auth_headers(proxy)]
     await asyncio.get_running_loop().sock_sendall(tunnel, b"\r\n".join(lines) + END_OF_HEADERS)
-    status_line = (await receive_head(tunnel)).partition(b"\r\n")[0].decode("latin-1")
+    while INTERIM_STATUS.match(head := await receive_head(tunnel)):
+        pass
+    status_line = head.splitlines()[0].decode("latin-1")
     version, _, status = status_line.partition(" ")
     if not version.startswith("HTTP/1."):
         raise ConnectionError(f"the proxy's reply is not HTTP (check the scheme and port in {proxy.hints.url})")
@@ -32,15 +42,20 @@ async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str
         return
     refusal = f"the proxy refused CONNECT {target}: {printable(status)}"
     if status.startswith(("407", "401")):  # tinyproxy answers a wrong password with 401
-        raise ConnectionRefusedError(f"{refusal} ({login_advice(proxy)})")
+        raise ConnectionRefusedError(f"{refusal} ({login_advice(proxy, head)})")
     if status.startswith(("403", "405")):
         advice = "" if port == 443 else " (many proxies allow CONNECT to port 443 only)"
         raise TunnelForbidden(refusal + advice)
     raise TunnelRefused(refusal)
 
 
-def login_advice(proxy: ProxyAddress) -> str:
-    """Say what to do about status 407."""
+def login_advice(proxy: ProxyAddress, head: bytes = b"") -> str:
+    """Say what to do about a response with status 407."""
+    challenges = QUOTED.sub(b"", b",".join(CHALLENGES.findall(head)))
+    schemes = [scheme.decode() for scheme in SCHEME.findall(challenges)]
+    if schemes and "basic" not in map(str.lower, schemes):
+        offered = printable(" or ".join(schemes))
+        return f"it needs {offered} authentication, and meshnet has only Basic; use a local proxy that logs in"
     return "wrong user name or password" if proxy.user else proxy.hints.login
 
 
@@ -62,9 +77,7 @@ async def receive_head(source: socket.socket) -> bytes:
         peeked = source.recv(MAX_HEAD_BYTES - len(head), socket.MSG_PEEK)
         if not peeked:
             raise ConnectionError("connection closed before the end of the HTTP headers")
-        end = (head + peeked).find(END_OF_HEADERS)
-        if end >= 0:
-            head_size = end + len(END_OF_HEADERS)
-            return head + source.recv(head_size - len(head))
+        if end := HEAD_END.search(head + peeked):
+            return head + source.recv(end.end() - len(head))
         head += source.recv(len(peeked))
     raise ConnectionError(f"HTTP headers too large (more than {MAX_HEAD_BYTES} bytes)")

@@ -14,8 +14,17 @@ from meshnet.model.hostname import join_host_port
 from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.bridge import CHUNK_BYTES, open_bridge
-from meshnet.proxy.upstream.http_tunnel import END_OF_HEADERS, MAX_HEAD_BYTES, auth_headers, login_advice, receive_head
+from meshnet.proxy.upstream.http_tunnel import (
+    END_OF_HEADERS,
+    INTERIM_STATUS,
+    MAX_HEAD_BYTES,
+    auth_headers,
+    login_advice,
+    receive_head,
+)
 from meshnet.proxy.wire.http import RequestBody
+from meshnet.proxy.wire.request_hosts import host_name
+from meshnet.proxy.wire.socks import is_name
 
 TOKEN_CHARS = frozenset(b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
 PATH_CHARS = frozenset(range(0x21, 0x7F))
@@ -25,7 +34,6 @@ DROPPED_HEADERS = (b"host", b"connection", b"proxy-connection", b"keep-alive", b
 
 MAX_LENGTH_DIGITS = 18
 
-INTERIM_STATUS = re.compile(rb"HTTP/1\.[01] 1\d\d")
 LOGIN_STATUS = re.compile(rb"HTTP/1\.[01] 407")
 KEEP_ALIVE_HEADER = re.compile(rb"\r\n(?:connection|keep-alive):[^\r\n]*", re.IGNORECASE)
 
@@ -38,6 +46,7 @@ def forward_request(
     host: str,
     port: int,
     on_failure: Callable[[OSError], object] | None = None,
+    may_name: Callable[[str], bool] | None = None,
 ) -> socket.socket:
     """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``.
 
@@ -46,7 +55,7 @@ def forward_request(
 
     async def send_request(client: socket.socket) -> None:
         try:
-            head, _ = rewrite_head(await receive_head(client), proxy, host, port)
+            head, _ = rewrite_head(await receive_head(client), proxy, host, port, may_name)
         except ValueError as error:
             await tcp_socket.send(client, BAD_REQUEST_HEAD + f"meshnet: {error}\n".encode())
             proxy_socket.shutdown(socket.SHUT_RDWR)
@@ -57,8 +66,10 @@ def forward_request(
             pass  # discard further requests: after "Connection: close" the client retries them on a new connection
 
     async def relay_response(client: socket.socket) -> None:
-        if LOGIN_STATUS.match(await _relay_response_head(proxy_socket, client)) and on_failure:
-            on_failure(ConnectionRefusedError(f"{proxy}: the proxy answered with status 407 ({login_advice(proxy)})"))
+        start = await _relay_response_head(proxy_socket, client)
+        if LOGIN_STATUS.match(start) and on_failure:
+            advice = login_advice(proxy, start.partition(END_OF_HEADERS)[0])
+            on_failure(ConnectionRefusedError(f"{proxy}: the proxy answered with status 407 ({advice})"))
         while data := await tcp_socket.receive(proxy_socket, CHUNK_BYTES):
             await tcp_socket.send(client, data)
         client.shutdown(socket.SHUT_WR)
@@ -102,9 +113,13 @@ async def _send_body(body: RequestBody, client: socket.socket, proxy_socket: soc
             raise ConnectionAbortedError(str(error)) from error
 
 
-def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tuple[bytes, int]:
+def rewrite_head(
+    head: bytes, proxy: ProxyAddress, host: str, port: int, may_name: Callable[[str], bool] | None = None
+) -> tuple[bytes, int]:
     """Rewrite a request line and headers for the proxy, and return them with the Content-Length, or 0.
 
+    A request to an address keeps its Host header, which selects a virtual host. Most proxies replace that header with
+    the URL's host, so the URL gets the name too, if ``may_name`` says that the client could reach it this way anyhow.
     Raises ValueError if the request is malformed or ambiguous.
     """
     request_line, *headers = head.removesuffix(END_OF_HEADERS).split(b"\r\n")
@@ -115,7 +130,10 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
     if not (is_valid_method and is_valid_path and version in (b"HTTP/1.0", b"HTTP/1.1")):
         raise ValueError("invalid request line: the proxy accepts only plain HTTP/1 requests on port 80")
     target = join_host_port(host, port).removesuffix(":80").encode()
-    lines = [b"%s http://%s%s %s" % (method, target, path, version), b"Host: " + target, b"Connection: close"]
+    site = target if is_name(host) else _host_header(headers) or target
+    if site != target and (site_name := host_name(site)) and may_name and may_name(site_name):
+        target = join_host_port(site_name, port).removesuffix(":80").encode()
+    lines = [b"%s http://%s%s %s" % (method, target, path, version), b"Host: " + site, b"Connection: close"]
     lines += auth_headers(proxy)
     body_length = None
     for header in headers:
@@ -132,3 +150,11 @@ def rewrite_head(head: bytes, proxy: ProxyAddress, host: str, port: int) -> tupl
             lines.append(header)
     RequestBody(head)  # checks Transfer-Encoding
     return b"\r\n".join(lines) + END_OF_HEADERS, body_length or 0
+
+
+def _host_header(headers: list[bytes]) -> bytes:
+    fields = (header.partition(b":") for header in headers)
+    hosts = [content.strip(b" \t") for name, _, content in fields if name.lower() == b"host"]
+    if len(hosts) > 1:
+        raise ValueError("the request has several Host headers")
+    return b"".join(hosts)

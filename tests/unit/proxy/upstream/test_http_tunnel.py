@@ -67,3 +67,23 @@ def test_malformed_replies(reply: bytes, message: str) -> None:
     with pytest.raises(ConnectionError) as caught:
         asyncio.run(handshake(reply, PROXY, "a.example", 443))
     assert str(caught.value) == message
+
+
+@pytest.mark.parametrize("end", [b"\r\n", b"\n"])
+def test_interim_replies_are_skipped(end):
+    reply = b"HTTP/1.1 100 Continue\n\nHTTP/1.1 103 Hints\nLink: a\n\nHTTP/1.1 200\n\nSSH".replace(b"\n", end)
+    assert asyncio.run(handshake(reply, PROXY, "a.example", 22))[1] == b"SSH"
+
+
+@pytest.mark.parametrize(
+    ("challenges", "advice"),
+    [
+        ("Negotiate\r\nproxy-authenticate: NTLM", "needs Negotiate or NTLM authentication"),
+        ('Digest realm="a, Basic b", qop=auth', "needs Digest authentication"),
+        ('Negotiate, basic realm="a"', "wrong user name or password"),
+    ],
+)
+def test_the_password_is_blamed_only_if_the_proxy_takes_one(challenges, advice):
+    reply = f"HTTP/1.1 407 Who?\r\nProxy-Authenticate: {challenges}\r\n\r\n".encode()
+    with pytest.raises(ConnectionError, match=advice):
+        asyncio.run(handshake(reply, parse_proxy_url("http://me:secret@a"), "a.example", 443))

@@ -20,7 +20,7 @@ def test_request_is_rewritten_with_an_absolute_url() -> None:
         b"Upgrade: h2c\r\nProxy-Authorization: Basic eDp5\r\nContent-Length: 12 \r\n\r\n"
     )
     assert rewrite_head(head, parse_proxy_url("http://me:secret@a"), "2001:db8::1", 80) == (
-        b"POST http://[2001:db8::1]/a?b=//c HTTP/1.1\r\nHost: [2001:db8::1]\r\nConnection: close\r\n"
+        b"POST http://[2001:db8::1]/a?b=//c HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n"
         b"Proxy-Authorization: Basic bWU6c2VjcmV0\r\nCookie: a=\xff\r\nContent-Length: 12 \r\n\r\n",
         12,
     )
@@ -112,3 +112,16 @@ def test_only_the_final_response_announces_the_close():
 @pytest.mark.parametrize("reply", [b"HTTP/1.1 200 OK\r\nA", b"HTTP/1.1 200 OK\n\nbody\r\n\r\n", b"other\r\n\r\n"])
 def test_malformed_responses_are_unchanged(reply):
     assert asyncio.run(exchange(b"GET /end HTTP/1.1\r\n\r\n", reply))[1] == reply
+
+
+@pytest.mark.parametrize(
+    ("host", "is_allowed", "url", "header"),
+    [
+        ("192.0.2.1", True, "b.example", "B.example:81"),
+        ("192.0.2.1", False, "192.0.2.1", "B.example:81"),
+        ("a.example", True, "a.example", "a.example"),
+    ],
+)
+def test_only_an_allowed_name_replaces_an_address(host, is_allowed, url, header):
+    head, _ = rewrite_head(b"GET / HTTP/1.1\r\nHost: B.example:81\r\n\r\n", PROXY, host, 80, lambda _: is_allowed)
+    assert head.decode().startswith(f"GET http://{url}/ HTTP/1.1\r\nHost: {header}\r\n")
