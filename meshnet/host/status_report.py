@@ -201,6 +201,8 @@ def _health_lines(proxy: ProxyHealth) -> Iterator[str]:
     for fault in proxy.faults:
         yield paragraph(f"it {fault.summary}; {fault.detail}", "  ")
         yield paragraph(fault.fix, "  fix: ")
+    for one in proxy.limited_clients:
+        yield paragraph(f"{one.client} reached its share of the {one.resource}: {one.count} refused or ended", "  ")
 
 
 def _seal_lines(seal: tuple[SealStatus, ...]) -> Iterator[str]:

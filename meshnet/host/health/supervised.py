@@ -22,10 +22,10 @@ from meshnet.kernel.abstract_sockets import abstract_names, connect_abstract
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import MeshnetError, describe_error
 from meshnet.model.host_spec import HostSpec
-from meshnet.model.observed.health import MAX_FAULTS, Fault, ProxyHealth, State
+from meshnet.model.observed.health import MAX_FAULTS, Fault, LimitedClient, ProxyHealth, State
 from meshnet.model.ports import Transport
 from meshnet.model.text import printable
-from meshnet.proxy.egress.usage import HEALTH_PREFIX, MAX_REASON_LENGTH
+from meshnet.proxy.egress.usage import HEALTH_PREFIX, MAX_LIMITED_CLIENTS, MAX_REASON_LENGTH
 from meshnet.proxy.health.server import PREFIX, REPORT_VERSION
 from meshnet.proxy.unwrap.settings import Unwrap
 
@@ -87,11 +87,20 @@ def _egress_health(namespace: Namespace, entry: StoredSpec, spec: HostSpec) -> I
         reports = _ask(namespace, spec.name)
         faults = tuple(_upstream_faults(spec, reports)) if reports else (_not_running(namespace, spec, "tcp"),)
         state = ("unhealthy" if faults else "healthy") if reports else "stopped"
+        limited = _limited_clients(reports)
     except (OSError, MeshnetError, ValueError, TypeError, LookupError, AttributeError) as error:
         reason = describe_error(error) if isinstance(error, OSError | MeshnetError) else "its answer is invalid"
         yield ProxyHealth("proxy", spec.name, ports, "unknown", reason=f"it can't be asked: {reason}")
     else:
-        yield ProxyHealth("proxy", spec.name, ports, state, faults[:MAX_FAULTS])
+        yield ProxyHealth("proxy", spec.name, ports, state, faults[:MAX_FAULTS], limited_clients=limited)
+
+
+def _limited_clients(reports: Sequence[Any]) -> tuple[LimitedClient, ...]:
+    counts: Counter[tuple[str, str]] = Counter()
+    for client, resource, count, age in (entry for report in reports for entry in report.get("limited", ())):
+        if age < RECENT_SECONDS:
+            counts[printable(client), printable(resource)] += int(count)
+    return tuple(LimitedClient(*key, count) for key, count in counts.most_common(MAX_LIMITED_CLIENTS))
 
 
 def _not_running(namespace: Namespace, spec: HostSpec, transport: Transport) -> Fault:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from meshnet.model.cidr import Family
@@ -28,6 +28,15 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitedClient:
+    """A client that has recently reached its share of the proxy's "connections", "UDP peers" or "lookups"."""
+
+    client: str
+    resource: str
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
 class ProxyHealth:
     """The state of one ``sidecar``, ``unwrap`` or ``proxy`` of a spec, which listens on ``ports``.
 
@@ -42,6 +51,7 @@ class ProxyHealth:
     faults: tuple[Fault, ...] = ()
     reason: str = ""
     container: str = ""
+    limited_clients: tuple[LimitedClient, ...] = field(default=(), compare=False)  # snapshots leave them out
 
     def title(self) -> str:
         if self.program == "proxy":
