@@ -19,7 +19,8 @@ from meshnet.model.value import replace
 from meshnet.rules.program import Program
 
 if TYPE_CHECKING:
-    from meshnet.model.host_spec import AnySpec
+    from meshnet.compiler.intent.policy import Policy
+    from meshnet.model.host_spec import AnySpec, HostSpec
 
 
 def resolve_families(spec: Spec, facts: Facts) -> tuple[Family, ...]:
@@ -72,16 +73,28 @@ def translate(specs: Sequence[AnySpec], facts: Facts) -> Intent:
 
     Raises SpecError if they can't be combined, or if ``facts`` lacks something that they refer to.
     """
-    hosts = [spec for spec in specs if not isinstance(spec, Spec)]
-    pods = [resolve(spec, facts) for spec in specs if isinstance(spec, Spec)]
-    if len(pods) > 1:
-        raise SpecError(["a namespace can have only one Interception; use kind: Host for specs that coexist"])
-    spec, families = pods[0] if pods else (None, facts.families)
+    spec, families, hosts = _by_kind(specs, facts)
     if spec and spec.is_only_a_sidecar and not hosts:
         return Intent(spec.name, families, spec, families)
     from meshnet.compiler.intent.combine import combine
 
     return combine(spec, families, hosts, facts)
+
+
+def compile_policy(specs: Sequence[AnySpec], facts: Facts) -> Policy:
+    """Return what meshnet's own proxies decide by, given all specs of a namespace. Raises like ``translate``."""
+    from meshnet.compiler.intent.combine import policy_of
+
+    return policy_of(*_by_kind(specs, facts), facts)
+
+
+def _by_kind(specs: Sequence[AnySpec], facts: Facts) -> tuple[Spec | None, tuple[Family, ...], list[HostSpec]]:
+    """Return the resolved ``Interception`` with its families, and the ``Host`` specs."""
+    pods = [resolve(spec, facts) for spec in specs if isinstance(spec, Spec)]
+    if len(pods) > 1:
+        raise SpecError(["a namespace can have only one Interception; use kind: Host for specs that coexist"])
+    spec, families = pods[0] if pods else (None, facts.families)
+    return spec, families, [spec for spec in specs if not isinstance(spec, Spec)]
 
 
 def compile_spec(spec: AnySpec, facts: Facts) -> Program:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from meshnet.compiler.intent.host import own_proxy
+from meshnet.compiler.intent.policy import Policy
 from meshnet.compiler.meaning import selects
+from meshnet.compiler.pipeline import compile_policy
 from meshnet.model.cidr import Cidr
-from meshnet.model.facts import Facts
+from meshnet.model.confinement import confinement
+from meshnet.model.decision import Decision, Verdict, decide, decide_query
+from meshnet.model.facts import Facts, joined_facts
 from meshnet.model.flow import Flow
 from meshnet.model.host_spec import AnySpec, HostSpec
-from meshnet.model.name_policy import SenderGroup, Treatment
+from meshnet.model.name_policy import Address, SenderGroup, Treatment
+from meshnet.model.own_proxy import Upstream
 
 FORWARDED = (Treatment.FORWARD, Treatment.FORWARD_IF_DIRECT)
 
@@ -41,39 +45,61 @@ class NameRoute(NamedTuple):
 
 def route_name(specs: Iterable[tuple[AnySpec, Facts]], flow: Flow, name: str) -> NameRoute:
     """Return what happens if the sender of ``flow`` connects to a name, with the flow's transport and port."""
-    for spec, facts in specs:
-        if isinstance(spec, HostSpec) and spec.uses_own_proxy:
-            group = next((group for senders, group in own_proxy(spec, facts).regions() if selects(senders, flow)), None)
-            if group is not None and group.uses_names:
-                return _route_in_group(spec, group, flow, name)
+    pairs = list(specs)
+    policy = compile_policy([spec for spec, _ in pairs], joined_facts([facts for _, facts in pairs]))
+    for server, proxy in policy.proxies.items():
+        group = next((group for senders, group in proxy.regions() if selects(senders, flow)), None)
+        if group is not None and group.uses_names:
+            return _route_in_group(policy, policy.hosts[server], group, flow, name)
     return NameRoute(
         NameVerdict(name, "resolved", f"no rule selects this sender by name, so only the address of {name} counts")
     )
 
 
-def _route_in_group(spec: HostSpec, group: SenderGroup, flow: Flow, name: str) -> NameRoute:
-    decision = group.decide_name(name)
-    rule = None if flow.transport == "icmp" else group.rule_for_name(name, flow.family, flow.transport, flow.port)
-    origin, place = (rule.origin, f"{rule.origin} of {spec.name}") if rule else ("", f"no rule of {spec.name}")
-    if decision.treatment is Treatment.FORWARD or group.keeps_local_name(name, decision):
+def _route_in_group(policy: Policy, spec: HostSpec, group: SenderGroup, flow: Flow, name: str) -> NameRoute:
+    query = decide_query(group, name)
+    if query.treatment is Treatment.FORWARD or group.keeps_local_name(name, query):
         summary = f"{name} is passed on to the resolver, so only its address counts"
         return NameRoute(NameVerdict(name, "resolved", summary, spec.name))
-    upstream = spec.upstream(rule.via) if rule else None
-    if flow.transport == "icmp" and decision.treatment not in FORWARDED:
-        verdict = NameVerdict(
-            name, "rejected", f"{name} gets a synthetic address, which takes only TCP and UDP", spec.name
-        )
-    elif upstream and flow.transport == "udp" and not upstream.carries_udp:
-        summary = f"{place} sends {name} to {upstream.name}, an HTTP proxy that can't carry UDP, so it is refused"
-        verdict = NameVerdict(name, "rejected", summary, spec.name, origin, upstream.name)
-    elif upstream:
-        summary = f"{place} sends {name} through {upstream.name} ({upstream.url}), which looks it up"
-        verdict = NameVerdict(name, "proxied", summary, spec.name, origin, upstream.name)
-    elif rule is None or rule.action in ("proxy", "direct"):
-        summary = f"{place} takes {name}, {'and' if rule else 'so'} meshnet's proxy connects to it directly"
-        if decision.treatment is Treatment.FORWARD_IF_DIRECT:
-            summary = f"{place} lets {name} go directly, through meshnet's proxy if another rule would take its address"
-        verdict = NameVerdict(name, "direct", summary, spec.name, origin)
+    if flow.transport != "icmp":
+        decision = decide(group, name, None, flow.port, flow.transport, flow.family)
+    elif query.treatment in FORWARDED:
+        decision = Decision(Verdict.RELAY, query.rule)
     else:
-        verdict = NameVerdict(name, "rejected", f"{place} rejects {name}, so the proxy refuses it", spec.name, origin)
+        summary = f"{name} gets a synthetic address, which takes only TCP and UDP"
+        return NameRoute(NameVerdict(name, "rejected", summary, spec.name), spec.names.cidrs)
+    rule = decision.rule
+    origin, owner = (rule.origin, rule.spec or spec.name) if rule else ("", spec.name)
+    upstream = policy.upstreams(spec.name)[decision.via][1] if decision.via else None
+    result, summary = _describe(decision, query.treatment, upstream, flow, name)
+    summary = f"{origin or 'no rule'} of {owner} {summary}"
+    if result != "rejected":
+        summary += "".join(_conditions(group, decision, flow, name, spec.name))
+    verdict = NameVerdict(name, result, summary, owner, origin, upstream.name if upstream else "")
     return NameRoute(verdict, spec.names.cidrs)
+
+
+def _describe(
+    decision: Decision, treatment: Treatment, upstream: Upstream | None, flow: Flow, name: str
+) -> tuple[Literal["proxied", "direct", "rejected"], str]:
+    """Return the result, and a sentence without its subject, which is the rule."""
+    if decision.verdict is Verdict.REJECT:
+        return "rejected", f"rejects {name}, so the proxy refuses it"
+    if upstream and flow.transport == "udp" and not upstream.carries_udp:
+        return "rejected", f"sends {name} to {upstream.name}, an HTTP proxy that can't carry UDP, so it is refused"
+    if upstream:
+        return "proxied", f"sends {name} through {upstream.name} ({upstream.url}), which looks it up"
+    if treatment is Treatment.FORWARD_IF_DIRECT:
+        return "direct", f"lets {name} go directly, through meshnet's proxy if another rule would take its address"
+    return "direct", f"takes {name}, {'and' if decision.rule else 'so'} meshnet's proxy connects to it directly"
+
+
+def _conditions(group: SenderGroup, decision: Decision, flow: Flow, name: str, server: str) -> Iterator[str]:
+    """Yield what can still refuse the connection, which only its lookup and its route will show."""
+    if decision.verdict is Verdict.LOOK_UP:
+        yield ", unless a rule rejects its address"
+    confined = confinement(group, name, is_indirect=bool(decision.via))
+    if confined and flow.transport != "icmp":
+        for rules in confined.limits(Address(flow.family, flow.destination), flow.transport, flow.port):
+            interfaces = " or ".join(one for rule in rules for one in rule.interfaces)
+            yield f"; {rules[0].origin} of {rules[0].spec or server} lets the proxy leave only through {interfaces}"

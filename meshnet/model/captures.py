@@ -74,7 +74,8 @@ class Selector:
 
     ``interfaces`` is where they arrive or would leave, and a trailing ``+`` is a wildcard. ``transports`` is None for
     every IP protocol, but never together with ``ports``. A packet without a socket has no user, group or cgroup.
-    ``macs`` may name a container that has no address now (``containers.ABSENT``).
+    ``macs`` may name a container that has no address now (``containers.ABSENT``). ``exits`` is where arriving ones
+    would leave, which the kernel knows only once it forwards them.
     """
 
     direction: Direction
@@ -88,6 +89,7 @@ class Selector:
     transports: tuple[Transport, ...] | None = None
     destinations: Destinations | None = None
     ports: Ranges | None = None
+    exits: tuple[str, ...] | None = None
 
 
 @value
@@ -97,7 +99,7 @@ class Capture:
     ``forward`` has one of ``addresses`` for each family that it selects, and keeps the port if ``port`` is 0.
     ``hairpin`` has the clients that get this host's address, or is None if the rule doesn't ask for that.
     The action ``proxy`` is never compiled. It becomes ``redirect`` with ``is_own_proxy``.
-    ``is_bound``: a ``direct`` connection may leave only through the selector's one interface, even later.
+    ``is_bound``: a ``direct`` connection may leave only through the selector's one interface or exit, even later.
     """
 
     selector: Selector

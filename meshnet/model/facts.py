@@ -71,3 +71,15 @@ class Facts:
         """A message that shows which addresses ``inbound.excludeSources: [node]`` expands to."""
         addresses = ", ".join(cidr.address for cidr in self.node)
         return f"inbound.excludeSources: node is {addresses} ({self.node_from})"
+
+
+def joined_facts(parts: list[Facts]) -> Facts:
+    """Return what the names in several specs stand for, given the facts of each."""
+    return Facts(
+        uids=tuple(pair for one in parts for pair in one.uids),
+        gids=tuple(pair for one in parts for pair in one.gids),
+        resolvers=tuple(cidr for one in parts for cidr in one.resolvers),
+        node=tuple(cidr for one in parts for cidr in one.node),
+        containers=tuple(sender for one in parts for sender in one.containers),
+        attached=next((one.attached for one in parts if one.attached is not None), None),
+    )

@@ -1,25 +1,25 @@
-"""What a spec's rules mean for one group of senders, by name and by address. meshnet's own proxy asks this.
+"""The policy of a namespace, as one group of senders meets it. ``decision.py`` evaluates it.
 
 The proxy can't see a client's interface, MAC address or cgroup. So the kernel sends each group of senders to a port of
-its own, and the port tells the proxy which rules apply. ``compiler/intent/own_proxy.py`` finds the groups.
+its own, and the port tells the proxy which rules of all specs apply. ``compiler/intent/policy.py`` finds the groups.
 
-A rule takes a name if one of its domains matches, or if it is for ``any`` address. Listed addresses take no name,
-because the name would have to be looked up first.
+These values are compared by identity, because they are keys on every connection's path and their lists can be long.
 """
 
 from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
-from typing import Literal, NamedTuple, Protocol
+from collections.abc import Hashable, Iterable
+from functools import cached_property
+from typing import Any, Literal, NamedTuple, Protocol
 
-from meshnet.model.captures import Action, Destinations
+from meshnet.model.captures import Action, Destinations, Selector
 from meshnet.model.cidr import Family
 from meshnet.model.domains import covering_patterns
 from meshnet.model.ports import Transport
 from meshnet.model.ranges import Ranges
-from meshnet.model.value import value
+from meshnet.model.value import rare_value, value
 
 FAMILIES: tuple[Family, ...] = (4, 6)
 LOCAL_ZONES = frozenset(("", "lan", "local", "localdomain", "home", "home.arpa", "internal"))
@@ -32,6 +32,17 @@ class Domains(Protocol):
     def isdisjoint(self, patterns: Iterable[str], /) -> bool: ...
 
 
+@value
+class DomainUnion:
+    """Several sets of patterns, without a copy of any."""
+
+    parts: tuple[Domains, ...]
+
+    def isdisjoint(self, patterns: Iterable[str], /) -> bool:
+        candidates = tuple(patterns)
+        return all(part.isdisjoint(candidates) for part in self.parts)
+
+
 class Address(NamedTuple):
     """``place`` is "own" for an address of this host, and "link" for link-local, multicast and broadcast ones."""
 
@@ -40,9 +51,18 @@ class Address(NamedTuple):
     place: Literal["remote", "own", "link"] = "remote"
 
 
+def qualified(name: str, spec: str) -> str:
+    """Return what a proxy calls a rule or an upstream of another spec. ``spec`` is empty for its own."""
+    return f"{name} of {spec}" if name and spec else name
+
+
 @value
 class NameRule:
-    """A rule without its senders. None accepts every transport or port. ``via`` is an upstream's name, or empty."""
+    """A rule without its senders. None accepts every transport or port.
+
+    ``spec`` is empty in the spec whose proxy asks. ``via`` is the ``qualified`` name of an upstream, or empty.
+    With ``interfaces``, the rule only takes what leaves through one of them.
+    """
 
     origin: str
     action: Action
@@ -51,6 +71,19 @@ class NameRule:
     transports: tuple[Transport, ...] | None = None
     ports: Ranges | None = None
     via: str = ""
+    interfaces: tuple[str, ...] = ()
+    spec: str = ""
+
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+    @property
+    def label(self) -> str:
+        return qualified(self.origin, self.spec) if self.spec else self.origin
+
+    @property
+    def refuses(self) -> bool:
+        """Whether meshnet's proxy must not carry this traffic, which is rejected or belongs to another program."""
+        return self.action not in ("direct", "proxy")
 
     @property
     def takes_every_port(self) -> bool:
@@ -58,7 +91,11 @@ class NameRule:
 
     @property
     def takes_every_name(self) -> bool:
-        return self.takes_every_port and len(self.destinations.remote) == len(FAMILIES)
+        return self.takes_every_port and len(self.destinations.remote) == len(FAMILIES) and not self.interfaces
+
+    @property
+    def lists_addresses(self) -> bool:
+        return bool(self.destinations.listed.ipv4 or self.destinations.listed.ipv6)
 
     def takes_port(self, transport: Transport, port: int) -> bool:
         has_transport = self.transports is None or transport in self.transports
@@ -75,6 +112,29 @@ class NameRule:
     def lists(self, patterns: list[str]) -> bool:
         """Return whether one of its domains is among a name's ``covering_patterns``."""
         return not self.domains.isdisjoint(patterns)
+
+
+Rules = tuple[NameRule, ...]
+
+
+def uses_names(rules: Rules) -> bool:
+    """Return whether a name can matter to one spec's rules, so that a proxy must answer their senders' DNS."""
+    has_exception = False
+    for rule in rules:
+        if rule.action == "direct":
+            has_exception = has_exception or bool(rule.domains)
+        elif has_exception or rule.domains or (rule.action == "proxy" and rule.destinations.remote):
+            return True
+        if rule.takes_every_name:
+            break
+    return False
+
+
+class SpecRules(NamedTuple):
+    """One spec's rules for a group. ``looks_up``: a name is looked up to see whether they allow its address."""
+
+    rules: Rules
+    looks_up: bool
 
 
 class Treatment(enum.Enum):
@@ -100,95 +160,76 @@ class NameDecision(NamedTuple):
     families: tuple[Family, ...] = FAMILIES
 
 
-@value
+@rare_value
 class SenderGroup:
-    """The senders that the same ``rules`` select. Their traffic for the proxy arrives on ``port``."""
+    """The senders that the same rules select. Their traffic for one spec's proxy arrives on ``port``.
+
+    ``rules`` are that spec's, and ``others`` has those of each other spec. ``selectors`` include all of the senders.
+    ``names_elsewhere``: another spec's proxy answers their DNS. ``is_sandbox``: the one sender of ``meshnet run``.
+    """
 
     port: int
     is_local: bool
-    rules: tuple[NameRule, ...]
+    rules: Rules
+    others: tuple[Rules, ...] = ()
+    selectors: tuple[Selector, ...] = ()
+    names_elsewhere: bool = False
+    is_sandbox: bool = False
 
-    @property
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+    @cached_property
     def uses_names(self) -> bool:
-        """Whether a name can matter to these senders, so that the proxy must answer their DNS."""
-        has_exception = False
-        for rule in self.rules:
-            if rule.action == "direct":
-                has_exception = has_exception or bool(rule.domains)
-            elif has_exception or rule.domains or (rule.action == "proxy" and rule.destinations.remote):
-                return True
-            if rule.takes_every_name:
-                break
-        return False
+        """Whether this proxy answers the senders' DNS."""
+        return self.is_sandbox or (uses_names(self.rules) and not self.names_elsewhere)
 
-    def rule_for_address(self, address: Address, transport: Transport, port: int) -> NameRule | None:
-        for rule in self.rules:
-            if rule.takes_address(address) and rule.takes_port(transport, port):
-                return rule
-        return None
+    @cached_property
+    def specs(self) -> tuple[SpecRules, ...]:
+        # A spec without names never kept one from the resolver, and ``run --allow CIDR`` was released that way.
+        return tuple(SpecRules(one, self.is_sandbox or not uses_names(one)) for one in (self.rules, *self.others))
 
-    def rule_for_name(self, name: str, family: Family, transport: Transport, port: int) -> NameRule | None:
+    @cached_property
+    def specs_with_names(self) -> tuple[SpecRules, ...]:
+        return tuple(spec for spec in self.specs if self.is_sandbox or not spec.looks_up)
+
+    @cached_property
+    def specs_with_interfaces(self) -> tuple[Rules, ...]:
+        return tuple(spec.rules for spec in self.specs if any(rule.interfaces for rule in spec.rules))
+
+    @cached_property
+    def rules_with_domains(self) -> Rules:
+        return tuple(rule for spec in self.specs for rule in spec.rules if rule.domains)
+
+    @cached_property
+    def decisions(self) -> dict[Hashable, Any]:
+        """Earlier results. Names that the same rules list have the same ones."""
+        return {}
+
+    def listing(self, name: str) -> Rules:
+        """Return the rules of all specs whose domains match a name."""
         patterns = covering_patterns(name)
-        for rule in self.rules:
-            if (family in rule.destinations.remote or rule.lists(patterns)) and rule.takes_port(transport, port):
-                return rule
-        return None
-
-    def before(self, rule: NameRule | None) -> SenderGroup:
-        """Return the group with only the rules that precede one. None stands for the end."""
-        end = next((index for index, one in enumerate(self.rules) if one is rule), len(self.rules))
-        return SenderGroup(self.port, self.is_local, self.rules[:end])
-
-    def leaves_alone(self, address: Address) -> bool:
-        """Return whether all traffic for an address goes directly."""
-        rules = _until_decided(rule for rule in self.rules if rule.takes_address(address))
-        return all(rule.action == "direct" for rule in rules)
-
-    def decide_name(self, name: str) -> NameDecision:
-        """Return how to answer the queries for a name, whose port and transport are not known yet."""
-        patterns = covering_patterns(name)
-        by_family = {family: self._rules_for_name(patterns, family) for family in FAMILIES}
-        families = tuple(family for family, rules in by_family.items() if not _rejects_all(rules))
-        if not families:
-            return NameDecision(Treatment.REJECT, by_family[4][-1])
-        rules = [rule for family in families for rule in by_family[family]]
-        if rule := next((rule for rule in rules if rule.via), None):
-            return NameDecision(Treatment.UPSTREAM, rule, families)
-        listing = [rule for rule in rules if rule.lists(patterns)]
-        needs_proxy = [rule for rule in rules if rule.action == "proxy"]
-        needs_proxy += (rule for rule in listing if rule.action == "reject")
-        if needs_proxy:
-            return NameDecision(Treatment.LOOK_UP, needs_proxy[0], families)
-        if listing:
-            return NameDecision(Treatment.FORWARD_IF_DIRECT, listing[0], families)
-        return NameDecision(Treatment.FORWARD)
+        return tuple([rule for rule in self.rules_with_domains if not rule.domains.isdisjoint(patterns)])
 
     def keeps_local_name(self, name: str, decision: NameDecision) -> bool:
         """Return whether a local resolver may answer for a name such as ``nas.lan``, in spite of a rule for ``any``."""
-        is_listed = decision.rule is not None and decision.rule.lists(covering_patterns(name))
-        return name.partition(".")[2] in LOCAL_ZONES and not is_listed and self.keeps_local_names(decision)
+        if name.partition(".")[2] not in LOCAL_ZONES:
+            return False
+        is_listed = any(rule is decision.rule or rule.action != "direct" for rule in self.listing(name))
+        return not is_listed and self.keeps_local_names(decision)
 
     def keeps_local_names(self, decision: NameDecision) -> bool:
         """Return whether the senders have a use for local names. Under ``reject``, that takes an exempt network."""
-        places = (rule.destinations for rule in self.before(decision.rule).rules if rule.action == "direct")
-        return decision.treatment is not Treatment.REJECT or any(one.listed.ipv4 or one.listed.ipv6 for one in places)
-
-    def _rules_for_name(self, patterns: list[str], family: Family) -> list[NameRule]:
-        return list(
-            _until_decided(one for one in self.rules if family in one.destinations.remote or one.lists(patterns))
-        )
+        is_rejected = decision.treatment is Treatment.REJECT
+        return not is_rejected or all(_exempts_a_network(spec.rules) for spec in self.specs_with_names)
 
 
-def _until_decided(rules: Iterable[NameRule]) -> Iterator[NameRule]:
-    """Yield the rules up to the first one that leaves nothing for a later one."""
+def _exempts_a_network(rules: Rules) -> bool:
     for rule in rules:
-        yield rule
-        if rule.takes_every_port:
-            return
-
-
-def _rejects_all(rules: list[NameRule]) -> bool:
-    return bool(rules) and rules[-1].takes_every_port and all(rule.action == "reject" for rule in rules)
+        if rule.action == "direct" and (rule.lists_addresses or rule.destinations.remote):
+            return True
+        if rule.takes_every_port and 4 in rule.destinations.remote:
+            return rule.action != "reject"
+    return True
 
 
 def _contains(ranges: Ranges, number: int) -> bool:

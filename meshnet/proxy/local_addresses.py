@@ -3,11 +3,31 @@
 from __future__ import annotations
 
 import functools
+import socket
 import time
 
 from meshnet.kernel.netlink.rtnetlink import route_to
-from meshnet.model.cidr import parse_address
+from meshnet.model.cidr import LINK_LOCAL, MULTICAST, parse_address
 from meshnet.model.errors import MeshnetError
+from meshnet.model.name_policy import Address
+
+BROADCAST = 0xFFFFFFFF
+
+
+def locate(host: str) -> Address:
+    """Return an address with its place. Raises OSError if the kernel can't be asked."""
+    plain = host.partition("%")[0]
+    family, number, _ = as_remote(plain)
+    if any(cidrs[family].contains(family, number) for cidrs in (LINK_LOCAL, MULTICAST)) or number == BROADCAST:
+        return Address(family, number, "link")
+    return Address(family, number, "own" if reaches_this_host(plain) else "remote")
+
+
+def as_remote(host: str) -> Address:
+    """Return an address that is known to be another host's."""
+    if ":" in host:
+        return Address(6, int.from_bytes(socket.inet_pton(socket.AF_INET6, host)))
+    return Address(4, int.from_bytes(socket.inet_aton(host)))
 
 
 def is_local(host: str) -> bool:

@@ -55,7 +55,7 @@ def unknown_key_hint(path: str, key: str) -> str:
 def find_conflicts(spec: HostSpec) -> Iterator[Conflict]:
     for index, rule in enumerate(spec.rules):
         yield from _check_rule(rule, f"rules[{index}]")
-        yield from _check_exit_interfaces(spec, rule, f"rules[{index}]")
+        yield from _check_exit_interfaces(rule, f"rules[{index}]")
     yield from _check_proxy(spec)
     yield from _check_port_count(spec)
     yield from _check_loops(spec)
@@ -103,7 +103,7 @@ def _check_forward(rule: HostRule, path: str) -> Iterator[Conflict]:
         yield Conflict(senders, "action forward takes only arriving traffic", hint, (f"{path}.action", senders))
 
 
-def _check_exit_interfaces(spec: HostSpec, rule: HostRule, path: str) -> Iterator[Conflict]:
+def _check_exit_interfaces(rule: HostRule, path: str) -> Iterator[Conflict]:
     if not rule.to.interfaces:
         return
     field, action, senders = f"{path}.to.interfaces", f"{path}.action", f"{path}.from"
@@ -113,9 +113,6 @@ def _check_exit_interfaces(spec: HostSpec, rule: HostRule, path: str) -> Iterato
     elif rule.senders.names_arriving or not rule.senders.names_local:
         hint = 'select it with from.users, from.groups or from.cgroups, as in from: {users: ["*"]}'
         yield Conflict(field, "only local traffic is routed before the rules see it", hint, (senders,))
-    elif spec.uses_own_proxy:
-        message = "meshnet's proxy would connect and look up names through any interface"
-        yield Conflict(field, message, "move action: proxy and the domains to another spec", ())
 
 
 def _check_proxy(spec: HostSpec) -> Iterator[Conflict]:

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import meshnet
-from meshnet.host.supervisor.egress_plans import packed_groups
+from meshnet.compiler.intent.host import own_proxy
 from meshnet.host.user_files import as_spec, parse_spec
 from meshnet.kernel.netns import Namespace
+from meshnet.model.decision import decide
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import HostSpec
 from meshnet.proxy.runtime.launch import module_command
@@ -114,11 +115,11 @@ def describe_long_list(load_binary: str, sink_port: int) -> str:
         with tempfile.TemporaryDirectory() as folder:
             spec = as_spec(_write_spec(Path(folder), size))
         assert isinstance(spec, HostSpec)
-        (groups[size],) = packed_groups(spec, Facts())
+        (groups[size],) = own_proxy(spec, Facts()).groups()
     times: dict[int, list[float]] = {size: [] for size in LIST_SIZES}
     for _ in range(ROUNDS):
         for size, group in groups.items():
-            times[size].append(timeit.timeit(partial(group.rule_for_name, NAME, 4, "tcp", 443), number=DECISIONS))
+            times[size].append(timeit.timeit(partial(decide, group, NAME, None, 443, "tcp"), number=DECISIONS))
     lines = [f"| Domains | µs per decision | Memory with {WORKERS} workers, MB |", "|---:|---:|---:|"]
     for size in LIST_SIZES:
         with gateway(load_binary, "up", sink_port, size, "--workers", str(WORKERS)) as site:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.compiler.intent.host import host_captures, host_return_path
+from meshnet.compiler.intent.host import host_return_path
 from meshnet.compiler.intent.interception import outbound_captures
+from meshnet.compiler.intent.policy import Policy
 from meshnet.model import labels
 from meshnet.model.captures import Backend, CaptureList, ReturnPath
 from meshnet.model.cidr import Family
@@ -26,8 +27,8 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
     hosts = sorted(hosts, key=lambda host: host.name)
     if problems := list(_conflicts(spec, hosts)):
         raise SpecError(problems)
-    lists = [host_captures(host, facts) for host in hosts]
-    _require_separate_ports(lists)
+    lists = policy_of(spec, families, hosts, facts).capture_lists()
+    _require_separate_ports(lists[: len(hosts)])
     paths = list(map(host_return_path, hosts, lists))
     mark = Mark(BACKEND_MARK, MARK_MASK)
     backends = [
@@ -41,7 +42,6 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
         backends += [Backend(spec.routing, spec.marks.connection_mark, families)] if spec.routing.reply_via else []
         sidecar = replace(spec, routing=Routing(table=spec.routing.table))
         if hosts or spec.selects_like_a_host:
-            lists.append(outbound_captures(spec, families))
             sidecar = _without_outbound(sidecar)
     return Intent(
         ", ".join(names),
@@ -53,6 +53,12 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
         next(iter(backends), None),
         _reply_interfaces(hosts),
     )
+
+
+def policy_of(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[HostSpec], facts: Facts) -> Policy:
+    """Return the policy of the same specs as for ``combine``."""
+    interception = outbound_captures(spec, families) if spec and (hosts or spec.selects_like_a_host) else None
+    return Policy(hosts, interception, facts)
 
 
 def _require_separate_ports(lists: Sequence[CaptureList]) -> None:

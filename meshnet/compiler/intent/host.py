@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 
-from meshnet.compiler.intent.own_proxy import OwnProxy
+from meshnet.compiler.intent.own_proxy import OwnProxy, name_rules
+from meshnet.compiler.intent.sender_groups import EVERYONE, SenderGroups, SpecPolicy
 from meshnet.model.attached import neighbour_networks
 from meshnet.model.captures import Addresses, Capture, CaptureList, Destinations, ReturnPath, Selector
 from meshnet.model.cidr import LINK_LOCAL, MULTICAST, Cidr, Family, parse_cidr
@@ -26,11 +27,11 @@ FAMILIES: tuple[Family, ...] = (4, 6)
 EVERYWHERE = Addresses.of(Cidr(family, 0, 0) for family in FAMILIES)
 
 
-def host_captures(spec: HostSpec, facts: Facts) -> CaptureList:
+def host_captures(spec: HostSpec, facts: Facts, proxy: OwnProxy | None = None) -> CaptureList:
     """Return the spec's rules as captures. Raises SpecError if ``facts`` lacks one of its users or groups."""
     if not spec.uses_own_proxy:
         return written_captures(spec, facts)
-    captures = tuple(own_proxy(spec, facts).captures())
+    captures = tuple((proxy or own_proxy(spec, facts)).captures())
     itself = Capture(Selector("out", users=((PROXY_ID, PROXY_ID),)), "direct", "proxy.own")
     return CaptureList(spec.name, facts.rule_families, (*_proxy(spec, facts), itself), captures, is_sealed=True)
 
@@ -41,9 +42,20 @@ def written_captures(spec: HostSpec, facts: Facts) -> CaptureList:
     return CaptureList(spec.name, facts.rule_families, tuple(_proxy(spec, facts)), captures, is_sealed=True)
 
 
-def own_proxy(spec: HostSpec, facts: Facts) -> OwnProxy:
-    """Return the groups of senders that meshnet's own proxy serves for the spec. Raises SpecError."""
-    return OwnProxy(spec, _captures_by_rule(spec, facts), lambda senders: _senders(senders, facts))
+def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), avoid: Collection[int] = ()) -> OwnProxy:
+    """Return the groups of senders that meshnet's own proxy serves for the spec. Raises SpecError.
+
+    ``others`` are the namespace's other specs, and ``avoid`` has the ports of their proxies.
+    """
+    return OwnProxy(spec, _captures_by_rule(spec, facts), SenderGroups(spec_policy(spec, facts), others, avoid))
+
+
+def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
+    """Return the spec's rules as meshnet's proxy evaluates them. Raises SpecError."""
+    written = zip(spec.rules, _captures_by_rule(spec, facts), strict=True)
+    rules = [(rule.senders, one) for rule, captures in written if captures for one in name_rules(rule, captures[0])]
+    keys = dict.fromkeys(key for key, _ in rules if key != EVERYONE)
+    return SpecPolicy(spec.name, spec, rules, {key: tuple(_senders(key, facts)) for key in keys})
 
 
 def _captures_by_rule(spec: HostSpec, facts: Facts) -> list[list[Capture]]:
@@ -57,7 +69,8 @@ def _rule_captures(rule: HostRule, origin: str, facts: Facts) -> Iterator[Captur
     for selector in _selectors(rule, facts):
         if rule.to.interfaces:
             for name in rule.to.interfaces:
-                yield Capture(replace(selector, interfaces=(name,)), rule.action, origin, is_bound=True)
+                field = "interfaces" if selector.direction == "out" else "exits"
+                yield Capture(replace(selector, **{field: (name,)}), rule.action, origin, is_bound=True)
         else:
             yield Capture(selector, rule.action, origin, rule.port or 0, addresses=rule.address, hairpin=hairpin)
 

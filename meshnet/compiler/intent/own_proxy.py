@@ -1,24 +1,24 @@
 """Turn ``action: proxy`` and ``to.domains`` into ordinary captures, which redirect to meshnet's own proxy.
 
-The senders are split into groups that the same rules select, and each group gets a port (``model/name_policy.py``).
-A port is a checksum of the group's ``from`` keys, so it stays the same while other rules, specs and containers change.
+Each group of senders has a port (``sender_groups.py``).
 
 It is REDIRECT and not TPROXY, because TPROXY fails on Docker's bridges and beside wg-quick.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
 
+from meshnet.compiler.intent.sender_groups import MAX_REGIONS as MAX_REGIONS
+from meshnet.compiler.intent.sender_groups import Region as Region
+from meshnet.compiler.intent.sender_groups import SenderGroups, applies
 from meshnet.compiler.intent.sender_overlap import common_senders
 from meshnet.model.captures import Addresses, Capture, Destinations, Selector
 from meshnet.model.cidr import LINK_LOCAL
-from meshnet.model.errors import SpecError
-from meshnet.model.host_spec import HostRule, HostSpec, Senders
-from meshnet.model.name_policy import FAMILIES, NameRule, SenderGroup
-from meshnet.model.own_proxy import DNS_PORT, PROXY_PORTS
+from meshnet.model.domains import with_ports
+from meshnet.model.host_spec import HostRule, HostSpec
+from meshnet.model.name_policy import FAMILIES, Domains, DomainUnion, NameRule, SenderGroup, uses_names
+from meshnet.model.own_proxy import DNS_PORT
 from meshnet.model.ports import Transport, parse_port_range
 from meshnet.model.ranges import subtract_ranges
 from meshnet.model.value import replace
@@ -27,34 +27,15 @@ DNS_ORIGIN, NAMES_ORIGIN = "proxy.dns", "proxy.names"
 TCP_AND_UDP: tuple[Transport, ...] = ("tcp", "udp")
 DNS_PORTS = ((DNS_PORT, DNS_PORT),)
 RESOLVERS = Destinations(Addresses.of(LINK_LOCAL.values()), FAMILIES, own=True)
-MAX_REGIONS = 128
-
-
-class Region(NamedTuple):
-    """Some senders, and the ``from`` keys that select them unless an earlier region has them."""
-
-    selector: Selector
-    senders: frozenset[Senders]
 
 
 class OwnProxy:
-    """The groups of a spec. Raises SpecError if there are too many.
+    """What one spec's proxy serves. ``written`` has the captures of each rule as it was written."""
 
-    ``written`` has the captures of each rule as it was written, and ``select`` returns the selectors of a ``from``.
-    """
-
-    def __init__(
-        self, spec: HostSpec, written: Sequence[Sequence[Capture]], select: Callable[[Senders], Iterable[Selector]]
-    ) -> None:
+    def __init__(self, spec: HostSpec, written: Sequence[Sequence[Capture]], groups: SenderGroups) -> None:
         self._spec = spec
         self._rules = [(rule, captures) for rule, captures in zip(spec.rules, written, strict=True) if captures]
-        self._regions = self._find_regions(select)
-        name_rules = [(rule.senders, tuple(_name_rules(rule, captures[0]))) for rule, captures in self._rules]
-        self._groups: dict[frozenset[Senders], SenderGroup] = {}
-        for selector, senders in self._regions:
-            if senders not in self._groups:
-                rules = tuple(one for key, some in name_rules if _applies(key, senders) for one in some)
-                self._groups[senders] = SenderGroup(self._free_port(senders), selector.direction == "out", rules)
+        self._regions, self._groups, self._name_servers = groups.regions, groups.groups, groups.name_servers
 
     def groups(self) -> tuple[SenderGroup, ...]:
         """Return the groups whose traffic can reach the proxy."""
@@ -71,37 +52,38 @@ class OwnProxy:
     def captures(self) -> Iterator[Capture]:
         """Yield the spec's captures, without the action ``proxy``."""
         # Names come first, because a rule that leaves the LAN alone would also hide the queries to its router.
-        using_names = [index for index, region in enumerate(self._regions) if self._groups[region.senders].uses_names]
+        using_names = [index for index, region in enumerate(self._regions) if self._name_servers[region.senders]]
         for region in self._regions[: max(using_names, default=-1) + 1]:
             yield from self._name_captures(region)
         for rule, captures in self._rules:
             yield from self._proxy_captures(rule, captures) if rule.action == "proxy" else captures
 
     def _name_captures(self, region: Region) -> Iterator[Capture]:
-        group = self._groups[region.senders]
+        group, server = self._groups[region.senders], self._name_servers[region.senders]
         queries = replace(region.selector, transports=TCP_AND_UDP, destinations=RESOLVERS, ports=DNS_PORTS)
-        if not group.uses_names:
-            yield from self._ordinary_queries(region)
+        names = replace(region.selector, transports=TCP_AND_UDP, destinations=_synthetic(server or self._spec))
+        if group.uses_names:
+            yield Capture(queries, "redirect", DNS_ORIGIN, group.port, is_own_proxy=True)
+            yield Capture(names, "redirect", NAMES_ORIGIN, group.port, is_own_proxy=True)
+        else:
+            for capture in () if uses_names(group.rules) else self._ordinary_queries(region):
+                yield Capture(capture.selector, "direct", DNS_ORIGIN) if server and capture.is_own_proxy else capture
             yield Capture(queries, "direct", DNS_ORIGIN)
-            synthetic = Destinations(Addresses.of(self._spec.names.cidrs))
-            yield Capture(replace(region.selector, destinations=synthetic), "reject", NAMES_ORIGIN)
-            return
-        yield Capture(queries, "redirect", DNS_ORIGIN, group.port, is_own_proxy=True)
-        by_name = replace(region.selector, destinations=Destinations(Addresses.of(self._spec.names.cidrs)))
-        yield Capture(replace(by_name, transports=TCP_AND_UDP), "redirect", NAMES_ORIGIN, group.port, is_own_proxy=True)
-        yield Capture(by_name, "reject", NAMES_ORIGIN)
+            if server:
+                yield Capture(names, "direct", NAMES_ORIGIN)
+        yield Capture(replace(region.selector, destinations=_synthetic(self._spec)), "reject", NAMES_ORIGIN)
 
     def _ordinary_queries(self, region: Region) -> Iterator[Capture]:
         """Yield what the rules do with a region's DNS, because a later region would otherwise capture it."""
         for rule, written in self._rules:
-            if not _applies(rule.senders, region.senders):
+            if not applies(rule.senders, region.senders):
                 continue
             for capture in self._proxy_captures(rule, written) if rule.action == "proxy" else written:
                 selector, senders = capture.selector, common_senders(region.selector, capture.selector)
                 if senders and not (selector.ports and subtract_ranges(DNS_PORTS, selector.ports)):
                     transports, places = selector.transports or TCP_AND_UDP, selector.destinations
                     queries = replace(senders, transports=transports, destinations=places, ports=DNS_PORTS)
-                    yield replace(capture, selector=queries)
+                    yield replace(capture, selector=replace(queries, exits=selector.exits))
 
     def _proxy_captures(self, rule: HostRule, written: Sequence[Capture]) -> Iterator[Capture]:
         first, upstream = written[0], self._spec.upstream(rule.via)
@@ -115,64 +97,23 @@ class OwnProxy:
         if carried != first.selector.transports:
             yield from (Capture(capture.selector, "reject", capture.origin) for capture in written)
 
-    def _find_regions(self, select: Callable[[Senders], Iterable[Selector]]) -> list[Region]:
-        keys = dict.fromkeys(rule.senders for rule, _ in self._rules if rule.senders != Senders())
-        selectors = {key: list(select(key)) for key in keys}
-        regions: list[Region] = []
-        for key in dict.fromkeys(self._senders_to_serve()):
-            parts = [Region(selector, frozenset((key,))) for selector in selectors.pop(key)]
-            for other, others in selectors.items():
-                parts = [part for region in parts for part in _split(region, other, others)]
-                if len(regions) + len(parts) > MAX_REGIONS:
-                    break
-            regions += parts
-            if len(regions) > MAX_REGIONS:
-                problem = f"rules: with action: proxy or domains, `from` may tell at most {MAX_REGIONS} senders apart"
-                raise SpecError(f"{self._spec.name}: {problem}", "list senders with equal rules in one `from`")
-        return regions
 
-    def _senders_to_serve(self) -> Iterator[Senders]:
-        """Yield the ``from`` of each rule that may need the proxy. A ``direct`` name does if a later rule acts."""
-        has_exception = False
-        for rule, _ in self._rules:
-            if rule.action == "direct":
-                has_exception = has_exception or rule.to.has_domains
-            elif has_exception or rule.uses_own_proxy:
-                yield rule.senders
-
-    def _free_port(self, senders: frozenset[Senders]) -> int:
-        ports = self._spec.proxy.ports or PROXY_PORTS
-        count, taken = ports.last - ports.first + 1, {group.port for group in self._groups.values()}
-        start = zlib.crc32(" ".join((self._spec.name, *sorted(map(repr, senders)))).encode())
-        for step in range(count):
-            if (port := ports.first + (start + step) % count) not in taken:
-                return port
-        problem = f"{self._spec.name}: proxy.ports: each group of senders needs a port, and there are more than {count}"
-        raise SpecError(problem, "use a longer range")
+def _synthetic(spec: HostSpec) -> Destinations:
+    return Destinations(Addresses.of(spec.names.cidrs))
 
 
-def _applies(key: Senders, senders: frozenset[Senders]) -> bool:
-    return key in senders or key == Senders()
-
-
-def _split(region: Region, key: Senders, selectors: Sequence[Selector]) -> list[Region]:
-    """Return the parts of a region that ``key`` selects too, and then the region itself if anything is left."""
-    parts = [common for selector in selectors if (common := common_senders(region.selector, selector))]
-    if region.selector in parts:
-        return [Region(region.selector, region.senders | {key})]
-    return [*(Region(part, region.senders | {key}) for part in parts), region]
-
-
-def _name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
+def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     """Yield the rule for the proxy, and another one for each port that its domains name, as in ``example.org:443``."""
     selector = capture.selector
-    domains = frozenset(rule.to.domains).union(*(file.domains or () for file in rule.to.domain_files))
+    lists = [one for one in (frozenset(rule.to.domains), *(file.domains for file in rule.to.domain_files)) if one]
     by_ports: dict[str, set[str]] = {}
-    with_ports = [domain for domain in domains if ":" in domain]
-    for pattern, _, ports in (domain.partition(":") for domain in with_ports):
+    for pattern, _, ports in (domain.partition(":") for one in lists for domain in with_ports(one)):
         by_ports.setdefault(ports, set()).add(pattern)
-    places, plain = selector.destinations or Destinations(), domains.difference(with_ports)
-    whole = NameRule(capture.origin, rule.action, places, plain, selector.transports, selector.ports, rule.via or "")
+    domains: Domains = DomainUnion(tuple(lists)) if len(lists) > 1 else next(iter(lists), frozenset())
+    places, via = selector.destinations or Destinations(), rule.via or ""
+    whole = NameRule(
+        capture.origin, rule.action, places, domains, selector.transports, selector.ports, via, rule.to.interfaces
+    )
     yield whole
     for text, patterns in sorted(by_ports.items()):
         named = parse_port_range(text)

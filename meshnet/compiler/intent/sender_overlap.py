@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from meshnet.model.captures import Addresses, Selector
+from meshnet.model.confinement import has_interface
 from meshnet.model.ranges import Ranges, subtract_ranges
 
 T = TypeVar("T")
@@ -50,7 +51,7 @@ def _narrower(left: Names, right: Names, includes: Callable[[str, str], bool]) -
 
 
 def _has_interface(pattern: str, name: str) -> bool:
-    return name.startswith(pattern[:-1]) if pattern.endswith("+") else name == pattern
+    return has_interface((pattern,), name)
 
 
 def _has_cgroup(parent: str, path: str) -> bool:

@@ -9,13 +9,14 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Any
 
-from meshnet.compiler.intent.host import own_proxy
+from meshnet.compiler.intent.policy import Policy
 from meshnet.host.health.faults import MIN_FAILURES, RECENT_SECONDS
 from meshnet.host.health.reports import MAX_REPORT_BYTES
-from meshnet.host.store_format import Stored, StoredSpec
-from meshnet.host.supervisor.stored_facts import stored_facts
+from meshnet.host.store_format import Stored
+from meshnet.host.supervisor.stored_facts import stored_policy
 from meshnet.host.supervisor.unwrap_rules import spec_name
 from meshnet.host.watch.lock import has_supervisor
 from meshnet.kernel.abstract_sockets import abstract_names, connect_abstract
@@ -48,12 +49,13 @@ def read_supervised_health(
 ) -> Iterator[ProxyHealth]:
     """Yield the proxy of each spec with ``action: proxy``, and each ``unwrap`` of a spec that isn't ``running``."""
     known = {proxy.name for proxy in running}
+    policy = cache(partial(stored_policy, namespace, stored.specs))
     for entry in stored.specs:
         spec = entry.spec
         if not isinstance(spec, HostSpec):
             continue
         if spec.uses_own_proxy:
-            yield from _egress_health(namespace, entry, spec)
+            yield from _egress_health(namespace, policy(), spec)
         for unwrap in spec.unwrap:
             for transport in unwrap.transports:
                 settings = Unwrap.from_entry(unwrap, transport, 0)
@@ -78,8 +80,8 @@ def read_names(namespace: Namespace, name: str) -> dict[str, RuleNames] | None:
     return None
 
 
-def _egress_health(namespace: Namespace, entry: StoredSpec, spec: HostSpec) -> Iterator[ProxyHealth]:
-    ports = tuple(sorted(group.port for group in own_proxy(spec, stored_facts(namespace, entry)).groups()))
+def _egress_health(namespace: Namespace, policy: Policy, spec: HostSpec) -> Iterator[ProxyHealth]:
+    ports = tuple(sorted(group.port for group in policy.proxies[spec.name].groups()))
     if not ports:  # no rule can reach it
         return
     state: State

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import hashlib
 import json
 import os
@@ -11,18 +10,13 @@ import pickle
 import stat
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
-from meshnet.compiler.intent.host import own_proxy
+from meshnet.compiler.intent.policy import Policy
 from meshnet.model.cidr import Cidr
 from meshnet.model.errors import UsageError
-from meshnet.model.facts import Facts
-from meshnet.model.host_spec import HostSpec
-from meshnet.model.name_policy import Domains, SenderGroup
 from meshnet.model.own_proxy import Upstream
 from meshnet.model.proxy_address import MAX_CREDENTIAL_BYTES, Hints, ProxyAddress, parse_proxy_url
-from meshnet.model.value import replace
-from meshnet.proxy.egress.packed_domains import PackedDomains
 from meshnet.proxy.egress.plan import Plan
 from meshnet.spec.host import host_document
 
@@ -48,39 +42,29 @@ class PackedPlan:
     problems: tuple[str, ...]
 
 
-def pack_plan(spec: HostSpec, facts: Facts, directory: Path, passwords: Passwords) -> PackedPlan:
-    """Return the plan. An upstream whose password can't be read is unusable, and the others still work."""
+def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwords: Passwords) -> PackedPlan:
+    """Return the plan for one spec's proxy. ``directories`` has the folder of each spec.
+
+    An upstream whose password can't be read is unusable, and the others still work.
+    """
+    spec, groups = policy.hosts[name], policy.proxies[name].groups()
     upstreams: dict[str, ProxyAddress | str] = {}
-    for upstream in spec.upstreams:
+    for key, (owner, upstream) in policy.upstreams(name).items():
         try:
-            upstreams[upstream.name] = upstream_address(upstream, directory, passwords)
+            upstreams[key] = upstream_address(upstream, directories[owner.name], passwords if owner is spec else {})
         except UsageError as error:
-            upstreams[upstream.name] = error.message
-    groups = packed_groups(spec, facts)
-    revision = hashlib.sha256(json.dumps(host_document(spec).get("rules")).encode()).hexdigest()
-    plan = Plan({group.port: group for group in groups}, upstreams, spec.names.cidrs, revision)
+            upstreams[key] = error.message
+    counted = {name, *(rule.spec for group in groups for one in group.specs_with_names for rule in one.rules)}
+    rules = [host_document(host).get("rules") for host in policy.hosts.values() if host.name in counted]
+    revision = hashlib.sha256(json.dumps(rules).encode()).hexdigest()
+    by_source = any(rule.senders.cidrs for host in policy.hosts.values() for rule in host.rules)
+    plan = Plan({group.port: group for group in groups}, upstreams, spec.names.cidrs, revision, by_source)
     return PackedPlan(
         pickle.dumps(plan),
         tuple(Port(group.port, group.is_local) for group in groups),
         spec.names.cidrs,
         tuple(problem for problem in upstreams.values() if isinstance(problem, str)),
     )
-
-
-def packed_groups(spec: HostSpec, facts: Facts) -> list[SenderGroup]:
-    """Return the spec's groups with compact lists. Groups that have the same rule share its list."""
-
-    @functools.cache
-    def pack(domains: frozenset[str]) -> Domains:
-        return PackedDomains(domains) if domains else domains
-
-    return [
-        replace(
-            group,
-            rules=tuple(replace(rule, domains=pack(cast("frozenset[str]", rule.domains))) for rule in group.rules),
-        )
-        for group in own_proxy(spec, facts).groups()
-    ]
 
 
 def upstream_address(upstream: Upstream, directory: Path, passwords: Passwords) -> ProxyAddress:

@@ -1,11 +1,21 @@
-"""The facts that a stored spec's rules were compiled with."""
+"""The facts that a stored spec's rules were compiled with, and the policy of all stored specs."""
 
+from collections.abc import Sequence
+
+from meshnet.compiler.intent.policy import Policy
+from meshnet.compiler.pipeline import compile_policy
 from meshnet.host.store_format import StoredSpec
 from meshnet.kernel.netlink.attached import read_attached
 from meshnet.kernel.netns import Namespace
-from meshnet.model.facts import Facts
+from meshnet.model.facts import Facts, joined_facts
 from meshnet.model.host_spec import HostSpec
 from meshnet.model.value import replace
+
+
+def stored_policy(namespace: Namespace, entries: Sequence[StoredSpec]) -> Policy:
+    """Return the policy that the stored specs' rules were compiled from. Raises SpecError."""
+    facts = joined_facts([stored_facts(namespace, entry) for entry in entries])
+    return compile_policy([entry.spec for entry in entries], facts)
 
 
 def stored_facts(namespace: Namespace, entry: StoredSpec) -> Facts:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from meshnet.host import store
 from meshnet.host.store_format import StoredSpec
 from meshnet.host.supervisor.services import DRAIN_SECONDS, Service, Supervisor
-from meshnet.host.supervisor.stored_facts import stored_facts
+from meshnet.host.supervisor.stored_facts import stored_policy
 from meshnet.host.watch.forked_job import run_apart
 from meshnet.host.watch.list_files import signature
 from meshnet.host.watch.lock import only_supervisor
@@ -27,6 +27,7 @@ from meshnet.model.own_proxy import UnwrapEntry
 from meshnet.model.ports import Transport
 
 if TYPE_CHECKING:
+    from meshnet.compiler.intent.policy import Policy
     from meshnet.host.supervisor.egress_plans import PackedPlan, Passwords
     from meshnet.proxy.connection_log import RecordWriter
 
@@ -101,22 +102,23 @@ class StoredProxies(Supervisor):
     def _read_needs(self) -> list[Needs] | str:
         """Return the needs, or the reason why they are unknown. This runs apart, because lists can be long."""
         try:
-            entries = filter(self._is_wanted, store.read_store(self._namespace).specs)
-            specs = ((entry, entry.spec) for entry in entries if isinstance(entry.spec, HostSpec))
-            return [self._needs_of(entry, spec) for entry, spec in specs if spec.needs_supervisor]
+            entries = store.read_store(self._namespace).specs
+            specs = [one.spec for one in entries if self._is_wanted(one) and isinstance(one.spec, HostSpec)]
+            policy = stored_policy(self._namespace, entries if any(spec.uses_own_proxy for spec in specs) else ())
+            directories = {entry.name: Path(entry.path).parent for entry in entries}
+            return [self._needs_of(spec, policy, directories) for spec in specs if spec.needs_supervisor]
         except (MeshnetError, OSError) as error:
             return describe_error(error)
 
-    def _needs_of(self, entry: StoredSpec, spec: HostSpec) -> Needs:
+    def _needs_of(self, spec: HostSpec, policy: Policy, directories: dict[str, Path]) -> Needs:
         from meshnet.host.supervisor.egress_plans import pack_plan
 
         if not spec.uses_own_proxy:
             return Needs(spec.name, None, spec.unwrap, {})
-        directory = Path(entry.path).parent
-        paths = (directory / upstream.password_file for upstream in spec.upstreams if upstream.password_file)
+        upstreams = policy.upstreams(spec.name).values()
+        paths = (directories[owner.name] / one.password_file for owner, one in upstreams if one.password_file)
         files: dict[Path, object] = {path: signature(path) for path in paths}
-        facts = stored_facts(self._namespace, entry)
-        return Needs(spec.name, pack_plan(spec, facts, directory, self._options.passwords), spec.unwrap, files)
+        return Needs(spec.name, pack_plan(policy, spec.name, directories, self._options.passwords), spec.unwrap, files)
 
     def _take_lock(self, name: str, problems: list[str]) -> bool:
         if name in self._locks or name in self._options.held:

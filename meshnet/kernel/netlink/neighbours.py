@@ -35,6 +35,19 @@ def sender_mac(family: Family, address: int) -> str | None:
     return None
 
 
+def other_addresses(family: Family, address: int, other: Family) -> list[int]:
+    """Return the addresses in the ``other`` family that the neighbour with this address is known to have."""
+    with Netlink(ROUTE, "neighbours") as netlink:
+        entries = netlink.dump(GET_NEIGHBOUR, NDMSG.pack(socket.AF_UNSPEC, 0), repeat_until_stable=False)
+    hosts = {}
+    for body in entries:
+        (kind, link), attributes = NDMSG.unpack_from(body), parse_attributes(body, NDMSG.size)
+        if len(mac := attributes.get(NDA_LLADDR, b"")) == MAC_BYTES:
+            hosts[kind, int.from_bytes(attributes.get(NDA_DST, b""))] = link, mac
+    host = hosts.get((PROTOCOL_FAMILY[family], address))
+    return [number for (kind, number), one in hosts.items() if one == host and kind == PROTOCOL_FAMILY[other]]
+
+
 def silent_neighbours(family: Family) -> Iterator[Neighbour]:
     """Yield the neighbours that the kernel has asked for their MAC address, so far in vain."""
     with Netlink(ROUTE, "neighbours") as netlink:

@@ -252,12 +252,26 @@ def find_listener(
     netlink: Netlink, transport: Transport, family: Family, address: bytes, port: int
 ) -> ListeningSocket | None:
     """Return the socket that would get a new client of this local address and port, without its owner."""
-    order = -1 if transport == "udp" else 1  # for UDP, the kernel takes the sender first
-    ports, addresses = (port.to_bytes(2, "big"), b"")[::order], (address, b"")[::order]
+    return _find_socket(netlink, transport, family, (address, port), (b"", 0))[1]
+
+
+def find_client_socket(
+    netlink: Netlink, transport: Transport, family: Family, local: tuple[bytes, int], peer: tuple[bytes, int]
+) -> ListeningSocket | None:
+    """Return the socket that sends from ``local`` to ``peer``, or None if its owner has closed it."""
+    inode, sock = _find_socket(netlink, transport, family, local, peer)
+    return sock if inode else None
+
+
+def _find_socket(
+    netlink: Netlink, transport: Transport, family: Family, local: tuple[bytes, int], peer: tuple[bytes, int]
+) -> tuple[int, ListeningSocket | None]:
+    ends = (peer, local) if transport == "udp" else (local, peer)  # for UDP, the kernel takes the sender first
+    ports, addresses = (port.to_bytes(2, "big") for _, port in ends), (address for address, _ in ends)
     protocol, _ = TRANSPORTS[transport]
     request = REQUEST.pack(PROTOCOL_FAMILY[family], protocol, ALL_STATES, *ports, *addresses, 0, NO_COOKIE)
     code, body = netlink.request(BY_FAMILY, flags=0, body=request)
-    return None if code else _parse_socket(transport, 4 if body[0] == socket.AF_INET else 6, body)[1]
+    return (0, None) if code else _parse_socket(transport, 4 if body[0] == socket.AF_INET else 6, body)
 
 
 def _parse_address(family: Family, padded: bytes) -> tuple[Family, int]:

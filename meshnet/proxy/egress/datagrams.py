@@ -82,26 +82,19 @@ class EgressRelay(QueueingRelay):
         router, group = self._router, self._router.plan.groups.get(flow.local.port)
         if group is None:
             raise NotAllowed(NO_RULE)
-        route = router.route(group, flow.destination, "udp")
+        route = router.route(group, flow.client, flow.destination, "udp")
         flow.host = route.name
         try:
             if route.refusal:
                 raise NotAllowed(route.refusal)
-            await (self._connect_through_upstream if route.via else self._connect_directly)(flow, route)
+            route, addresses = await router.resolve(route)
+            if route.via:
+                await self._connect_through_upstream(flow, route)
+            else:
+                self.ports.connect_directly(flow, _first_with_route(route, addresses), route.way)
         except NotAllowed as refusal:
             router.log_refusal(flow.client, f"{route} (UDP)", refusal.rule)
             raise
-
-    async def _connect_directly(self, flow: Flow, route: Route) -> None:
-        addresses = await self._router.addresses(route)
-        # UDP can't try several, and the client has no way to fall back. So prefer the family that it chose.
-        preferred = min(addresses, key=lambda address: (":" in address) != (route.destination.family == 6))
-        if preferred != addresses[0]:
-            try:
-                connect_datagrams(Endpoint(preferred, route.destination.port)).close()
-            except OSError:  # this host has no route in that family
-                preferred = addresses[0]
-        self.ports.connect_directly(flow, Endpoint(preferred, route.destination.port))
 
     async def _connect_through_upstream(self, flow: Flow, route: Route) -> None:
         try:
@@ -109,7 +102,7 @@ class EgressRelay(QueueingRelay):
             if upstream is None or upstream.scheme != "socks5":
                 raise NotAllowed(f"{route.via} is an HTTP proxy, which can't carry UDP")
             await self.ports.connect_through(
-                flow, upstream, (route.host, route.destination.port), CONNECT_TIMEOUT_SECONDS
+                flow, upstream, (route.host, route.destination.port), CONNECT_TIMEOUT_SECONDS, route.way
             )
         except OSError as error:
             if self._router.note_attempt(route.via, error):
@@ -123,3 +116,12 @@ class EgressRelay(QueueingRelay):
     def note_limit(self, client: Endpoint) -> None:
         self._router.usage.note_limit(client.host, "UDP peers")
         self._router.log.warn("UDP share", f"{client.host} has reached its share of the UDP peers")
+
+
+def _first_with_route(route: Route, addresses: tuple[str, ...]) -> Endpoint:
+    """Choose among a name's addresses. UDP can't try several, and the client has no way to fall back."""
+    targets = [Endpoint(address, route.destination.port) for address in addresses]
+    for target in targets if len(targets) > 1 else ():
+        with contextlib.suppress(OSError, NotAllowed), connect_datagrams(target, route.way):
+            return target
+    return targets[0]

@@ -1,4 +1,4 @@
-"""Everything that a worker needs to know about a spec. The supervisor sends a new plan when something changes."""
+"""Everything that a worker needs to know about the policy. The supervisor sends a new plan when something changes."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ class Plan:
     """``groups`` is by port. ``upstreams`` has the reason instead of an upstream that can't be used.
 
     ``revision`` changes with the rules, but not with the content of their lists.
+    ``selects_by_source``: some rule has ``from.cidrs``, so a client may have other rules in its other family.
     """
 
     groups: Mapping[int, SenderGroup]
     upstreams: Mapping[str, ProxyAddress | str]
     synthetic: tuple[Cidr, Cidr]
     revision: str = ""
+    selects_by_source: bool = False

@@ -14,6 +14,7 @@ from meshnet.compiler.intent.host import PRIVATE
 from meshnet.kernel.facts import gather_facts
 from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.model.cidr import LOOPBACK
+from meshnet.model.decision import decide, decide_query, leaves_to_kernel
 from meshnet.model.errors import MeshnetError
 from meshnet.model.name_policy import Address, NameDecision, SenderGroup, Treatment
 from meshnet.model.own_proxy import DNS_PORT
@@ -81,14 +82,14 @@ class Queries:
         reverse = dns.parse_reverse_name(name)
         if reverse and self._router.names.is_synthetic(reverse):  # the answer would show one client another's names
             return dns.build_reply(query, rcode=dns.NO_SUCH_NAME)
-        decision = question.group.decide_name(name)
+        decision = decide_query(question.group, name)
         if decision.treatment is Treatment.FORWARD or self._stays_local(question, name, reverse, decision):
             return await self._forward(question, message)
         if query.record_type in HINT_TYPES:
             return dns.build_reply(query)
         if decision.treatment is Treatment.FORWARD_IF_DIRECT:
             reply = await self._forward(question, message)
-            if all(question.group.leaves_alone(locate(one)) for one in dns.answered_addresses(reply)):
+            if all(leaves_to_kernel(question.group, locate(one)) for one in dns.answered_addresses(reply)):
                 return reply
         if query.record_type in (dns.A, dns.AAAA) and name:
             return await self._answer_with_synthetic(question, query, name, decision)
@@ -116,7 +117,7 @@ class Queries:
             if question.group.is_local and all(Endpoint(one, 0).is_loopback for one in addresses):
                 return _with_addresses(query, addresses)  # such as the host's own name in /etc/hosts
         elif decision.treatment is Treatment.REJECT and decision.rule:
-            self._router.usage.count(decision.rule.origin, name, is_name=True, is_refused=True, connections=0)
+            self._router.usage.count(decision.rule.label, name, is_name=True, is_refused=True, connections=0)
         if (4 if query.record_type == dns.A else 6) not in decision.families:
             return dns.build_reply(query)
         return _with_addresses(query, self._assign(question, name))
@@ -138,7 +139,7 @@ class Queries:
         """Answer for records such as MX. An upstream can carry the query only to a resolver that it may reach."""
         if decision.treatment is Treatment.LOOK_UP:
             return await self._forward(question, message)
-        rule = question.group.rule_for_address(locate(question.resolver.host), "tcp", DNS_PORT)
+        rule = decide(question.group, None, locate(question.resolver.host), DNS_PORT, "tcp").rule
         if decision.treatment is not Treatment.UPSTREAM or not (rule and rule.via):
             return dns.build_reply(query)
         upstream = self._router.upstream(rule.via)
@@ -165,7 +166,7 @@ def _with_addresses(query: dns.Query, addresses: tuple[str, ...]) -> bytes:
 def _may_ask_resolver(question: Question) -> bool:
     if question.resolver.may_reach_loopback and not question.group.is_local:
         return False
-    rule = question.group.rule_for_address(locate(question.resolver.host), question.transport, DNS_PORT)
+    rule = decide(question.group, None, locate(question.resolver.host), DNS_PORT, question.transport).rule
     return rule is None or (rule.action in ("direct", "proxy") and not rule.via)
 
 

@@ -1,15 +1,15 @@
-"""Apply a spec's rules to a connection or a UDP flow: refuse it, or say where it goes."""
+"""Apply the policy to a connection or a UDP flow: refuse it, or say where it goes and by which way."""
 
 from __future__ import annotations
 
-import socket
+import contextlib
 from typing import NamedTuple
 
-from meshnet.model.cidr import LINK_LOCAL, MULTICAST, Family
-from meshnet.model.domains import covering_patterns
+from meshnet.model.confinement import confinement, has_interface
+from meshnet.model.decision import Decision, Verdict, decide
 from meshnet.model.errors import NotAllowed
 from meshnet.model.hostname import join_host_port
-from meshnet.model.name_policy import Address, NameRule, SenderGroup
+from meshnet.model.name_policy import NameRule, SenderGroup
 from meshnet.model.ports import Transport
 from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.lookup import CachingResolver
@@ -17,37 +17,51 @@ from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, NameTable
 from meshnet.proxy.egress.plan import Plan
 from meshnet.proxy.egress.usage import Usage
 from meshnet.proxy.limited_log import LimitedLog
-from meshnet.proxy.local_addresses import reaches_this_host
+from meshnet.proxy.local_addresses import BROADCAST as BROADCAST
+from meshnet.proxy.local_addresses import as_remote
+from meshnet.proxy.local_addresses import locate as locate
 from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.sender_routing import Sender, SenderRouting
+from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 NO_RULE = "no rule sends it to the proxy"
 RESOLVER_LOOP = (
     "this host's resolver answered with a synthetic address, because the rules select it too; add its user to "
     "proxy.users"
 )
-BROADCAST = 0xFFFFFFFF
 
 
 class Route(NamedTuple):
-    """``rule`` decided, if any did. ``name`` is set for a synthetic address, and ``refusal`` is a reason or empty."""
+    """``name`` is set for a synthetic address. ``host`` is what to connect to, or to ask the upstream for."""
 
     group: SenderGroup
+    client: Endpoint
     destination: Endpoint
     transport: Transport
-    rule: NameRule | None
     name: str | None
-    refusal: str = ""
+    host: str
+    decision: Decision
+    way: WayOut = OWN_WAY
 
     @property
-    def host(self) -> str:
-        return self.name or self.destination.host
+    def rule(self) -> NameRule | None:
+        return self.decision.rule
 
     @property
     def via(self) -> str:
-        return self.rule.via if self.rule else ""
+        return self.decision.via
+
+    @property
+    def refusal(self) -> str:
+        """The reason, or empty if it isn't refused."""
+        return self.decision.refusal if self.decision.verdict is Verdict.REJECT else ""
+
+    @property
+    def needs_lookup(self) -> bool:
+        return self.name is not None and (self.decision.verdict is Verdict.LOOK_UP or not self.decision.via)
 
     def __str__(self) -> str:
-        return join_host_port(self.host, self.destination.port)
+        return join_host_port(self.name or self.host, self.destination.port)
 
 
 class Router:
@@ -55,7 +69,7 @@ class Router:
 
     def __init__(self, plan: Plan, names: NameTable, log: LimitedLog) -> None:
         self.names, self.log = names, log
-        self.usage, self.resolver = Usage(), CachingResolver()
+        self.usage, self.resolver, self._routing = Usage(), CachingResolver(), SenderRouting()
         self.plan = plan
         self.use(plan)
 
@@ -64,26 +78,47 @@ class Router:
         if plan.revision != self.plan.revision:
             self.usage = Usage()
         self.plan = plan
-        rules = [(group.port, rule) for group in plan.groups.values() for rule in group.rules]
-        self._lists_addresses = {port for port, rule in rules if rule.action == "proxy" and _lists_addresses(rule)}
+        groups = plan.groups.values()
+        self._lists_addresses = {one.port for one in groups if any(map(_proxies_listed_addresses, one.rules))}
+        rules = [(group.port, rule) for group in groups for spec in group.specs_with_names for rule in spec.rules]
         self._rejects_names = {port for port, rule in rules if rule.action == "reject" and _takes_names(rule)}
 
-    def route(self, group: SenderGroup, destination: Endpoint, transport: Transport) -> Route:
+    def route(self, group: SenderGroup, client: Endpoint, destination: Endpoint, transport: Transport) -> Route:
         """Return the route of a new connection, and count it. Raises OSError."""
-        host, port, name, refusal = destination.host, destination.port, None, ""
+        host, port, name = destination.host, destination.port, None
         if not self.names.is_synthetic(host):
             # A rule for ``any`` gets only remote addresses from the kernel, which saves asking for the route.
-            address = locate(host) if group.port in self._lists_addresses else Address(*_number(host))
-            rule = group.rule_for_address(address, transport, port)
-            refusal = "" if rule and rule.action == "proxy" else NO_RULE
+            address = locate(host) if group.port in self._lists_addresses else as_remote(host)
+            decision = decide(group, None, address, port, transport)
+            if decision.verdict is Verdict.KERNEL:
+                decision = Decision(Verdict.REJECT, decision.rule, refusal=NO_RULE)
         elif name := self.names.find_name(host):
-            rule = group.rule_for_name(name, destination.family, transport, port)
-            refusal = _refusal(rule)
+            host, decision = name, decide(group, name, None, port, transport, destination.family)
         else:
-            rule, refusal = None, UNASSIGNED_ADDRESS
-        if rule is not None:
-            self.usage.count(rule.origin, name or host, is_name=name is not None, is_refused=bool(refusal))
-        return Route(group, destination, transport, rule, name, refusal)
+            decision = Decision(Verdict.REJECT, refusal=UNASSIGNED_ADDRESS)
+        is_refused = decision.verdict is Verdict.REJECT
+        if decision.rule is not None:
+            self.usage.count(decision.rule.label, host, is_name=name is not None, is_refused=is_refused)
+        if is_refused:
+            return Route(group, client, destination, transport, name, host, decision)
+        sender = self._routing.identify(group, client, destination, transport)
+        if decision.direct_through:
+            with contextlib.suppress(OSError):  # only the upstream may have a route there
+                if has_interface(decision.direct_through, self._routing.exit(sender, destination, transport).device):
+                    decision = decision._replace(via="")
+        way = self._way(group, sender, name, is_indirect=bool(decision.via))
+        return Route(group, client, destination, transport, name, host, decision, way)
+
+    def way(
+        self, group: SenderGroup, client: Endpoint, resolver: Endpoint, transport: Transport, name: str | None
+    ) -> WayOut:
+        """Return the way for looking up a name that a client asked ``resolver`` for. Raises OSError."""
+        return self._way(group, self._routing.identify(group, client, resolver, transport), name, is_indirect=True)
+
+    def _way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
+        if sender is None and not group.specs_with_interfaces:
+            return OWN_WAY
+        return WayOut(self._routing, sender, confinement(group, name, is_indirect=is_indirect))
 
     def upstream(self, via: str) -> ProxyAddress | None:
         """Return the upstream of that name, or None for no name. Raises ConnectionError if it can't be used."""
@@ -102,73 +137,73 @@ class Router:
     def log_refusal(self, client: Endpoint, target: object, reason: str) -> None:
         self.log.warn("refused", f"refused {client.host} -> {target}: {reason}")
 
-    async def addresses(self, route: Route) -> tuple[str, ...]:
-        """Return the real addresses for a direct connection. Raises NotAllowed, or OSError if the lookup fails."""
-        if route.name is None:
-            return (route.destination.host,)
-        addresses = await self.resolver.resolve(route.name)
-        earlier = route.group.before(route.rule)
-        refusals = {address: self._address_refusal(route, earlier, address) for address in addresses}
-        if allowed := tuple(address for address, refusal in refusals.items() if not refusal):
-            return allowed
-        if route.rule is not None:
-            self.usage.count(route.rule.origin, route.name, is_name=False, is_refused=True)
-        raise NotAllowed(refusals[addresses[0]])
+    async def resolve(self, route: Route) -> tuple[Route, tuple[str, ...]]:
+        """Return the final route, and the addresses to try if it is direct. Raises NotAllowed or OSError."""
+        if route.name is None or not route.needs_lookup:
+            return route, () if route.via else (route.host,)
+        indirect = self._way(route.group, route.way.sender, route.name, is_indirect=True)
+        addresses = await self._look_up(route, route.name, indirect)
+        if not addresses:
+            if route.decision.refusal:
+                raise NotAllowed(f"{route.decision.refusal}, unless names.resolver shows that its address is allowed")
+            return route, ()
+        decisions = {host: self._decide_address(route, host) for host in self._candidates(route, addresses)}
+        allowed = {host: one for host, one in decisions.items() if one.verdict is Verdict.RELAY}
+        host, decision = next(iter((allowed or decisions).items()))
+        if not allowed:
+            if rule := decision.rule or route.rule:
+                self.usage.count(rule.label, route.name, is_name=False, is_refused=True)
+            raise NotAllowed(decision.refusal)
+        if decision.via:  # given the name, the upstream might find an address that wasn't checked
+            return route._replace(host=host, decision=decision, way=indirect), ()
+        return route, tuple(host for host, one in allowed.items() if not one.via)
 
-    def _address_refusal(self, route: Route, earlier: SenderGroup, host: str) -> str:
-        """Whoever owns an allowed name chooses its addresses, so each one is checked."""
-        if Endpoint(host, 0).may_reach_loopback:
-            return f"its address {host} is this host's localhost"
+    async def _look_up(self, route: Route, name: str, way: WayOut) -> tuple[str, ...]:
+        """Return the name's addresses, or none if only its upstream can know them. Raises NotAllowed or OSError."""
+        del way
+        return () if route.via else await self.resolver.resolve(name)
+
+    def _candidates(self, route: Route, addresses: tuple[str, ...]) -> list[str]:
+        """Return the addresses that the client itself could have used, the best one first. Raises OSError.
+
+        An IPv6 client would fall back to IPv4, but can't, because the proxy has already accepted its connection.
+        """
+        ipv4, ipv6 = [one for one in addresses if ":" not in one], [one for one in addresses if ":" in one]
+        family, sender = route.destination.family, route.way.sender
+        own, other = (ipv4, ipv6) if family == 4 else (ipv6, ipv4)
+        if route.via:  # it gets only one address, and many upstreams lack IPv6
+            return ipv4 + ipv6 if family == 6 else ipv4 or ipv6
+        depends_on_family = self.plan.selects_by_source or (family == 4 and sender is not None)
+        candidates = own if depends_on_family or (own and family == 4) else own + other
+        if not candidates:
+            raise ConnectionError(f"{route.name} has no IPv{family} address")
+        return candidates
+
+    def _decide_address(self, route: Route, host: str) -> Decision:
         if self.names.is_synthetic(host):
-            return RESOLVER_LOOP
-        address = locate(host)
-        if address.place != "remote" and not (route.rule and route.rule.takes_address(address)):
-            return f"its address {host} is {'this host' if address.place == 'own' else 'link-local or multicast'}"
-        rule = earlier.rule_for_address(address, route.transport, route.destination.port)
-        if rule and (rule.via or rule.action not in ("direct", "proxy")):
-            return f"{rule.origin} doesn't let its address {host} be reached directly"
-        return ""
+            return Decision(Verdict.REJECT, refusal=RESOLVER_LOOP)
+        if host.startswith("::ffff:"):  # it would be judged and routed in one family, and used in the other
+            return Decision(Verdict.REJECT, refusal=f"its address {host} is IPv4-mapped")
+        destination = route.destination
+        return decide(route.group, route.name, locate(host), destination.port, route.transport, destination.family)
 
     def checks_server_names(self, group: SenderGroup) -> bool:
         return group.port in self._rejects_names
 
     def check_server_name(self, route: Route, name: str) -> None:
-        """Raise NotAllowed if the rules reject a TLS server name, which may be another site on the same address."""
+        """Raise NotAllowed if the rules reject a server name, which may be another site on the same address."""
         if name == route.name:
             return
-        group = route.group if route.name else route.group.before(route.rule)
-        rule = group.rule_for_name(name, route.destination.family, "tcp", route.destination.port)
-        if rule and rule.action == "reject" and (route.name or rule.lists(covering_patterns(name))):
-            self.usage.count(rule.origin, name, is_name=False, is_refused=True)
-            raise NotAllowed(f"{rule.origin} rejects the TLS server name {name}")
+        destination = route.destination
+        address = None if route.name else locate(destination.host)
+        rule = decide(route.group, name, address, destination.port, "tcp", destination.family, is_claimed=True).rule
+        if rule and rule.action == "reject":
+            self.usage.count(rule.label, name, is_name=False, is_refused=True)
+            raise NotAllowed(f"{rule.label} rejects the TLS server name {name}")
 
 
-def locate(host: str) -> Address:
-    """Return an address with its place. Raises OSError if the kernel can't be asked."""
-    plain = host.partition("%")[0]
-    family, number = _number(plain)
-    if any(cidrs[family].contains(family, number) for cidrs in (LINK_LOCAL, MULTICAST)) or number == BROADCAST:
-        return Address(family, number, "link")
-    return Address(family, number, "own" if reaches_this_host(plain) else "remote")
-
-
-def _number(host: str) -> tuple[Family, int]:
-    if ":" in host:
-        return 6, int.from_bytes(socket.inet_pton(socket.AF_INET6, host))
-    return 4, int.from_bytes(socket.inet_aton(host))
-
-
-def _refusal(rule: NameRule | None) -> str:
-    if rule is None or rule.action in ("direct", "proxy"):
-        return ""
-    if rule.action == "reject":
-        return f"{rule.origin} rejects it"
-    return f"{rule.origin} has action {rule.action}, which can't take a synthetic address"
-
-
-def _lists_addresses(rule: NameRule) -> bool:
-    places = rule.destinations
-    return bool(places.own or places.listed.ipv4 or places.listed.ipv6)
+def _proxies_listed_addresses(rule: NameRule) -> bool:
+    return rule.action == "proxy" and (rule.destinations.own or rule.lists_addresses)
 
 
 def _takes_names(rule: NameRule) -> bool:

@@ -59,7 +59,7 @@ class EgressProxy(Proxy):
             connection.connect_task = asyncio.create_task(self._serve_queries(connection, question))
             return
         try:
-            route = router.route(group, connection.destination, "tcp")
+            route = router.route(group, connection.client, connection.destination, "tcp")
         except OSError as error:
             self._fail(connection, error)
             return
@@ -78,15 +78,19 @@ class EgressProxy(Proxy):
     def _connect_without_task(self, connection: Connection, route: Route) -> bool:
         """Start the connection if it needs no lookup and no more than a SOCKS handshake. A task costs as much again."""
         upstream = self._router.plan.upstreams.get(route.via)
+        target: Endpoint | None
+        if route.needs_lookup or route.way.confinement:
+            return False
         if not route.via:
-            target, steps = None if route.name else route.destination, None
+            target, steps = route.destination, None
         elif upstream is None or isinstance(upstream, str) or upstream.scheme != "socks5":
             return False
         else:
             target = literal_endpoint(upstream.host, upstream.port)
             steps = start_handshake(upstream, route.host, route.destination.port)
         if target is not None:
-            self._quick.start(self._relay.poller, connection, target, steps, partial(self._on_connected, route))
+            done = partial(self._on_connected, route)
+            self._quick.start(self._relay.poller, connection, target, steps, done, route.way)
         return target is not None
 
     def _on_connected(self, route: Route, connection: Connection, error: OSError | EOFError | None) -> None:
@@ -106,14 +110,14 @@ class EgressProxy(Proxy):
     async def _open(self, route: Route, connection: Connection) -> None:
         router, port = self._router, route.destination.port
         try:
-            upstream = router.upstream(route.via)
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                addresses = () if upstream else await router.addresses(route)
+                route, addresses = await router.resolve(route)
+            upstream = router.upstream(route.via)
             if not self._pool.resize(connection, 1 + sockets_needed(upstream, port, addresses)):
                 raise NotAllowed(LIMIT_REACHED)
             on_failure = partial(router.note_attempt, route.via)
             connection.upstream = await connect(
-                upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure
+                upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure, route.way
             )
         except NotAllowed as refusal:
             router.log_refusal(connection.client, route, refusal.rule)

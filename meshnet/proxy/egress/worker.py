@@ -1,6 +1,6 @@
 """The processes that serve one spec. All relay TCP, and the first one also relays UDP.
 
-They run as a user of their own, which the rules exempt. Only the first keeps a capability, CAP_NET_ADMIN. The
+They run as a user of their own, which the rules exempt. They keep CAP_NET_ADMIN, to route like a sender. The
 supervisor opens the listeners, so that connections wait while a worker restarts, and sends them with each plan.
 """
 
@@ -60,7 +60,7 @@ class Worker:
         resources, has_udp = claim_resources(), self.index == 0
         settings = fit_limits(SETTINGS, replace(resources, memory=resources.memory // self.count))
         unreachable = Unreachable() if has_udp else None
-        drop_privileges(PROXY_ID, PROXY_ID, (CAP_NET_ADMIN,) if has_udp else ())
+        drop_privileges(PROXY_ID, PROXY_ID, (CAP_NET_ADMIN,))
         updates = _Updates(self.key)
         first = updates.receive_first(control)
         if first is None:

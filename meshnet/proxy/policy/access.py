@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Literal
 
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, Family, parse_address, parse_cidr
+from meshnet.model.captures import Action, Addresses, Destinations
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, parse_address, parse_cidr
+from meshnet.model.decision import Verdict, decide, decide_query
 from meshnet.model.domains import covering_patterns, parse_pattern
 from meshnet.model.errors import InvalidValue, UsageError
 from meshnet.model.hostname import normalise_host_name
+from meshnet.model.name_policy import FAMILIES, Address, NameRule, SenderGroup, Treatment
 from meshnet.model.own_proxy import SYNTHETIC_CIDRS as SYNTHETIC_CIDRS
 from meshnet.model.ports import PortRange, parse_port_range
-from meshnet.model.ranges import merge_ranges
 from meshnet.model.text import printable
 
 MAX_RULES = 10_000
+ANYWHERE = Destinations(remote=FAMILIES)
 
 EXAMPLES = "such as example.org, *.example.org:443, 10.0.0.0/8 or [2001:db8::/32]:443"
 
@@ -56,11 +59,20 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class AccessRules:
-    """Allow and deny rules. Deny takes precedence. With ``default_deny``, hosts that match no rule are refused."""
+    """Allow and deny rules. Deny takes precedence. With ``default_deny``, hosts that match no rule are refused.
+
+    ``sender`` is their policy. The methods put its decisions in the words of the command line.
+    """
 
     allow: RuleIndex
     deny: RuleIndex
     default_deny: bool
+    sender: SenderGroup = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        rest = NameRule(NO_ALLOW_RULE, "reject", ANYWHERE) if self.default_deny else NameRule("", "proxy", ANYWHERE)
+        rules = (*_policy_rules(self.deny.rules, "reject"), *_policy_rules(self.allow.rules, "proxy"), rest)
+        object.__setattr__(self, "sender", SenderGroup(0, True, rules, is_sandbox=True))
 
     def check_host(self, host: str, port: int) -> Decision:
         """Check a host name or IP address without doing a DNS lookup.
@@ -73,84 +85,72 @@ class AccessRules:
         name = normalise_host_name(host)
         if name is None:
             return Decision("refused", "invalid host name")
-        if deny_rule := self.deny.match_name(name, port):
-            return Decision("refused", deny_rule.label)
-        allow_rule = self.allow.match_name(name, port)
-        if self.default_deny and allow_rule is None and not self.allow.has_cidr_rule(port):
-            return Decision("refused", NO_ALLOW_RULE)
-        if self.deny.has_cidr_rule(port) or (self.default_deny and allow_rule is None):
-            return Decision("needs lookup")  # CIDR rules can only be checked once the name is resolved
-        return Decision("allowed", allow_rule.label if allow_rule else "")
+        verdict, rule, *_ = decide(self.sender, name, None, port, "tcp")
+        if verdict is Verdict.LOOK_UP:
+            return Decision("needs lookup")
+        return Decision("refused" if verdict is Verdict.REJECT else "allowed", self._label(rule, name, None, port))
 
     def may_allow(self, name: str) -> bool:
         """Return whether host ``name`` might be allowed on at least one port. Only such names may be sent to DNS."""
-        if self.deny.match_name(name, port=None):  # denied on all ports
-            return False
-        # If any CIDR is allowed, the name might resolve to an address in that CIDR.
-        return not self.default_deny or self.allow.has_name_rule(name) or self.allow.has_cidr_rule()
+        return decide_query(self.sender, name).treatment is not Treatment.REJECT
 
     def check_addresses(self, addresses: Sequence[str], port: int, host: str = "") -> Decision:
         """Decide which of ``addresses`` may be used. ``host`` is the name that resolved to them, if any.
 
         Loopback addresses are always refused, because they would expose local services outside the sandbox.
         """
-        name = normalise_host_name(host) or ""
-        if deny_rule := self.deny.match_name(name, port):
-            return Decision("refused", deny_rule.label)
-        name_allow_rule = self.allow.match_name(name, port)
-        usable: dict[str, Rule | None] = {}  # address -> the rule that allows it
-        for address in addresses:
-            parsed = _parse_ip(address)
-            if parsed is None:
-                continue
-            family, numeric_address = parsed
-            if numeric_address == 0 or LOOPBACK[family].contains(family, numeric_address):
-                continue  # 0.0.0.0 and :: also reach localhost
-            address_deny_rule = self.deny.match_address(family, numeric_address, port)
-            allow_rule = name_allow_rule or self.allow.match_address(family, numeric_address, port)
-            if address_deny_rule is None and (allow_rule or not self.default_deny):
-                usable[address] = allow_rule
-            deny_rule = deny_rule or address_deny_rule  # keep the first, to report it if every address is refused
+        name = normalise_host_name(host)
+        usable: dict[str, str] = {}
+        refused: dict[str, str] = {}
+        for text in addresses:
+            if parsed := _parse_ip(text):
+                verdict, rule, *_ = decide(self.sender, name, Address(*parsed), port, "tcp")
+                (refused if verdict is Verdict.REJECT else usable)[text] = self._label(rule, name, parsed, port)
         if usable:
-            allow_rule = next(iter(usable.values()))
-            return Decision("allowed", allow_rule.label if allow_rule else "", tuple(usable))
-        if deny_rule:
-            return Decision("refused", deny_rule.label)
-        if self.default_deny and not name_allow_rule:
-            return Decision("refused", NO_ALLOW_RULE)
-        return Decision("refused", HOST_LOOPBACK)  # only loopback addresses were given
+            return Decision("allowed", next(iter(usable.values())), tuple(usable))
+        return Decision("refused", next(iter(refused.values()), NO_ALLOW_RULE))
+
+    def _label(self, rule: NameRule | None, name: str | None, address: tuple[Family, int] | None, port: int) -> str:
+        """Return the entry as it was written. One rule of the policy has all entries for its ports."""
+        if rule is None:
+            return HOST_LOOPBACK
+        index = self.deny if rule.action == "reject" else self.allow
+        entry = (name and index.match_name(name, port)) or (address and index.match_address(*address, port))
+        return entry.label if entry else rule.origin
+
+
+def _policy_rules(rules: Iterable[Rule], action: Action) -> Iterator[NameRule]:
+    """Yield a rule for each range of ports."""
+    by_ports: dict[PortRange | None, list[str | Cidr]] = {}
+    for rule in rules:
+        by_ports.setdefault(rule.ports, []).append(rule.host)
+    for ports, hosts in by_ports.items():
+        names = frozenset(host for host in hosts if isinstance(host, str))
+        listed = Destinations(Addresses.of(host for host in hosts if isinstance(host, Cidr)))
+        ranges = ((ports.first, ports.last),) if ports else None
+        yield NameRule("", action, ANYWHERE if "*" in names else listed, names, ports=ranges)
 
 
 class RuleIndex:
-    """Rules indexed by name and by CIDR, so that matching stays fast with thousands of rules."""
+    """Rules indexed by name and by CIDR, to find the one that a message should name."""
 
-    __slots__ = ("_cidr_ports", "_cidrs", "_names")
+    __slots__ = ("_cidrs", "_names", "rules")
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         self._names: dict[str, list[Rule]] = {}
         # {(family, prefix length): {network address: rules}}
         self._cidrs: dict[tuple[Family, int], dict[int, list[Rule]]] = {}
-        ports = []
-        for rule in rules:
+        self.rules = tuple(rules)
+        for rule in self.rules:
             if isinstance(rule.host, str):
                 self._names.setdefault(rule.host, []).append(rule)
                 continue
             cidr = rule.host
             by_network = self._cidrs.setdefault((cidr.family, cidr.prefix), {})
             by_network.setdefault(cidr.network, []).append(rule)
-            ports.append((rule.ports.first, rule.ports.last) if rule.ports else (0, 65535))
-        self._cidr_ports = merge_ranges(ports)  # the ports covered by at least one CIDR rule
-
-    def has_cidr_rule(self, port: int | None = None) -> bool:
-        """Return whether a CIDR rule applies to ``port``. Without a port, return whether there are any CIDR rules."""
-        return any(port is None or first <= port <= last for first, last in self._cidr_ports)
 
     def is_empty(self) -> bool:
         return not (self._names or self._cidrs)
-
-    def has_name_rule(self, name: str) -> bool:
-        """Return whether a name or wildcard rule matches ``name`` on any port."""
-        return any(pattern in self._names for pattern in covering_patterns(name))
 
     def match_name(self, name: str, port: int | None) -> Rule | None:
         """Return the most specific matching rule (exact name, then ``*.domain``, then ``*``), or None."""

@@ -7,6 +7,7 @@ import pytest
 from meshnet.compiler.intent.host import own_proxy, written_captures
 from meshnet.compiler.meaning import predict_intent, selects
 from meshnet.compiler.pipeline import translate
+from meshnet.model.decision import decide_query
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import HostProxy
@@ -87,13 +88,14 @@ LISTED = "to: {domains: ['*.test']}, action: "
 )
 def test_treatment_of_names(rules, listed, other):
     group = group_of(*rules)
-    assert group.decide_name("a.b.test").treatment is Treatment[listed]
-    assert group.decide_name("test").treatment is group.decide_name("a.test.example").treatment is Treatment[other]
+    assert decide_query(group, "a.b.test").treatment is Treatment[listed]
+    assert decide_query(group, "test").treatment is Treatment[other]
+    assert decide_query(group, "a.test.example").treatment is Treatment[other]
 
 
 def test_a_rejected_family_gets_no_address():
     group = group_of("to: {cidrs: [0.0.0.0/0]}, action: proxy, via: up", "action: reject")
-    assert group.decide_name("a.test").families == (4,)
+    assert decide_query(group, "a.test").families == (4,)
 
 
 def test_a_proxy_for_listed_addresses_leaves_dns_alone():
@@ -113,7 +115,7 @@ def test_a_proxy_for_listed_addresses_leaves_dns_alone():
 )
 def test_local_names(rules, name, is_local):
     group = group_of(*rules)
-    assert group.keeps_local_name(name, group.decide_name(name)) == is_local
+    assert group.keeps_local_name(name, decide_query(group, name)) == is_local
 
 
 def test_a_port_stays_while_other_rules_change_and_is_never_shared():

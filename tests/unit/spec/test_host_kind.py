@@ -98,7 +98,6 @@ MANY_PORTS = ", ".join(f"{{{LAN}, action: tproxy, port: {number}}}" for number i
         (HOST + "rules: [{from: {cidrs: [any]}, to: {interfaces: [wg0]}, action: direct}]", "only local traffic"),
         (HOST + "rules: [{to: {interfaces: [wg0]}, action: direct}]", "only local traffic"),
         (HOST + "rules: [{from: {users: [1]}, to: {interfaces: [lo]}, action: direct}]", "to.cidrs: [host]"),
-        (HOST + "rules: [{from: {users: [1]}, to: {interfaces: [a], domains: [b.org]}, action: direct}]", "any interf"),
         (HOST + "outbound: {}", "it belongs to kind: Interception"),
         (HOST.replace("Host", "host") + "rules: []", "unknown kind (host): use Host"),
         (POD + "rules: []", "it belongs to kind: Host"),
