@@ -20,6 +20,7 @@ EXCLUDED_MODULES = [
     "pyroute2",
     "scapy",
     "click",
+    "dns",
     "iptc",
     "tkinter",
     "distutils",

@@ -12,7 +12,7 @@ from meshnet.kernel import links
 from tests.scratch import scratch as scratch
 
 ROOT = Path(__file__).resolve().parents[2]
-HEAVY = {"asyncio", "click", "dataclasses", "h11", "inspect", "iptc", "jinja2", "logging", "pyroute2", "scapy"}
+HEAVY = {"asyncio", "click", "dataclasses", "dns", "h11", "inspect", "iptc", "jinja2", "logging", "pyroute2", "scapy"}
 HEAVY |= {"difflib", "subprocess", "yaml"}
 
 

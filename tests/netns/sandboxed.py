@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import dns
 import h11
 
 from meshnet.kernel import links
@@ -43,6 +44,7 @@ def public_install() -> Iterator[Path]:
         directory.chmod(0o755)
         copy_package(ROOT / "meshnet", directory / "meshnet")
         copy_package(Path(click.__file__).parent, directory / "click")
+        copy_package(Path(dns.__file__).parent, directory / "dns")
         copy_package(Path(h11.__file__).parent, directory / "h11")
         (directory / "hosts").write_text(HOSTS)
         home = directory / "home"

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import click
+import dns
 import h11
 import yaml
 
@@ -60,7 +61,7 @@ def build_layers(system, directory):
         copy_settings(staging, system)
         subprocess.run(["unshare", "-mpf", "chroot", staging, "sh", "-ec", ADD_FIREWALLS], check=True, timeout=3600)
         staging.rename(base)
-    for package in (meshnet, click, h11, yaml):
+    for package in (meshnet, click, dns, h11, yaml):
         copy_package(package.__path__[0], directory / "usr/lib/python3/dist-packages" / package.__name__)
     return f"{directory}:{base}"
 

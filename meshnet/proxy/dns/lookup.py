@@ -1,81 +1,173 @@
-"""Resolve host names for the proxy, using the host's resolver."""
+"""Find the addresses of a host name as this host would: in /etc/hosts, and then from the servers in resolv.conf."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 import time
-from concurrent.futures import Future
-from typing import Any
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
 
 from meshnet.model.cidr import parse_address
-from meshnet.model.errors import InvalidValue
-from meshnet.proxy.original_destination import endpoint_from_sockaddr
+from meshnet.model.errors import InvalidValue, NotAllowed
+from meshnet.model.hostname import normalise_host_name
+from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
+from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName
+from meshnet.proxy.dns.host_files import HostFiles, host_files
+from meshnet.proxy.dns.libc_names import ask_libc
+from meshnet.proxy.dns.resolver import Done, Result, running_resolver
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.way_out import OWN_WAY, WayOut
+from meshnet.proxy.wire import dns_message as wire
 
-AddrInfoList = list[tuple[Any, Any, Any, str, Any]]
-
-MAX_THREADS = 64
 MAX_ADDRESSES = 16
-
-POLL_SECONDS = 0.01
+MAX_CACHE_ENTRIES = 10_000
 
 CACHE_TTL_SECONDS = 30.0
-"""A fixed cache lifetime, because getaddrinfo does not report the TTL."""
+"""How long an answer is used that didn't come from DNS, and so has no TTL."""
 
-MAX_CACHE_ENTRIES = 10_000
+IPV6_WAIT_SECONDS = 0.25
+"""How long a name with IPv4 addresses waits for its IPv6 ones. Some resolvers never answer for those."""
+
+RCODE_NAMES = {wire.FORMAT_ERROR: "FORMERR", wire.SERVER_FAILURE: "SERVFAIL", wire.REFUSED: "REFUSED"}
+
+Ask = Callable[[bytes, Done], None]
+"""Sends a query, and calls back with the result."""
+
+
+class NameAddresses(NamedTuple):
+    """What is known about a name until ``expires``. A name may exist without an address."""
+
+    addresses: Sequence[str]
+    exists: bool
+    expires: float
+
+
+def read_addresses(result: Result) -> NameAddresses:
+    """Return what the result of an A or AAAA query says. Raises LookupFailed if it says nothing."""
+    if isinstance(result, LookupFailed):
+        raise result
+    if result.rcode not in (wire.NO_ERROR, wire.NO_SUCH_NAME) or result.is_truncated:
+        raise LookupFailed(f"the resolver answered {RCODE_NAMES.get(result.rcode, 'with an error')}")
+    return NameAddresses(result.addresses()[:MAX_ADDRESSES], result.rcode == wire.NO_ERROR, result.expires)
+
+
+def start_query(ask: Ask, message: bytes) -> asyncio.Future[Result]:
+    future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    ask(message, lambda result: None if future.done() else future.set_result(result))
+    return future
+
+
+async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
+    """Return a name's addresses, IPv4 first. Raises LookupFailed if there is none and a query failed."""
+    ipv4, ipv6 = (start_query(ask, wire.build_query(name, record_type, 0)) for record_type in (wire.A, wire.AAAA))
+    first = await ipv4
+    has_ipv4 = not isinstance(first, LookupFailed) and first.addresses()
+    if not ipv6.done():
+        await asyncio.wait((ipv6,), timeout=IPV6_WAIT_SECONDS if has_ipv4 else None)
+    answers, failure = [], None
+    for result in (first, ipv6.result()) if ipv6.done() else (first,):
+        try:
+            answers.append(read_addresses(result))
+        except LookupFailed as error:
+            failure = error
+    addresses = [address for answer in answers for address in answer.addresses]
+    if failure and not addresses:
+        raise failure
+    expires = min(answer.expires for answer in answers if answer.addresses or not addresses)
+    if len(answers) == 1:  # the other family deserves another try
+        expires = min(expires, time.monotonic() + 1)
+    return NameAddresses(addresses, any(answer.exists for answer in answers), expires)
 
 
 class CachingResolver:
-    """A cache in front of the host's resolver."""
+    """Resolves the names that the proxy connects to. With ``search``, the host's search list applies."""
 
-    def __init__(self) -> None:
-        self._cache: dict[str, tuple[float, tuple[str, ...]]] = {}
+    def __init__(self, *, search: bool = True) -> None:
+        self.search = search
+        self._cache: Cache[object, NameAddresses] = Cache(MAX_CACHE_ENTRIES * ENTRY_BYTES)
 
-    async def resolve(self, host: str) -> tuple[str, ...]:
-        """Return the real addresses of ``host``. Raises ConnectionError if the lookup fails."""
-        expires, addresses = self._cache.get(host, (0.0, ()))
-        if expires > time.monotonic():
-            return addresses
-        addresses = await look_up(host)
-        if len(self._cache) >= MAX_CACHE_ENTRIES:
-            self._cache.clear()
-        self._cache[host] = (time.monotonic() + CACHE_TTL_SECONDS, addresses)
-        return addresses
+    async def resolve(self, host: str, way: WayOut = OWN_WAY, client: str = "") -> tuple[str, ...]:
+        """Return the real addresses of ``host`` in order of preference. Raises LookupFailed."""
+        try:
+            answer = await self.find(host, way, client)
+        except LookupFailed as error:
+            raise type(error)(f"cannot resolve {host}: {error}") from error
+        if not answer.addresses:
+            reason = "No address associated with hostname" if answer.exists else "Name or service not known"
+            raise NoSuchName(f"cannot resolve {host}: {reason}")
+        return tuple(answer.addresses)
+
+    async def find(self, host: str, way: WayOut, client: str) -> NameAddresses:
+        """Return what is known about a name or an address. Raises LookupFailed if the resolver fails."""
+        files = host_files()
+        key = host, way, files.version
+        answer = self._cache.get(key)
+        if answer is None or answer.expires <= time.monotonic():
+            answer = await self._find_anew(files, host, way, client)
+            answer = answer._replace(addresses=_by_preference(answer.addresses, way))
+            self._cache.put(key, answer)
+        return answer
+
+    async def _find_anew(self, files: HostFiles, host: str, way: WayOut, client: str) -> NameAddresses:
+        name, now = normalise_host_name(host), time.monotonic()
+        addresses = files.fixed_addresses(name) if name else _literal(host)
+        if addresses or name is None:
+            return NameAddresses(addresses, bool(addresses), now + CACHE_TTL_SECONDS)
+        if files.needs_libc(name) and way == OWN_WAY:  # libc's sockets can't take a sender's way out
+            addresses = await ask_libc(name if self.search else f"{name}.", client)
+            return NameAddresses(addresses, bool(addresses), now + (CACHE_TTL_SECONDS if addresses else 0))
+        resolver = running_resolver()
+        source = resolver.source(files.servers, way, files.transport)
+        return await _search(
+            partial(resolver.ask_in_full, source, client), files.candidates(name) if self.search else [name]
+        )
 
 
 async def look_up(host: str) -> tuple[str, ...]:
-    """Return the addresses of ``host`` in order of preference. Raises ConnectionError if the lookup fails.
+    """Return the addresses of ``host`` in order of preference. Raises ConnectionError if the lookup fails."""
+    return await CachingResolver().resolve(host)
 
-    This uses a daemon thread rather than asyncio's executor, so that an unresponsive name server cannot delay exit.
-    """
+
+async def _search(ask: Ask, names: Sequence[str]) -> NameAddresses:
+    """Return the addresses of the first name that has some. Like libc, go on after an error, but not after silence."""
+    answers, failure = [], None
+    for name in names:
+        try:
+            answers.append(await ask_both_families(ask, name))
+        except NoAnswer:
+            raise
+        except LookupFailed as error:
+            failure = error
+            continue
+        if answers[-1].addresses:
+            return answers[-1]
+    if failure:
+        raise failure
+    return NameAddresses((), any(one.exists for one in answers), min(one.expires for one in answers))
+
+
+def _literal(host: str) -> tuple[str, ...]:
     try:
-        parse_address(host)
+        parse_address(host.partition("%")[0])
     except InvalidValue:
-        pass
-    else:
-        return (host,)  # already an IP address
-    while threading.active_count() > MAX_THREADS:
-        await asyncio.sleep(POLL_SECONDS)
-    future: Future[AddrInfoList] = Future()
-    future.set_running_or_notify_cancel()  # lets the thread set a result even if the caller is cancelled
+        return ()
+    return (host,)
+
+
+def _by_preference(addresses: Sequence[str], way: WayOut) -> tuple[str, ...]:
+    ipv4, ipv6 = [one for one in addresses if ":" not in one], [one for one in addresses if ":" in one]
+    return (*ipv6, *ipv4) if ipv4 and ipv6 and _prefers_ipv6(ipv6[0], way) else (*ipv4, *ipv6)
+
+
+def _prefers_ipv6(address: str, way: WayOut) -> bool:
+    """Return whether an address has a route, and a source address of its own kind (RFC 6724 section 6)."""
+    destination = Endpoint(address.partition("%")[0], 9)
     try:
-        threading.Thread(target=_resolve_blocking, args=(host, future), daemon=True).start()
-        entries = await asyncio.wrap_future(future)
-    except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: cannot start another thread
-        reason = error.strerror if isinstance(error, socket.gaierror) else str(error)
-        raise ConnectionError(f"cannot resolve {host}: {reason}") from error
-    return tuple(_format_sockaddr(sockaddr) for *_, sockaddr in entries[:MAX_ADDRESSES])
-
-
-def _resolve_blocking(host: str, future: Future[AddrInfoList]) -> None:
-    try:
-        future.set_result(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-    except Exception as error:  # re-raised in the waiting task
-        future.set_exception(error)
-
-
-def _format_sockaddr(sockaddr: Any) -> str:
-    """Return the IP address of a socket address, with a ``%scope`` suffix if it is link-local IPv6."""
-    address, _port, scope = endpoint_from_sockaddr(sockaddr)
-    return f"{address}%{scope}" if scope else address
+        with way.socket(socket.SOCK_DGRAM, destination) as sock:
+            sock.connect(destination.sockaddr)  # sends nothing
+            source: str = sock.getsockname()[0]
+    except (OSError, NotAllowed):
+        return False
+    return all(source.startswith(kind) == address.startswith(kind) for kind in (("fc", "fd"), "fe80:"))

@@ -1,21 +1,26 @@
-"""Build and parse DNS messages (RFC 1035 section 4, RFC 6891)."""
+"""Build and parse the frame of a DNS message (RFC 1035 section 4, RFC 6891). ``dns_records.py`` reads what is in it.
+
+This runs for every query, and dnspython needs longer for one message than the proxy does for a whole lookup.
+"""
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from meshnet.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.model.errors import InvalidValue
-from meshnet.model.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH, normalise_host_name
+from meshnet.model.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH
 
 A, PTR, TXT, AAAA, OPT = 1, 12, 16, 28, 41
-SVCB, HTTPS = 64, 65
+NS, CNAME, SOA, SVCB, HTTPS, IXFR, AXFR = 2, 5, 6, 64, 65, 251, 252
 UNSUPPORTED_TYPE = 0
 CLASS_IN = 1
 
-NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED = range(5)
+NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED, REFUSED = range(6)
+BAD_VERSION, RCODE_MASK = 16, 0x0F
 
 HEADER = struct.Struct("!6H")
 RESPONSE, OPCODE_MASK, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED = (
@@ -26,7 +31,7 @@ RESPONSE, OPCODE_MASK, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED
     0x0010,
 )
 
-TRUNCATED = 0x0200
+TRUNCATED, AUTHENTIC_DATA, DNSSEC_OK = 0x0200, 0x0020, 0x8000
 
 TTL_SECONDS = 60
 PLAIN_REPLY_BYTES, EDNS_REPLY_BYTES = 512, 1232
@@ -48,11 +53,21 @@ OPT_RECORD = struct.pack("!BHHIH", 0, OPT, 1232, 0, 0)
 OPT_RECORD_PREFIX = struct.pack("!BH", 0, OPT)
 """Every EDNS record starts with an empty name and the type OPT."""
 
+OPT_FIELDS = struct.Struct("!3sH2B2H")  # prefix, UDP size, upper bits of the rcode, version, flags, size of the options
 
-@dataclass(frozen=True, slots=True)
+HOST_NAME = re.compile(rb"(?:[a-z0-9_-]+\.)*+(?!(?:[0-9]+|0x[0-9a-f]*)\Z)[a-z0-9_-]+")
+"""The names that ``normalise_host_name`` accepts."""
+
+Record = tuple[int, int, int, int, int]
+"""A record's offset, type and TTL, and the offsets at which its RDATA starts and ends."""
+
+
+@dataclass(slots=True)
 class Query:
-    """A parsed query. ``error_rcode`` is set if it is malformed or unsupported. ``name`` is None if the name is
-    invalid.
+    """A parsed query. ``error_rcode`` is set if it is malformed or unsupported. ``name`` is None for no host name.
+
+    ``max_reply_bytes`` is the size that the client accepts over UDP. ``has_records`` is true if there is more than a
+    question and an EDNS record, such as a signature.
     """
 
     id: int
@@ -62,15 +77,14 @@ class Query:
     name: str | None = None
     record_type: int = 0
     has_edns: bool = False
+    max_reply_bytes: int = PLAIN_REPLY_BYTES
+    edns_flags: int = 0
+    options: bytes = b""
+    has_records: bool = False
 
     @property
     def is_for_root(self) -> bool:
         return self.question[:1] == b"\0"
-
-    @property
-    def max_reply_bytes(self) -> int:
-        """The size that the client accepts over UDP."""
-        return EDNS_REPLY_BYTES if self.has_edns else PLAIN_REPLY_BYTES
 
 
 def build_query(name: str, record_type: int, query_id: int = 0x6D6E) -> bytes:
@@ -88,37 +102,80 @@ def parse_query(message: bytes) -> Query | None:
     if flags & OPCODE_MASK:  # not a standard query
         return Query(query_id, flags, NOT_IMPLEMENTED)
     labels, name_end = _parse_labels(message)
-    question_end = name_end + QUESTION_FIELDS.size
-    if (question_count, answer_count) != (1, 0) or question_end > len(message):
-        return Query(query_id, flags, FORMAT_ERROR)
-    if (authority_count or additional_count) and len(message) < question_end + len(OPT_RECORD):  # the shortest record
+    question_end = name_end + 4
+    if question_count != 1 or answer_count or question_end > len(message):
         return Query(query_id, flags, FORMAT_ERROR)
     record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
-    text = b".".join(labels).decode("ascii", "replace")
-    has_dot_in_label = any(b"." in label for label in labels)
-    return Query(
-        query_id,
-        flags,
-        question=message[HEADER.size : question_end],
-        name=None if has_dot_in_label else normalise_host_name(text),
-        record_type=record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
-        has_edns=additional_count > 0 and message.startswith(OPT_RECORD_PREFIX, question_end),
+    text = b".".join(labels).lower()
+    is_host_name = text.count(b".") < len(labels) and HOST_NAME.fullmatch(text)
+    name, record_type = (
+        text.decode() if is_host_name else None,
+        record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
     )
+    query = Query(query_id, flags, NO_ERROR, message[HEADER.size : question_end], name, record_type)
+    if authority_count or additional_count:
+        try:
+            _read_edns(query, message, find_records(message, question_end, authority_count + additional_count))
+        except ValueError:
+            query.error_rcode = FORMAT_ERROR
+    return query
 
 
-def build_reply(query: Query, records: Sequence[bytes] = (), rcode: int = NO_ERROR, ttl: int = TTL_SECONDS) -> bytes:
-    """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type."""
+def _read_edns(query: Query, message: bytes, records: list[Record]) -> None:
+    for offset, record_type, _, start, end in records:
+        if record_type != OPT:
+            query.has_records = True
+            continue
+        if query.has_edns or message[offset]:
+            raise ValueError("a message may have one EDNS record, for the root")
+        _, size, _, version, flags, _ = OPT_FIELDS.unpack_from(message, offset)
+        query.has_edns, query.edns_flags, query.options = True, flags & DNSSEC_OK, message[start:end]
+        query.max_reply_bytes = max(size, PLAIN_REPLY_BYTES)
+        if version:
+            query.error_rcode = BAD_VERSION
+
+
+def find_records(message: bytes, position: int, count: int) -> list[Record]:
+    """Return the places of the ``count`` records that start at ``position``. Raises ValueError if some are missing."""
+    records = []
+    try:
+        for _ in range(count):
+            fields = _skip_name(message, position)
+            record_type, _, ttl, size = RECORD_FIELDS.unpack_from(message, fields)
+            start = fields + RECORD_FIELDS.size
+            records.append((position, record_type, ttl, start, start + size))
+            position = start + size
+    except (IndexError, struct.error):
+        raise ValueError("the DNS message is malformed") from None
+    if position > len(message):
+        raise ValueError("the DNS message is malformed")
+    return records
+
+
+def build_reply(
+    query: Query,
+    records: Sequence[bytes] = (),
+    rcode: int = NO_ERROR,
+    ttl: int = TTL_SECONDS,
+    *,
+    authority: bytes = b"",
+    options: bytes = b"",
+) -> bytes:
+    """Return the reply to ``query``. ``records`` holds the RDATA of each answer, all of the queried type.
+
+    ``authority`` is one whole record, and ``options`` are for the EDNS record.
+    """
+    rcode = query.error_rcode or rcode
     copied_flags = query.flags & (OPCODE_MASK | RECURSION_DESIRED | CHECKING_DISABLED)
-    flags = RESPONSE | RECURSION_AVAILABLE | copied_flags | query.error_rcode | rcode
-    question_count = 1 if query.question else 0
-    authority_count = 0
-    additional_count = 1 if query.has_edns else 0
-    header = HEADER.pack(query.id, flags, question_count, len(records), authority_count, additional_count)
-    answers = [
-        ANSWER_FIELDS.pack(POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, ttl, len(record)) + record
-        for record in records
-    ]
-    return b"".join((header, query.question, *answers, OPT_RECORD if query.has_edns else b""))
+    flags = RESPONSE | RECURSION_AVAILABLE | copied_flags | rcode & RCODE_MASK
+    reply = HEADER.pack(query.id, flags, bool(query.question), len(records), bool(authority), query.has_edns)
+    reply += query.question
+    for record in records:
+        reply += ANSWER_FIELDS.pack(POINTER_TO_QUESTION_NAME, query.record_type, CLASS_IN, ttl, len(record)) + record
+    if not query.has_edns:
+        return reply + authority
+    edns = OPT_FIELDS.pack(OPT_RECORD_PREFIX, EDNS_REPLY_BYTES, rcode >> 4, 0, query.edns_flags, len(options))
+    return reply + authority + edns + options
 
 
 def truncated_reply(query: Query) -> bytes:
@@ -129,23 +186,23 @@ def truncated_reply(query: Query) -> bytes:
 
 def answered_addresses(reply: bytes) -> list[str]:
     """Return the addresses in a reply's A and AAAA answers. Raises ValueError if it is malformed."""
-    addresses = []
     try:
         _, _, question_count, answer_count, _, _ = HEADER.unpack_from(reply)
         position = HEADER.size
         for _ in range(question_count):
             position = _skip_name(reply, position) + QUESTION_FIELDS.size
-        for _ in range(answer_count):
-            position = _skip_name(reply, position)
-            record_type, _, _, size = RECORD_FIELDS.unpack_from(reply, position)
-            position += RECORD_FIELDS.size + size
-            if (record_type, size) in ((A, 4), (AAAA, 16)):
-                addresses.append(
-                    format_address(4 if size == 4 else 6, int.from_bytes(reply[position - size : position]))
-                )
     except (IndexError, struct.error):
         raise ValueError("the resolver's reply is malformed") from None
-    return addresses
+    return record_addresses(reply, find_records(reply, position, answer_count))
+
+
+def record_addresses(message: bytes, records: Iterable[Record]) -> list[str]:
+    """Return the addresses in the A and AAAA records among ``records``."""
+    return [
+        format_address(4 if record_type == A else 6, int.from_bytes(message[start:end]))
+        for _, record_type, _, start, end in records
+        if (record_type, end - start) in ((A, 4), (AAAA, 16))
+    ]
 
 
 def _skip_name(message: bytes, position: int) -> int:
@@ -201,10 +258,10 @@ def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
     An offset of ``len(message)`` or more means that the name is malformed, truncated or compressed.
     """
     labels = []
-    position = HEADER.size
-    while position < len(message) and (length := message[position]):
+    position, end = HEADER.size, len(message)
+    while position < end and (length := message[position]):
         position += 1 + length
-        if length > MAX_LABEL_LENGTH or position - HEADER.size > MAX_NAME_LENGTH + 1:
-            return [], len(message)
+        if length > MAX_LABEL_LENGTH:
+            return [], end
         labels.append(message[position - length : position])
-    return labels, position + 1
+    return ([], end) if position - HEADER.size > MAX_NAME_LENGTH + 1 else (labels, position + 1)

@@ -28,15 +28,13 @@ class Harness:
     ) -> None:
         self.looked_up: list[str] = []
 
-        async def look_up(name: str) -> tuple[str, ...]:
+        async def find(_resolver, _files, name, *_):
             if name == "127.0.0.1":  # a test's upstream proxy
-                return (name,)
+                return lookup.NameAddresses((name,), True, 0)
             self.looked_up.append(name)
-            if name not in HOSTS:
-                raise ConnectionError("no such name")
-            return HOSTS[name]
+            return lookup.NameAddresses(HOSTS.get(name, ()), name in HOSTS, float("inf"))
 
-        monkeypatch.setattr(lookup, "look_up", look_up)
+        monkeypatch.setattr(lookup.CachingResolver, "_find_anew", find)
         rules = build_access_rules(*(parse_rules(text, "") if text else () for text in (allow, deny)))
         processes = SimpleNamespace(find_process=lambda *_: None)
         self.gateway = Gateway(lambda: rules, proxy, processes, host_ports)

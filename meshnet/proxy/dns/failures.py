@@ -1,0 +1,23 @@
+"""The ways in which a lookup fails."""
+
+from __future__ import annotations
+
+
+class LookupFailed(ConnectionError):
+    """A lookup gave no address. Unless a subclass says more, the resolver failed or didn't answer."""
+
+
+class NoSuchName(LookupFailed):
+    """The resolver says that the name doesn't exist, or has no address."""
+
+
+class NoAnswer(LookupFailed):
+    """No resolver answered in time."""
+
+
+class TooManyLookups(LookupFailed):
+    """The client already waits for its share of lookups."""
+
+
+class NotCarried(LookupFailed):
+    """No resolver can be asked through an upstream, so nothing is known about the name."""

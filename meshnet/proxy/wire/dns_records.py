@@ -1,0 +1,156 @@
+"""Read and write the names, records and options in DNS messages, with dnspython.
+
+``dns.message`` is avoided, because it imports a module for each type of record that it meets. The proxy may not
+import anything while it serves.
+"""
+
+from __future__ import annotations
+
+import functools
+import struct
+
+import dns.exception
+import dns.name
+import dns.wire
+from dns.edns import EDECode, EDEOption, OptionType
+from dns.rdataclass import RdataClass
+from dns.rdatatype import RdataType
+from dns.rdtypes.ANY.SOA import SOA
+
+from meshnet.proxy.wire import dns_message as wire
+from meshnet.proxy.wire.dns_message import HEADER, Query, Record
+
+MAX_TTL_SECONDS, MAX_NEGATIVE_TTL_SECONDS = 86400, 3600
+MAX_ALIASES = 16
+QUESTION_NAME = wire.POINTER_TO_QUESTION_NAME.to_bytes(2)
+TTL = struct.Struct("!I")
+TTL_TO_RDATA = 6
+OPTION_FIELDS = struct.Struct("!2H")
+PASSED_FLAGS = wire.RECURSION_DESIRED | wire.AUTHENTIC_DATA | wire.CHECKING_DISABLED
+
+HOP_BY_HOP = frozenset((OptionType.COOKIE, OptionType.KEEPALIVE, OptionType.PADDING))
+
+
+class Reply:
+    """A resolver's reply, which may be used until ``expires``. Raises ValueError if it is malformed."""
+
+    __slots__ = ("answers", "expires", "is_truncated", "message", "rcode", "received", "records")
+
+    def __init__(self, message: bytes, question_size: int, received: float) -> None:
+        _, flags, question_count, answer_count, authority_count, additional_count = HEADER.unpack_from(message)
+        self.message, self.received, self.expires = message, received, received
+        self.rcode, self.is_truncated = flags & wire.RCODE_MASK, flags & wire.TRUNCATED
+        count = 0 if self.is_truncated else answer_count + authority_count + additional_count
+        question_end = HEADER.size + question_count * question_size
+        self.records = wire.find_records(message, question_end, count)
+        self.answers = self.records[:answer_count]
+        if self.rcode in (wire.NO_ERROR, wire.NO_SUCH_NAME):
+            self.expires += self._lifetime(message[question_end - 4] << 8 | message[question_end - 3])
+
+    def _lifetime(self, asked_type: int) -> int:
+        """Return the lowest TTL. A negative answer has one only with an SOA record (RFC 2308 section 5)."""
+        lifetime, is_complete = MAX_TTL_SECONDS, False
+        for _, record_type, ttl, _, end in self.records:
+            if record_type == wire.OPT:
+                self.rcode |= ttl >> 24 << 4
+                continue
+            if not ttl or ttl >> 31:  # RFC 2181 section 8
+                return 0
+            if record_type == wire.SOA:
+                ttl = min(ttl, MAX_NEGATIVE_TTL_SECONDS, *TTL.unpack_from(self.message, end - TTL.size))
+            lifetime, is_complete = min(lifetime, ttl), is_complete or record_type in (asked_type, wire.SOA)
+        return lifetime if is_complete else 0
+
+    def aged(self, now: float) -> bytes:
+        """Return the message, with the time since its arrival taken off each TTL."""
+        age = int(now - self.received)
+        if age <= 0:
+            return self.message
+        message = bytearray(self.message)
+        for _, record_type, ttl, start, _ in self.records:
+            if record_type != wire.OPT:
+                TTL.pack_into(message, start - TTL_TO_RDATA, ttl - age if ttl > age else 0)
+        return bytes(message)
+
+    def addresses(self) -> list[str]:
+        """Return the addresses of the name that was asked for, or of the one that it is an alias for."""
+        for record in self.answers:
+            if not self.message.startswith(QUESTION_NAME, record[0]):
+                return wire.record_addresses(self.message, self._canonical_records())
+        return wire.record_addresses(self.message, self.answers)
+
+    def _canonical_records(self) -> list[Record]:
+        try:
+            name = _name_at(self.message, HEADER.size)
+            owned = [(_name_at(self.message, record[0]), record) for record in self.answers]
+            aliases = {owner: start for owner, (_, kind, _, start, _) in owned if kind == wire.CNAME}
+            for _ in range(MAX_ALIASES):
+                if name not in aliases:
+                    break
+                name = _name_at(self.message, aliases[name])
+        except dns.exception.DNSException:
+            return []
+        return [record for owner, record in owned if owner == name]
+
+
+def _name_at(message: bytes, offset: int) -> dns.name.Name:
+    return dns.name.from_wire(message, offset)[0]
+
+
+def spellings(question: bytes) -> tuple[str, str]:
+    """Return any name as printable text with dots only between labels, and as a careless resolver would read it.
+
+    Such a resolver splits a label at a dot, and ends the name at a zero byte.
+    """
+    labels = _name_at(question, 0).canonicalize().labels[:-1]
+    careless = b".".join(labels).partition(b"\0")[0].split(b".")
+    return ".".join(map(_label_text, labels)), ".".join(map(_label_text, filter(None, careless)))
+
+
+def _label_text(label: bytes) -> str:
+    return dns.name.Name((label,)).to_text().replace("\\.", "\\046")
+
+
+def shared_request(query: Query, *, with_options: bool) -> bytes:
+    """Return a query in the form that equal ones share: without id, capitals and cookie. Raises ValueError."""
+    request = HEADER.pack(0, query.flags & PASSED_FLAGS, 1, 0, 0, query.has_edns)
+    request += query.question[:-4].lower() + query.question[-4:]
+    if not query.has_edns:
+        return request
+    options = _end_to_end_options(query.options) if with_options and query.options else b""
+    edns = wire.OPT_FIELDS.pack(wire.OPT_RECORD_PREFIX, query.max_reply_bytes, 0, 0, query.edns_flags, len(options))
+    return request + edns + options
+
+
+def _end_to_end_options(options: bytes) -> bytes:
+    parser, passed = dns.wire.Parser(options), b""
+    try:
+        while parser.remaining():
+            code, content = parser.get_uint16(), parser.get_counted_bytes(2)
+            passed += b"" if code in HOP_BY_HOP else _option(code, content)
+    except dns.exception.FormError:
+        raise ValueError("an EDNS option is malformed") from None
+    return passed
+
+
+def _option(code: int, content: bytes) -> bytes:
+    return OPTION_FIELDS.pack(code, len(content)) + content
+
+
+BLOCKED = _option(OptionType.EDE, EDEOption(EDECode.BLOCKED).to_wire() or b"")
+"""The EDNS option that tells a rejected name from one that doesn't exist (RFC 8914)."""
+
+
+def negative_reply(query: Query, rcode: int, ttl: int, options: bytes = b"") -> bytes:
+    """Return a reply without answers, and with the SOA record that says how long that holds (RFC 2308 section 3)."""
+    # A name that doesn't exist can't be a zone, so its parent stands in.
+    parent = query.question[0] + 1 if rcode == wire.NO_SUCH_NAME and query.question[0] else 0
+    zone = (wire.POINTER_TO_QUESTION_NAME + parent).to_bytes(2)
+    return wire.build_reply(query, (), rcode, authority=zone + _soa_fields(ttl), options=options)
+
+
+@functools.lru_cache(maxsize=128)
+def _soa_fields(ttl: int) -> bytes:
+    server, mailbox = dns.name.from_text("meshnet.invalid"), dns.name.from_text("nobody.invalid")
+    rdata = SOA(RdataClass.IN, RdataType.SOA, server, mailbox, 1, 3600, 1200, 604800, ttl).to_wire() or b""
+    return wire.RECORD_FIELDS.pack(wire.SOA, wire.CLASS_IN, ttl, len(rdata)) + rdata
