@@ -108,6 +108,7 @@ SCENARIO_ACTIONS = {
 
 # (old package, today's package): modules. A renamed one is written as old=new.
 MODULES = {
+    ("api", "host"): "connections=connection_notices",
     ("cli", "cli.commands"): "cni compare completion confirm demo doctor envoy explain inject lab namespace=apply "
     "program=compile run sidecar status systemd trace unwrap verify watch",
     ("cni", "cni.agent"): "daemon_set evictions metrics plugin_account repair repair_loop watcher",

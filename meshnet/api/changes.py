@@ -7,13 +7,13 @@ from contextlib import suppress
 from functools import partial
 
 from meshnet.api.compile_result import CompileResult, compile_for_backend
-from meshnet.api.connections import end_proxied, with_connections
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, require_own_network, with_container
 from meshnet.api.warnings import apply_with_warnings, preview_with_warnings
 from meshnet.compiler.summary import summarise_all
 from meshnet.host import applied_specs
 from meshnet.host import confirm as unconfirmed
 from meshnet.host.change_results import Changes, describe_changes
+from meshnet.host.connection_notices import end_proxied, with_connections
 from meshnet.host.drain import drain as drain_namespace
 from meshnet.host.drain import require_only_spec
 from meshnet.host.open_connections import OpenConnections

@@ -8,7 +8,7 @@ A ``Session`` alone stores nothing, so the per-pod programs load none of this.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,11 +17,13 @@ from meshnet.compiler.overlap import check_overlaps
 from meshnet.compiler.pipeline import compile_specs
 from meshnet.host import store
 from meshnet.host.store_format import Stored, StoredSpec
+from meshnet.host.unfinished import has_draft, intended_store
 from meshnet.host.user_files import STDIN_NAME, STREAMS, with_absolute_lists
 from meshnet.host.warnings.inputs import Situation
 from meshnet.kernel import cgroups
 from meshnet.kernel.host_facts import with_host_facts
 from meshnet.kernel.netfilter import detect, ipsets, nft
+from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.cidr import Cidr
 from meshnet.model.errors import MeshnetError, SpecError, StoreError, ToolError, UsageError, describe_error
@@ -33,7 +35,7 @@ from meshnet.model.spec import Routing, Spec
 from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.reconciler import requirements
-from meshnet.reconciler.apply import Transaction
+from meshnet.reconciler.apply import Transaction, delete_stale_entries
 from meshnet.reconciler.reconcile import reconcile
 from meshnet.reconciler.session import Session, WarningNotice
 from meshnet.render.iptables import has_long_lists
@@ -101,7 +103,7 @@ class Update(Transaction):
     def apply(self) -> ChangeSet:
         changes = self.session.apply(self.specs, transaction=self).changes
         store.forget_dead_namespaces(self.session.namespace)
-        if changes.steps and requirements.has_hosts(self.specs):
+        if (changes.steps or self.changed) and requirements.has_hosts(self.specs):
             self._judge_unanswered_flows_again()
         return changes
 
@@ -143,13 +145,16 @@ class Update(Transaction):
     def run(self, plan: Plan, change_rules: Callable[[], None]) -> None:
         entries = (
             *(_refreshed(entry, self.facts) for entry in self.kept),
-            *(_entry(one, self.facts) for one in self.new),
+            *(as_entry(one, self.facts) for one in self.new),
         )
         specs = tuple(sorted(entries, key=lambda entry: entry.name))
         stored = Stored(specs, self.session.backend, rule_ids(plan), self._probe_packets) if specs else Stored()
         namespace = self.session.namespace
+        was_interrupted = has_draft(namespace)
         with store.Replacement(namespace, store.encode(namespace, stored)) as replacement:
             change_rules()
+            if was_interrupted:
+                self._delete_entries_of_stored_rules(plan)
             replacement.commit()
         if replacement.problem and requirements.has_hosts(self.specs):
             self.session.notices.append(
@@ -157,6 +162,16 @@ class Update(Transaction):
                     f"the spec is not stored, so no other spec can be applied beside it: {replacement.problem}"
                 )
             )
+
+    def _delete_entries_of_stored_rules(self, plan: Plan) -> None:
+        """Clean up after the rules that a killed change has replaced. Only the store still describes them."""
+        try:
+            with Session(CURRENT_NAMESPACE, self.session.backend, lock=False) as session:
+                replaced = session.compile(active(session).specs)
+            delete_stale_entries(self.session.kernel, replaced, plan)
+        except (MeshnetError, OSError) as error:
+            problem = f"flows from before the interrupted change may miss their proxy: {describe_error(error)}"
+            self.session.notices.append(WarningNotice(problem))
 
     def _unaccounted(self, installed: Plan, plan: Plan) -> StoreError | None:
         """Return an error if the change would delete rules that neither the store nor the request accounts for."""
@@ -211,18 +226,18 @@ def active(session: Session) -> Update:
     return Update(session, before, before.specs)
 
 
-def beside(session: Session, *specs: AnySpec) -> Update:
+def beside(session: Session, *specs: AnySpec, gone: Collection[str] = ()) -> Update:
     """Add specs. A Host replaces the Host of the same name, and an Interception any other Interception.
 
-    Raises SpecError if two specs would send one packet to a proxy.
+    The specs named in ``gone`` are removed. Raises SpecError if two specs would send one packet to a proxy.
     """
-    before = store.read_store(session.namespace)
+    before = intended_store(session)
     names = [spec.name for spec in specs]
     interceptions = requirements.interceptions(specs)
     if len(set(names)) < len(names) or len(interceptions) > 1:
         raise SpecError("the specs cannot be active together: use different names, and at most one Interception")
     kept = []
-    for entry in before.specs:
+    for entry in (entry for entry in before.specs if entry.name not in gone):
         successor = next((spec for spec in specs if spec.name == entry.name), None)
         if interceptions and not entry.is_host:
             if entry.name != interceptions[0].name:
@@ -236,7 +251,7 @@ def beside(session: Session, *specs: AnySpec) -> Update:
                 hint=f"give this spec another `name`\nor first run `meshnet remove --name {entry.name}`",
             )
     update = Update(session, before, kept, specs)
-    if len(update.specs) > 1:
+    if specs and len(update.specs) > 1:
         sources = {spec.name: spec.source for spec in update.specs}
         check_overlaps(update.situation.lists, sources, update.situation.own)
     return update
@@ -244,9 +259,10 @@ def beside(session: Session, *specs: AnySpec) -> Update:
 
 def without(session: Session, name: str) -> Update:
     """Remove one spec. Raises UsageError if the namespace has none of that name."""
-    before = store.read_store(session.namespace)
+    before = intended_store(session)
     names = [entry.name for entry in before.specs]
-    if name not in names:
+    # A killed removal has taken the name out of the draft only.
+    if name not in names and all(entry.name != name for entry in store.read_store(session.namespace).specs):
         installed = rule_ids(session.installed_plan())
         if name not in host_names(installed):
             hint = f"use one of {', '.join(names)}" if names else "no spec is stored. Without a name, all rules go"
@@ -305,7 +321,8 @@ def _can_use_nftables() -> bool:
         return False
 
 
-def _entry(spec: AnySpec, facts: Facts) -> StoredSpec:
+def as_entry(spec: AnySpec, facts: Facts) -> StoredSpec:
+    """Return a spec as the store keeps it."""
     file = spec.source.file
     is_file = os.path.isfile(file) and not file.startswith(STREAMS)  # noqa: PTH113 (never raises)
     if file == STDIN_NAME or file.startswith(STREAMS):  # only this process knows what the paths are relative to

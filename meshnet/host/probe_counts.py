@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import replace
 
 from meshnet.host import store
+from meshnet.host.unfinished import has_draft
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import StoreError
 from meshnet.reconciler.counters import Counters, sum_by_rule_id
@@ -18,7 +19,7 @@ def record_probes(session: Session, before: Counters) -> None:
     namespace = session.namespace
     with contextlib.suppress(StoreError):  # the counts are then a little too high
         stored = store.read_store(namespace)
-        if stored.specs and not session.lock_warning:
+        if stored.specs and not (session.lock_warning or has_draft(namespace)):
             packets = Counter(sum_by_rule_id(session.counters())) - Counter(sum_by_rule_id(before))
             stored = replace(stored, probe_packets=dict(packets + Counter(stored.probe_packets)))
             with store.Replacement(namespace, store.encode(namespace, stored)) as replacement:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # it imports asyncio, which ``meshnet run`` loads only after 
     from meshnet.proxy.tcp.connections import Connection
 
 STDERR_FD = 2
+OPEN_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +69,8 @@ class RecordWriter:
     """
 
     def __init__(self, path: str) -> None:
-        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-        self._fd = STDERR_FD if path == "-" else os.open(path, flags, 0o600)
+        self._path = path
+        self._fd = STDERR_FD if path == "-" else os.open(path, OPEN_FLAGS, 0o600)
         self._poll = select.poll()
         self._poll.register(self._fd, select.POLLOUT)
         self._unwritten = b""
@@ -77,6 +78,13 @@ class RecordWriter:
 
     def fileno(self) -> int:
         return self._fd
+
+    def reopen(self) -> None:
+        """Open the path again under the same descriptor, as after a rotation. Raises OSError."""
+        if self._path != "-":
+            fd = os.open(self._path, OPEN_FLAGS, 0o600)
+            os.dup2(fd, self._fd, inheritable=False)
+            os.close(fd)
 
     def write(self, record: ConnectionRecord) -> None:
         """Append the record without blocking. If that is not possible, count it as lost."""

@@ -65,8 +65,7 @@ def apply(
         else:
             kernel.run_steps(changes.steps)
         if changes.steps:
-            _delete_stranded_tcp_entries(kernel, before.managed, plan)
-            _delete_stale_udp_entries(kernel, before.managed, plan)
+            delete_stale_entries(kernel, before.managed, plan)
 
     try:
         transaction.run(plan, change_rules)
@@ -123,6 +122,12 @@ def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, re
             "back to the proxy. To let connections finish first, run `meshnet remove --drain` before applying"
         )
     return replace(changes, notices=(*changes.notices, *notices))
+
+
+def delete_stale_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:
+    """Delete the conntrack entries that would keep their flows from following the new rules."""
+    _delete_stranded_tcp_entries(kernel, before, after)
+    _delete_stale_udp_entries(kernel, before, after)
 
 
 def _delete_stranded_tcp_entries(kernel: KernelAccess, before: Plan, after: Plan) -> None:

@@ -287,7 +287,14 @@ def test_folder(pod, start, tmp_path):
     (tmp_path / "front.yaml").unlink()
     os.mkfifo(tmp_path / "fifo.yaml")
     result = reload()
-    assert result.code == 2 and result.err.count("skipped") == 5, result.err
+    assert result.code == 2 and result.err.count("skipped") == 3, result.err
+    (tmp_path / "a.yaml").write_text(rejecting("a", 1001))
+    for culprits in (["a-copy", "fifo"], ["unknown"], ["clash"]):
+        assert result.code and stored_names(pod) == ["a", "b", "front", "jail"]
+        for name in culprits:
+            (tmp_path / f"{name}.yaml").unlink()
+        result = reload()
+    assert result.code == 0, result.err
     assert stored_names(pod) == ["a", "jail", "renamed"]
     assert [landing(pod, uid) for uid in (1001, 1002, 1003, 1004)] == [REFUSED, DIRECT, REFUSED, DIRECT]
 
@@ -295,6 +302,15 @@ def test_folder(pod, start, tmp_path):
     watch.process.send_signal(signal.SIGHUP)
     watch.expect("applied", "removed renamed")
     assert landing(pod, 1003) == DIRECT
+
+
+def test_a_start_beside_a_broken_file_only_adds(pod, start, tmp_path):
+    (tmp_path / "a.yaml").write_text(rejecting("a", 1001))
+    meshnet.apply(tmp_path / "a.yaml", netns=pod.name)
+    for name, text in (("a", rejecting("a", 1002)), ("b", rejecting("b", 1003)), ("c", "rules: [")):
+        (tmp_path / f"{name}.yaml").write_text(text)
+    start("--dir", tmp_path)
+    assert [landing(pod, uid) for uid in (1001, 1002, 1003)] == [REFUSED, DIRECT, REFUSED]
 
 
 def test_folder_before_a_service_exists(pod, tmp_path):

@@ -129,7 +129,7 @@ def test_remove_resets_what_the_proxy_still_has(router, action, has_other_spec, 
 
 
 def test_a_count_says_when_it_is_incomplete_and_a_reset_never_is(router, monkeypatch):
-    monkeypatch.setattr("meshnet.api.connections.MAX_COUNTED", 3)
+    monkeypatch.setattr("meshnet.host.connection_notices.MAX_COUNTED", 3)
     start_tracking(router.site.host)
     router.open_all("tcp")
     changes = router.apply("reject")

@@ -340,7 +340,7 @@ def test_reloading_and_stopping_the_folder(machine, servers):
     install_folder(machine)
     machine.run("echo 'rules: [' >/etc/meshnet/jail.yaml; rm /etc/meshnet/app.yaml")
     assert machine.try_run("systemctl reload meshnet").returncode
-    assert applied_specs(machine) == {"backend": True, "jail": True} and landed(machine, 81, GAMES) == {"refused"}
+    assert applied_specs(machine) == dict.fromkeys(FOLDER, True) and landed(machine, 81, GAMES) == {"refused"}
     machine.write("/etc/meshnet/jail.yaml", HOST % ("jail", FOLDER["jail"]))
     machine.run("rm /etc/meshnet/broken.yaml; systemctl reload meshnet")
 

@@ -130,8 +130,8 @@ def unwrap(
     protect_output()
     if any(cidr.covers_all for cidr in settings.trusted):
         _log("warning: with this --trust, anyone who can reach --listen can claim any address")
-    service = UnwrapService(settings, place, backend, _log, None if log is None else RecordWriter(log))
-    supervise(service, _announce_ready)
+    writer = None if log is None else RecordWriter(log)
+    supervise(UnwrapService(settings, place, backend, _log, writer), _announce_ready, writer)
 
 
 def _place(netns: str | None, pid: int | None) -> Place:

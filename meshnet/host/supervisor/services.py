@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Self
 from meshnet.host.watch.loop import signal_pipe
 from meshnet.kernel.process.readable import await_readable
 from meshnet.model.errors import MeshnetError, describe_error
+from meshnet.proxy.connection_log import STDERR_FD, RecordWriter
 
 if TYPE_CHECKING:  # it imports asyncio, which a watcher without proxies has no use for
     import socket
@@ -126,6 +127,17 @@ class Supervisor:
                 return
             draining.difference_update(ready)
 
+    def reopen(self, writer: RecordWriter, warn: Callable[[str], None]) -> None:
+        """Let all workers log to the file that has the log's name now."""
+        try:
+            writer.reopen()
+        except OSError as error:
+            warn(f"cannot reopen the log, so the previous file stays in use: {describe_error(error)}")
+            return
+        for service in self.services.values():
+            if service.workers and writer.fileno() != STDERR_FD:
+                service.workers.replace_fd(writer.fileno())
+
     def close(self, keys: Iterable[Hashable]) -> None:
         """End some services. An error in one doesn't keep the others running."""
         with contextlib.ExitStack() as stack:
@@ -139,16 +151,21 @@ class Supervisor:
         self.close(self.services)
 
 
-def supervise(service: Service, on_ready: Callable[[], None]) -> None:
-    """Run one service until SIGTERM, SIGINT or SIGHUP, or until it has finished. SIGUSR1 prints its counters."""
+def supervise(service: Service, on_ready: Callable[[], None], writer: RecordWriter | None = None) -> None:
+    """Run one service until SIGTERM, SIGINT or SIGHUP, or until it has finished.
+
+    SIGUSR1 prints its counters, and reopens the file of ``writer``.
+    """
     from meshnet.proxy.limited_log import print_line
 
-    with signal_pipe(signal.SIGUSR1) as signals, Supervisor() as supervisor:
+    with signal_pipe() as signals, Supervisor() as supervisor:
         supervisor.services[service] = service
         supervisor.step()
         on_ready()
         while not service.is_finished:
             numbers = os.read(signals, 256) if await_readable([signals], supervisor.due - time.monotonic()) else b""
+            if signal.SIGUSR1 in numbers and writer:
+                supervisor.reopen(writer, service.report)
             if signal.SIGUSR1 in numbers and service.workers:
                 print_line(json.dumps({"stats": service.workers.stats()}))
             if stops := [number for number in numbers if number != signal.SIGUSR1]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
+import signal
 import time
 
 from meshnet.host import store
@@ -23,7 +25,7 @@ IDLE_SECONDS = 300.0
 
 
 def await_container(name: str, signals: int) -> Namespace | None:
-    """Return the container's namespace once it runs, or None if ``signals`` becomes readable first."""
+    """Return the container's namespace once it runs, or None if a signal stops the wait."""
     with contextlib.closing(events.subscribe_to_links()) as links:
         pauses = iter(FOLLOW_UP_SECONDS)
         while True:
@@ -33,7 +35,7 @@ def await_container(name: str, signals: int) -> Namespace | None:
                 if not pid.is_on_host:
                     return open_namespace(namespace_ref(pid=pid))
             ready = select.select([signals, links.fd], [], [], next(pauses, IDLE_SECONDS))[0]
-            if signals in ready:
+            if signals in ready and set(os.read(signals, 256)) != {signal.SIGUSR1}:
                 return None
             if ready:
                 time.sleep(0.05)  # a start makes several events

@@ -39,6 +39,7 @@ IDLE_SHARE, BUSY_SHARE = 0.0005, 0.05
 ENGINE_SECONDS = 60.0
 LOAD_RETRIES = 8
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+STRAY_SIGNALS = (signal.SIGUSR2, signal.SIGIO, signal.SIGPWR)
 LAZY_MODULES = (
     "nft_observe",
     "nft_reconcile",
@@ -92,15 +93,16 @@ class Watcher:
         self._load_due, self._load_retries = math.inf, 0
         self._own_store: object = None
         self._lock_fd = -1
-        self._is_stopping = False
+        self._is_start = self._is_stopping = False
         self._follow_up_due, self._follow_ups = math.inf, iter(FOLLOW_UP_SECONDS)
         self.is_stopped_by_signal = False
 
-    def run(self, *, waits: bool, signals: int | None = None) -> None:
+    def run(self, *, waits: bool, signals: int | None = None, reopen_log: Callable[[], None] = lambda: None) -> None:
         """Return on SIGTERM or SIGINT, or when the namespace is gone. Raises BusyError unless it ``waits``.
 
-        ``signals`` is the caller's ``signal_pipe``, if it has one.
+        ``signals`` is the caller's ``signal_pipe``, if it has one. SIGUSR1 calls ``reopen_log``.
         """
+        self._reopen_log = reopen_log
         with NamespaceLock(self._namespace, math.inf) as lock:  # which also creates meshnet's directory
             if lock.warning:
                 raise UnsupportedError([f"cannot watch while {lock.warning}"], hint="run meshnet as root")
@@ -193,9 +195,12 @@ class Watcher:
 
     def _read_signals(self) -> None:
         numbers = os.read(self._signals, 256)
-        if any(number in STOP_SIGNALS for number in numbers) or not self._on_hangup:
+        if signal.SIGUSR1 in numbers:
+            self._reopen_log()
+        stops = STOP_SIGNALS if self._on_hangup else (*STOP_SIGNALS, signal.SIGHUP)
+        if any(number in stops for number in numbers):
             self._is_stopping = self.is_stopped_by_signal = True
-        else:
+        elif self._on_hangup and signal.SIGHUP in numbers:
             self._on_hangup()
 
     def _read_nft_events(self) -> None:
@@ -286,7 +291,10 @@ class Watcher:
 
     def _load(self, only: list[str] | None = None) -> None:
         assert self._folder
-        load = Load(self._namespace, self._folder.path, self._folder.backend, self._log, self._apply, only)
+        if only is None:
+            self._is_start = not self._folder.is_applied
+        path, backend = self._folder.path, self._folder.backend
+        load = Load(self._namespace, path, backend, self._log, self._apply, only, is_start=self._is_start)
         try:
             loaded = run_apart(load.run, private_fd=self._lock_fd)
         except (MeshnetError, OSError) as error:
@@ -314,11 +322,16 @@ class Watcher:
 
 @contextlib.contextmanager
 def signal_pipe(*others: int) -> Iterator[int]:
-    """Yield a descriptor that receives the numbers of signals, so that none interrupts a repair."""
+    """Yield a descriptor that receives the numbers of signals, so that none interrupts a repair.
+
+    They are SIGTERM, SIGINT, SIGHUP, SIGUSR1 and ``others``. The ``STRAY_SIGNALS`` are ignored.
+    """
     read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     numbers = [number for number in (signal.SIGHUP,) if signal.getsignal(number) != signal.SIG_IGN]  # nohup
     previous_fd = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
-    previous = {number: signal.signal(number, lambda *_: None) for number in (*STOP_SIGNALS, *numbers, *others)}
+    handled = {*STOP_SIGNALS, signal.SIGUSR1, *numbers, *others}
+    previous = {number: signal.signal(number, lambda *_: None) for number in handled}
+    previous |= {number: signal.signal(number, signal.SIG_IGN) for number in STRAY_SIGNALS}
     try:
         yield read_fd
     finally:

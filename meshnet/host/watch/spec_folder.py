@@ -1,29 +1,31 @@
-"""Apply the specs in a folder, such as /etc/meshnet. A file that fails changes nothing, and the others still apply."""
+"""Apply the specs in a folder, such as /etc/meshnet. They change together or not at all.
+
+At a start, a file that fails doesn't keep the others from being added, because their senders would be unrestricted.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from meshnet.compiler.summary import summarise
 from meshnet.host import confirm, store
-from meshnet.host.applied_specs import Update, host_names, rule_ids
+from meshnet.host.spec_set import apply_set
 from meshnet.host.store_format import StoredSpec
+from meshnet.host.unfinished import intended_store
 from meshnet.host.user_files import as_spec
 from meshnet.host.warnings.writable import writable_warning
-from meshnet.host.watch.emptied_lists import with_previous_lists
 from meshnet.host.watch.log import Entry, Log, count
 from meshnet.host.watch.readings import store_signature
-from meshnet.host.watch.reapply import Apply, combine
+from meshnet.host.watch.reapply import Apply
 from meshnet.kernel import systemd
 from meshnet.kernel.netns import Namespace
 from meshnet.kernel.process.locks import NamespaceLock
-from meshnet.model.errors import EXIT_OK, MeshnetError, SpecError, UsageError
+from meshnet.model.errors import EXIT_OK, BusyError, MeshnetError, SpecError, UsageError
 from meshnet.model.facts import Facts
-from meshnet.reconciler import requirements
-from meshnet.reconciler.session import BackendOption, Session, WarningNotice
+from meshnet.reconciler.session import BackendOption, Session
 
 
 @dataclass(slots=True)
@@ -55,7 +57,10 @@ def is_from_folder(folder: Path, entry: StoredSpec) -> bool:
 
 
 class Load:
-    """With ``only``, try those files again, and report nothing but success."""
+    """With ``only``, try those files again, and report nothing but success.
+
+    It is a start if ``is_start`` says so, or if no spec of the folder is applied.
+    """
 
     def __init__(
         self,
@@ -65,13 +70,15 @@ class Load:
         log: Log,
         apply: Apply,
         only: list[str] | None = None,
+        *,
+        is_start: bool = False,
     ) -> None:
-        self._apply_update = apply
+        self._apply_update, self._is_start = apply, is_start
         self._namespace, self._folder, self._backend, self._log, self._only = namespace, folder, backend, log, only
         self._result = Loaded()
+        self._paths: list[str] = []
 
     def run(self) -> Loaded:
-        entries: list[StoredSpec] = []
         try:
             entries = self._read_files()
             with NamespaceLock(self._namespace):
@@ -80,15 +87,16 @@ class Load:
                 self._result.store_signature = store_signature(self._namespace)
         except MeshnetError as error:
             self._fail(f"nothing in {self._folder} was applied", error)
-            self._result.pending = [entry.path for entry in entries]
+            self._result.pending = self._paths if self._is_start or isinstance(error, BusyError) else []
             self._result.store_signature = store_signature(self._namespace)
         return self._result
 
     def _read_files(self) -> list[StoredSpec]:
         entries = []
-        for path in spec_files(self._folder):
+        self._paths = [path for path in map(str, spec_files(self._folder)) if self._only is None or path in self._only]
+        for path in map(Path, self._paths):
             try:
-                entries += [read_entry(path)] if self._only is None or str(path) in self._only else []
+                entries.append(read_entry(path))
             except MeshnetError as error:
                 self._fail(f"skipped {path}", error)
         for path in () if self._only else sorted(self._folder.glob("[!.]*.yml")):
@@ -97,70 +105,54 @@ class Load:
 
     def _apply_all(self, entries: list[StoredSpec]) -> None:
         stored = store.read_store(self._namespace).specs
-        deleted = [] if self._only else [entry for entry in stored if self._is_deleted(entry)]
+        applied = [entry for entry in stored if is_from_folder(self._folder, entry)]
+        is_whole = len(self._paths) == len(spec_files(self._folder))
+        deleted = [entry for entry in applied if is_whole and self._is_deleted(entry)]
         entries = self._without_rivals(entries, [entry for entry in stored if entry not in deleted])
-        entries = [self._with_previous_lists(entry, stored) for entry in entries]
         self._create_cgroups(entries)
-        if not (entries or deleted):
+        adds_what_it_can = self._is_start or not applied
+        if len(entries) == len(self._paths):
+            try:
+                self._apply(entries, deleted)
+            except MeshnetError as error:
+                if not adds_what_it_can:
+                    raise
+                if applied:
+                    self._fail(f"keeping the previous specs of {self._folder}", error)
+            else:
+                return
+        elif applied and self._only is None:
+            self._log(Entry("error", f"keeping the previous specs of {self._folder} until every file is valid"))
+        if adds_what_it_can:
+            self._add_each([new for new in entries if not any(_replaces(new, old) for old in applied)])
+
+    def _add_each(self, entries: list[StoredSpec]) -> None:
+        """Add the entries together, or else those that the host accepts."""
+        with suppress(MeshnetError):
+            self._apply(entries, [])
             return
-        try:
-            self._apply(entries, deleted)
-        except MeshnetError:
-            self._apply_each(entries, deleted)
-
-    def _with_previous_lists(self, entry: StoredSpec, stored: tuple[StoredSpec, ...]) -> StoredSpec:
-        spec, warnings = with_previous_lists(entry.spec, stored)
-        for warning in warnings:
-            if warning.message not in self._result.warnings:
-                self._result.warnings.add(warning.message)
-                self._log(warning)
-        return StoredSpec(spec, entry.path, entry.facts)
-
-    def _apply_each(self, entries: list[StoredSpec], deleted: list[StoredSpec]) -> None:
-        """Applied specs go first, so that a new file is the one to fail if two overlap."""
-        applied = {entry.path for entry in store.read_store(self._namespace).specs}
-        remaining = sorted(entries, key=lambda entry: entry.path not in applied)
-        while True:
-            failures = []
-            for entry in remaining:
-                try:
-                    self._apply([entry], deleted)
-                    deleted = []
-                except MeshnetError as error:
-                    failures.append((entry, error))
-            if len(failures) == len(remaining):
-                break
-            remaining = [entry for entry, _ in failures]  # they may have overlapped with what was just replaced
-        for entry, failure in failures:
-            self._fail(f"skipped {entry.path}", failure)
-            self._result.pending.append(entry.path)
-        if deleted:
-            self._apply([], deleted)
+        for entry in entries:
+            try:
+                self._apply([entry], [])
+            except MeshnetError as error:
+                self._fail(f"skipped {entry.path}", error)
+                self._result.pending.append(entry.path)
 
     def _apply(self, entries: list[StoredSpec], deleted: list[StoredSpec]) -> None:
-        before = store.read_store(self._namespace)
-        gone = {entry.name for entry in deleted}
-        kept = [old for old in before.specs if old.name not in gone and not any(_replaces(new, old) for new in entries)]
+        if not (entries or deleted):
+            return
         with Session(self._namespace.ref, self._backend, lock=False) as session:
-            update = combine(session, before, (*kept, *entries), [entry.name for entry in entries])
-            _keep_unknown_rules(update)
-            changes, warnings = self._apply_update(update)
-            names = {entry.name for entry in update.kept}
-            for old in before.specs:
-                if old.name not in names:
-                    cause = f"{old.path} is gone" if old.name in gone else "another spec replaces it"
-                    self._log(Entry("applied", f"removed {old.name}", [cause]))
-            self._describe(update, entries, len(changes.differences), warnings)
-
-    def _describe(self, update: Update, entries: list[StoredSpec], size: int, warnings: tuple[str, ...]) -> None:
-        specs = [entry.spec for entry in entries]
+            replaced = (old for old in intended_store(session).specs if any(_replaces(new, old) for new in entries))
+            causes = {old.name: "another spec replaces it" for old in replaced}
+            causes |= {old.name: f"{old.path} is gone" for old in deleted}
+            specs = [entry.spec for entry in entries]
+            changes = apply_set(session, specs, self._apply_update, gone=causes, is_patient=True)
+        for name in sorted(causes.keys() - {entry.name for entry in entries}):
+            self._log(Entry("applied", f"removed {name}", [causes[name]]))
         if entries:
-            message = f"applied {', '.join(entry.path for entry in entries)} with {count(size, 'change')}"
-            self._log(
-                Entry("applied", message, details=[line for one in specs for line in summarise(one, update.facts)])
-            )
-        notices = (str(notice) for notice in update.session.notices if isinstance(notice, WarningNotice))
-        for warning in filter(None, (*notices, *warnings, writable_warning(self._folder))):
+            message = f"applied {', '.join(entry.path for entry in entries)} with {count(len(changes), 'change')}"
+            self._log(Entry("applied", message, details=changes.summary))
+        for warning in filter(None, (*changes.warnings, writable_warning(self._folder))):
             if warning not in self._result.warnings:
                 self._result.warnings.add(warning)
                 self._log(Entry("warning", warning))
@@ -168,7 +160,7 @@ class Load:
     def _is_deleted(self, entry: StoredSpec) -> bool:
         """A file that can't be examined is not deleted."""
         path = self._folder / Path(entry.path).name
-        return is_from_folder(self._folder, entry) and path not in self._folder.iterdir()
+        return path not in self._folder.iterdir()
 
     def _without_rivals(self, entries: list[StoredSpec], stored: list[StoredSpec]) -> list[StoredSpec]:
         """Of two files that can't be active together, the one that is applied wins, even if it is broken now."""
@@ -200,18 +192,6 @@ class Load:
         if self._only is None:
             message, *details = error.lines()
             self._log(Entry("error", f"{outcome}: {message}", details=details))
-
-
-def _keep_unknown_rules(update: Update) -> None:
-    """Like ``apply``, let no Host delete the rules of an older meshnet, meshnet-init or the CNI plugin.
-
-    Rules of Host specs that are not stored can only come from a saved firewall, so those are replaced.
-    """
-    if update.before.specs or requirements.interceptions(update.specs):
-        return
-    installed = update.session.installed_plan()
-    if not host_names(rule_ids(installed)):
-        Update.check(update, installed, update.session.compile(update.specs))
 
 
 def _replaces(new: StoredSpec, old: StoredSpec) -> bool:

@@ -27,7 +27,8 @@ from meshnet.proxy.ledger import Ledger
 from meshnet.proxy.limited_log import STDERR_FD, LimitedLog, protect_output
 from meshnet.proxy.poller import ProxyLoop
 
-DRAIN, SEND_STATS = b"d", b"s"
+DRAIN, SEND_STATS, REPLACE_FD = b"d", b"s", b"="
+MAX_COMMAND_BYTES = 16
 HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 REPLY_SECONDS = 5.0
 START_SECONDS = 0.001
@@ -95,6 +96,10 @@ class Workers:
                     socket.send_fds(slot.control, [command], fds)
                 except OSError:
                     os.kill(slot.pid, signal.SIGKILL)
+
+    def replace_fd(self, fd: int) -> None:
+        """Give the workers the file that one of their ``shared_fds`` now has in the supervisor."""
+        self.send(b"%s%d" % (REPLACE_FD, fd), [fd])
 
     def drain(self) -> None:
         """Let each worker end once its connections have."""
@@ -172,13 +177,17 @@ async def obey(
     def read_command() -> None:
         command, fds = b"", list[int]()
         with contextlib.suppress(ConnectionError):
-            command, fds, _, _ = socket.recv_fds(control, 1, MAX_FDS_PER_MESSAGE)
+            command, fds, _, _ = socket.recv_fds(control, MAX_COMMAND_BYTES, MAX_FDS_PER_MESSAGE)
         if commands and command in commands:
             try:
                 commands[command](fds)
             except BaseException:  # a new worker is better than one with outdated rules
                 serving.cancel()
                 raise
+        elif command.startswith(REPLACE_FD):
+            for fd in fds:  # none arrives if the worker is out of descriptors
+                os.dup2(fd, int(command.removeprefix(REPLACE_FD)), inheritable=False)
+                os.close(fd)
         elif command == SEND_STATS:
             control.send(json.dumps(ledger.stats()).encode())
         elif command == DRAIN and drain is not None:
