@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from functools import lru_cache
 from typing import NamedTuple
 
 from meshnet.model.cidr import Family
@@ -61,12 +62,14 @@ def endpoint_from_sockaddr(sockaddr: tuple[str, int] | tuple[str, int, int, int]
     return tuple.__new__(Endpoint, (sockaddr[0], sockaddr[1], 0 if len(sockaddr) == 2 else sockaddr[3]))
 
 
+@lru_cache(maxsize=256)
 def parse_sockaddr_in(raw: bytes) -> Endpoint:
     """Parse a ``struct sockaddr_in``."""
     port, address = SOCKADDR_IN.unpack(raw)
     return Endpoint(socket.inet_ntop(socket.AF_INET, address), port)
 
 
+@lru_cache(maxsize=256)
 def parse_sockaddr_in6(raw: bytes) -> Endpoint:
     """Parse a ``struct sockaddr_in6``. Unlike the port, the scope id is in host byte order."""
     port, address, scope = SOCKADDR_IN6.unpack(raw)

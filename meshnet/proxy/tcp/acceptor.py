@@ -82,8 +82,8 @@ class Acceptor:
 
     def _handle_events(self, fd: int, _events: int) -> None:
         # A quiet proxy saves the accept that would find the queue empty. A busy one must keep up with the queue.
-        count = min(ACCEPT_BATCH_SIZE, self._poller.batch_size // 2)
-        if fd in self._with_early_clients:
+        count = self._poller.batch_size // 2
+        if count > ACCEPT_BATCH_SIZE or fd in self._with_early_clients:
             count = ACCEPT_BATCH_SIZE
         while self._accept(fd) and count > 1:
             count -= 1

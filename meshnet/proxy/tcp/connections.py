@@ -103,7 +103,7 @@ class Connection:
     def mark_active(self) -> None:
         """Record activity: restart the idle timer and make this the client's most recently used connection."""
         self.last_used = time.monotonic()
-        if self in self._client_queue:
+        if len(self._client_queue) > 1 and self in self._client_queue:
             self._client_queue.move_to_end(self)
 
     def close(self) -> None:
@@ -160,7 +160,9 @@ class ConnectionPool:
             self._ledger.limit_refused += 1
             self.on_limit(connection.real_client)
             return False
-        connection.enqueue(self._by_client.setdefault(client, OrderedDict()))
+        if client not in self._by_client:
+            self._by_client[client] = OrderedDict()
+        connection.enqueue(self._by_client[client])
         self._count += connection.places
         return True
 

@@ -8,7 +8,7 @@ import random
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from functools import lru_cache
 from typing import NamedTuple
 
 from meshnet.proxy.ledger import Direction, Ledger
@@ -84,6 +84,7 @@ class DirectConnector:
         self._settings = settings
         self._ledger = ledger
         self._ephemeral_ports_free_at = 0.0
+        self._inbound_params = lru_cache(maxsize=1024)(self._params_for_any_port)
 
     async def connect(self, connection: Connection) -> socket.socket:
         """Return the upstream socket once it is connected. Raises OSError on failure."""
@@ -100,41 +101,56 @@ class DirectConnector:
 
         Returns True if the socket is already connected, which is usual for a server on this host.
         """
-        params = upstream_params(self._settings, connection.direction, connection.real_client, connection.destination)
-        for source in self._sources(params):
-            upstream = try_connect(params.destination, source, params.mark, transparent=params.transparent)
-            if upstream is None:
-                continue
-            connection.upstream = upstream
-            if source is None or params.source is None:
-                source = endpoint_from_sockaddr(upstream.getsockname())
-            # Register the connection right away, so that the proxy recognises it if the rules redirect it back.
-            connection.upstream_flow = (source, params.destination)
-            self._ledger.add_upstream(params.direction, connection.upstream_flow, upstream)
-            return tcp_socket.is_connected(upstream)
-        raise OSError(errno.EADDRNOTAVAIL, f"no free source port for a connection to {params.destination}")
+        client, destination = connection.real_client, connection.destination
+        if connection.direction == "inbound" and self._settings.connect_to != "loopback":
+            params = self._inbound_params(client.host, client.scope, destination)
+        else:
+            params = upstream_params(self._settings, connection.direction, client, destination)
+        direction, target, source, _, _ = params
+        has_preference = source is None or source.port
+        upstream, bound = (has_preference and self._from_preferred_port(params)) or self._from_random_port(params)
+        connection.upstream = upstream
+        if bound is None or source is None:
+            bound = endpoint_from_sockaddr(upstream.getsockname())
+        # Register the connection right away, so that the proxy recognises it if the rules redirect it back.
+        connection.upstream_flow = flow = (bound, target)
+        self._ledger.add_upstream(direction, flow, upstream)
+        return tcp_socket.is_connected(upstream)
 
-    def _sources(self, params: UpstreamParams) -> Iterator[Endpoint | None]:
-        """Yield the source endpoints to try, best first. None lets the kernel choose.
+    def _params_for_any_port(self, host: str, scope: int, destination: Endpoint) -> UpstreamParams:
+        return upstream_params(self._settings, "inbound", Endpoint(host, 0, scope), destination)
+
+    def _from_preferred_port(self, params: UpstreamParams) -> tuple[socket.socket, Endpoint | None] | None:
+        """Connect from the source's port, or without a source from the kernel's choice. Return None if it is taken."""
+        direction, destination, source, mark, transparent = params
+        if source is None:
+            is_worth_trying = time.monotonic() >= self._ephemeral_ports_free_at
+        else:
+            has_own_zone = direction == "outbound"  # outbound.originalPort
+            is_worth_trying = has_own_zone or not self._ledger.in_use((source, destination))
+        if not is_worth_trying:
+            return None
+        if upstream := try_connect(destination, source, mark, transparent=transparent):
+            return upstream, source
+        if source is None:  # each failed search reads the whole ephemeral range, so don't repeat it every time
+            self._ephemeral_ports_free_at = time.monotonic() + TIME_WAIT_SECONDS
+        return None
+
+    def _from_random_port(self, params: UpstreamParams) -> tuple[socket.socket, Endpoint | None]:
+        """Connect from one of ``SOURCE_PORTS``. Raises OSError.
 
         The kernel skips a port in TIME-WAIT when it chooses, but reuses it for a socket that is bound to that port.
         """
-        source, destination = params.source, params.destination
-        if source is None:
-            if time.monotonic() >= self._ephemeral_ports_free_at:
-                yield None
-                # Each failed search reads the whole ephemeral range, so don't repeat it for every connection.
-                self._ephemeral_ports_free_at = time.monotonic() + TIME_WAIT_SECONDS
-            source = Endpoint("0.0.0.0" if destination.family == 4 else "::", 0)  # noqa: S104
-        elif source.port:
-            has_own_zone = params.direction == "outbound"  # outbound.originalPort
-            if has_own_zone or not self._ledger.in_use((source, destination)):
-                yield source
+        direction, destination, source, mark, transparent = params
+        host, _, scope = source or Endpoint("0.0.0.0" if destination.family == 4 else "::", 0)  # noqa: S104
         for attempt in range(MAX_BIND_ATTEMPTS):
-            candidate = Endpoint(source.host, _random_port(params.direction, attempt), source.scope)
+            port = _random_port(direction, attempt)
+            candidate = endpoint_from_sockaddr((host, port, 0, scope))
             # From the destination's own port, a socket can connect to itself.
-            if candidate.port != destination.port and not self._ledger.in_use((candidate, destination)):
-                yield candidate
+            is_free = port != destination.port and not self._ledger.in_use((candidate, destination))
+            if is_free and (upstream := try_connect(destination, candidate, mark, transparent=transparent)):
+                return upstream, candidate
+        raise OSError(errno.EADDRNOTAVAIL, f"no free source port for a connection to {destination}")
 
 
 def _random_port(direction: Direction, attempt: int) -> int:
@@ -143,11 +159,12 @@ def _random_port(direction: Direction, attempt: int) -> int:
     A port in use is closed to applications that bind without SO_REUSEADDR. So connections inside the pod keep to the
     top of the range, and spread only when that is crowded. Those that cross a network are as hard to guess as possible.
     """
-    count = len(SOURCE_PORTS)
-    if direction == "inbound":
-        count = min(count, PREFERRED_PORT_COUNT << attempt // ATTEMPTS_PER_RANGE)
-        return SOURCE_PORTS[-1 - int(random.random() * count)]  # noqa: S311
-    return SOURCE_PORTS[int.from_bytes(os.urandom(4)) % count]
+    if direction == "outbound":
+        return SOURCE_PORTS[int.from_bytes(os.urandom(4)) % len(SOURCE_PORTS)]
+    count = PREFERRED_PORT_COUNT
+    if attempt:
+        count = min(len(SOURCE_PORTS), count << attempt // ATTEMPTS_PER_RANGE)
+    return SOURCE_PORTS.stop - 1 - random.getrandbits(30) % count
 
 
 def try_connect(

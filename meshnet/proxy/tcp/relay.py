@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import os
 import select
@@ -18,7 +19,7 @@ from meshnet.model.errors import NotAllowed
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.poller import MAX_EVENTS, open_poller
 from meshnet.proxy.tcp import buffers, tcp_socket
-from meshnet.proxy.tcp.connections import Connection, reset_on_close
+from meshnet.proxy.tcp.connections import ZERO_LINGER, Connection, reset_on_close
 from meshnet.proxy.tcp.splice import Pipe
 
 CHUNK_BYTES = 512 * 1024
@@ -27,11 +28,16 @@ CHUNK_BYTES = 512 * 1024
 MAX_CHUNKS_PER_CALL = 4
 """Maximum number of chunks to forward in one direction before serving other connections."""
 
+CHUNKS_OF_CALL = tuple(range(MAX_CHUNKS_PER_CALL))
+
 BULK_BYTES = 32 * 1024
 """After a read of this size, the stream is spliced. Smaller reads are cheaper to copy."""
 
 READ_EVENTS = select.EPOLLIN | select.EPOLLPRI | select.EPOLLRDHUP | select.EPOLLET
 """Edge-triggered, so that a blocked or half-closed socket does not cause repeated wake-ups."""
+
+BROKEN = select.EPOLLERR | select.EPOLLHUP
+RESET_TEXT = os.strerror(errno.ECONNRESET).lower()
 
 
 class Side:
@@ -174,8 +180,8 @@ class Relay:
                 client.failure.flush_task.cancel()
             upstream = client.other
             del self._sides[upstream.fd], self._handlers[client.fd], self._handlers[upstream.fd]
-            self._buffers.large_sources.discard(client.socket)
-            self._buffers.large_sources.discard(upstream.socket)
+            if self._buffers.large_sources:
+                self._buffers.large_sources -= {client.socket, upstream.socket}
             del client.other, upstream.other  # break the reference cycle
             connection.sent += client.bytes_read
             connection.received += upstream.bytes_read
@@ -183,6 +189,8 @@ class Relay:
     def _handle_events(self, fd: int, events: int) -> None:
         side = self._sides[fd]
         if events != select.EPOLLIN:
+            if events & BROKEN == BROKEN and self._end_after_reset(side, events):
+                return
             if events & ~(select.EPOLLIN | select.EPOLLOUT):  # EOF, urgent data or an error
                 side.must_read_until_empty = True
                 side.has_urgent_data |= bool(events & select.EPOLLPRI)
@@ -190,6 +198,22 @@ class Relay:
                 self._forward(side.other)
         if events != select.EPOLLOUT and side not in self._backlog:
             self._forward(side)
+
+    def _end_after_reset(self, side: Side, events: int) -> bool:
+        """Handle a socket's error if nothing is left to deliver, and return whether that was so.
+
+        Many clients end every connection with a reset, and an exception from ``recv`` costs much more than this.
+        """
+        needs_care = side.unsent or side.at_eof or side.failure or side.is_filtered or events & select.EPOLLPRI
+        if needs_care or tcp_socket.unread_bytes(side.socket) or not tcp_socket.is_flushed(side.other.socket):
+            return False
+        code = side.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code in (0, errno.EPIPE):  # the event is stale, or an EOF came before the reset
+            return False
+        name = "client" if side.socket is side.connection.client_socket else "server"
+        reason = RESET_TEXT if code == errno.ECONNRESET else os.strerror(code).lower()
+        self._on_finished(side.connection, f"{name}: {reason}")
+        return True
 
     def _postpone(self, side: Side) -> None:
         """Forward from ``side`` once the other connections have had their turn."""
@@ -225,7 +249,7 @@ class Relay:
                 connection.mark_active()
                 if source.unsent:
                     return
-            for _ in range(MAX_CHUNKS_PER_CALL):
+            for _ in CHUNKS_OF_CALL:
                 current_side = source
                 if source.is_filtered and not self._review_filter(source):
                     return
@@ -364,7 +388,8 @@ def configure_socket(sock: socket.socket, *, is_local: bool = False) -> None:
     """
     if sock.timeout != 0:
         sock.setblocking(False)
-    reset_on_close(sock)  # until the stream is complete, so that it doesn't look complete if the proxy is killed
+    # Reset on close until the stream is complete, so that it doesn't look complete if the proxy is killed.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, ZERO_LINGER)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if is_local:
         return

@@ -391,7 +391,8 @@ class Proxy:
             self._reset_after_responses(connection)
         else:
             self.ledger.broken += 1
-            self.abort(connection, error)
+            connection.error = error
+            self._close(connection)  # relayed sockets are already set to reset
 
     def abort(self, connection: Connection, error: str) -> None:
         """Reset both sides. A normal close would make a partial transfer look complete."""

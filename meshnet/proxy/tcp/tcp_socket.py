@@ -10,6 +10,7 @@ import sys
 import termios
 import time
 import weakref
+from array import array
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,8 @@ NO_LINGER = struct.pack("ii", 0, 0)
 FLUSH_STALL_SECONDS = 10.0
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.002, 0.25
 DISCARD_BYTES = 1 << 20
+
+_ONE_INT = array("i", [0])
 
 _failed_sends: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDictionary()
 """The kernel reports a reset only once. If a write gets the error, later reads see what looks like a clean EOF."""
@@ -143,4 +146,6 @@ async def flush(sock: socket.socket, is_written: Callable[[], bool]) -> None:
 
 
 def _queue_size(sock: socket.socket, request: int) -> int:
-    return int.from_bytes(fcntl.ioctl(sock, request, bytes(4)), sys.byteorder)
+    size = _ONE_INT[:]  # with an immutable buffer, ioctl raises and catches an exception inside
+    fcntl.ioctl(sock.fileno(), request, size)
+    return size[0]
