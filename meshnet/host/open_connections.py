@@ -73,7 +73,7 @@ class OpenConnections:
         """Return the entries without a reply that the seal would stop for as long as their sender keeps trying."""
 
         def is_stuck(entry: Entry) -> bool:
-            if entry.status & SEEN_REPLY or entry.has_label(labels.TPROXY):
+            if entry.status & SEEN_REPLY or entry.has_label(labels.TPROXY) or _is_admitted(entry):
                 return False
             if entry.has_label(labels.SEALED):
                 return not self._is_redirected(entry)
@@ -105,7 +105,7 @@ class OpenConnections:
         for entry in entries:
             is_open = entry.open if entry.protocol == TCP else bool(entry.status & SEEN_REPLY)
             has_ended = entry.translated and entry.reply_port == conntrack_create.CLOSED_PORT != entry.port
-            if not is_open or has_ended:
+            if not is_open or has_ended or _is_admitted(entry):
                 continue
             key = _key(entry)
             client, server = self._sockets.get(key), self._sockets.get((entry.family, entry.protocol, entry.reply))
@@ -228,6 +228,11 @@ def describe(stragglers: list[Straggler]) -> Iterator[str]:
 
 def _key(entry: Entry) -> SocketKey:
     return entry.family, entry.protocol, entry.original
+
+
+def _is_admitted(entry: Entry) -> bool:
+    """Return whether it is direct because of a name, which its address alone doesn't show."""
+    return entry.has_label(labels.ADMITTED) and not entry.has_label(labels.SEALED)
 
 
 def _is_captured(verdict: Prediction) -> bool:

@@ -60,12 +60,14 @@ class Destinations:
 
     ``remote``: in these families, all but the host's own addresses, link-local, multicast and broadcast addresses.
     ``own``: the host's addresses, including loopback.
+    ``admitted``: the key of the kernel sets that meshnet's proxy fills. They start empty, and predictions assume that.
     """
 
     listed: Addresses = Addresses()
     remote: tuple[Family, ...] = ()
     own: bool = False
     broadcast: bool = False
+    admitted: str = ""
 
 
 @value

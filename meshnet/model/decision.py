@@ -41,6 +41,8 @@ class Verdict(enum.Enum):
     """The proxy connects. Without an upstream, it asks again for each address of a name."""
     LOOK_UP = enum.auto()
     """It depends on the name's address."""
+    ADMIT = enum.auto()
+    """The kernel carries it, once the address is in the sets of the rules that list the name."""
 
 
 class Decision(NamedTuple):
@@ -48,6 +50,7 @@ class Decision(NamedTuple):
 
     ``refusal`` is the reason for REJECT. With LOOK_UP, it holds if the name can't be looked up at all.
     ``direct_through``: an earlier rule exempts the address from the upstream if it is routed through one of these.
+    ``sets`` has the keys of the kernel sets for ADMIT.
     """
 
     verdict: Verdict
@@ -55,6 +58,7 @@ class Decision(NamedTuple):
     via: str = ""
     refusal: str = ""
     direct_through: tuple[str, ...] = ()
+    sets: tuple[str, ...] = ()
 
 
 class _Target(NamedTuple):
@@ -87,17 +91,21 @@ def decide(
     family: Family = 4,
     *,
     is_claimed: bool = False,
+    is_answer: bool = False,
 ) -> Decision:
     """Return what happens to a connection to a name, to an address, or to one address of a name.
 
     ``family`` is the one in which the sender connected to the name. With ``is_claimed``, it connected to the address,
-    and then gave the name as a TLS server name or an HTTP ``Host``.
+    and then gave the name as a TLS server name or an HTTP ``Host``. With ``is_answer``, it is about to be told the
+    address, and RELAY means that it needs a synthetic one instead.
     """
     listing = () if name is None else sender.listing(name)
     if address is None:
         key = listing, None, family, port, transport
         return sender.decisions.get(key) or _remember(sender, key, _decide_name(sender.specs, _Target(*key)))
     target = _Target(listing, address, family, port, transport)
+    if is_answer:
+        return _decide_answered(sender.specs, target, address)
     is_resolved = name is not None and not is_claimed
     if (is_resolved or sender.is_sandbox) and _is_localhost(address):
         return Decision(Verdict.REJECT, refusal=f"its address {_text(address)} is this host's localhost")
@@ -111,6 +119,18 @@ def decide_query(sender: SenderGroup, name: str) -> NameDecision:
     """Return how to answer the queries for a name, by deciding for every port and transport that it may be used on."""
     listing = sender.listing(name)
     return sender.decisions.get(listing) or _remember(sender, listing, _treatment(sender, listing))
+
+
+def decide_answer(sender: SenderGroup, name: str, address: Address) -> Decision:
+    """Return whether the sender can get a real address of a name, by deciding for every port and transport."""
+    listing = sender.listing(name)
+    rules = [rule for spec in sender.specs for rule in spec.rules if rule in listing or rule.takes_address(address)]
+    decisions = [decide(sender, name, address, *use, address.family, is_answer=True) for use in _uses(rules)]
+    order = (Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
+    decision = min(decisions, key=lambda one: order.index(one.verdict))
+    if decision.verdict is not Verdict.ADMIT:
+        return decision
+    return decision._replace(sets=tuple(dict.fromkeys(key for one in decisions for key in one.sets)))
 
 
 def leaves_to_kernel(sender: SenderGroup, address: Address) -> bool:
@@ -208,6 +228,8 @@ def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Addre
     matches = []
     for rules, looks_up in specs:
         by_address = _first_match(rules, target)
+        if by_address.last and by_address.last.overrides:
+            by_address = _Match(_later_rejection(rules, target, address) or by_address.last, by_address.bound)
         by_name = by_address if looks_up else _first_match(rules, target._replace(address=None))
         matches.append(max(by_name, by_address, key=_strictness))
     subject = f"its address {_text(address)}"
@@ -217,6 +239,49 @@ def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Addre
         return decision
     place = "this host" if address.place == "own" else "link-local or multicast"
     return Decision(Verdict.REJECT, decision.rule, refusal=f"{subject} is {place}")
+
+
+def _decide_answered(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
+    """The kernel sees only the address, and must still treat the connection as each spec treats the name."""
+    decisions = [_admission(spec.rules, target, address) for spec in specs]
+    order = (Verdict.RELAY, Verdict.REJECT, Verdict.ADMIT, Verdict.KERNEL)
+    decision = min(decisions, key=lambda one: order.index(one.verdict))
+    if decision.verdict is not Verdict.ADMIT:
+        return decision
+    return decision._replace(sets=tuple(key for one in decisions for key in one.sets))
+
+
+def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
+    """Return what one spec needs for a real address of a name."""
+    subject = f"its address {_text(address)}"
+    rule, unlisted = _first_match(rules, target).rule, _first_match(rules, target._replace(listing=()))
+    if rule is not None and rule.action == "reject":
+        admitted = _first_match(rules, target._replace(listing=tuple(one for one in target.listing if one.admits)))
+        kernel_agrees = all(one.rule and one.rule.action == "reject" for one in (unlisted, admitted))
+        return _rejection(rule, subject) if kernel_agrees else Decision(Verdict.RELAY, rule)
+    if rule is None or rule not in target.listing:
+        return Decision(Verdict.KERNEL, rule)
+    if rule.action == "direct" and (unlisted.last is None or unlisted.last.action == "direct"):
+        return Decision(Verdict.KERNEL, rule)
+    if not rule.admits:
+        return Decision(Verdict.RELAY, rule)
+    if address.place != "remote" or _is_localhost(address):
+        return Decision(Verdict.REJECT, rule, refusal=f"{subject} is this host, link-local or multicast")
+    if not any(one.lists_address(address) for one in rule.overrides):
+        return Decision(Verdict.ADMIT, rule, sets=(rule.admits,))
+    # If the address is rejected only for other senders or ports, the set can't tell them apart, but the proxy can.
+    explicit = _later_rejection(rules, target, address)
+    return _rejection(explicit, subject) if explicit else Decision(Verdict.RELAY, rule)
+
+
+def _later_rejection(rules: Rules, target: _Target, address: Address) -> NameRule | None:
+    """Return the rule that lists and rejects an address. With real addresses, it holds even after the name's rule."""
+    for rule in _address_rules(rules, None, target):
+        if rule.action == "reject" and rule.lists_address(address):
+            return rule
+        if rule.action == "direct" and rule.takes_address(address) and not rule.interfaces:
+            break
+    return None
 
 
 def _strictness(match: _Match) -> tuple[bool, bool, bool]:
@@ -243,6 +308,8 @@ def _treatment(sender: SenderGroup, listing: Rules) -> NameDecision:
         return NameDecision(Treatment.UPSTREAM, rule, families)
     listed = [rule for rule in rules if rule in listing]
     needing_proxy = [rule for rule in rules if rule.action == "proxy"]
+    if not needing_proxy and (admitting := next((rule for rule in listed if rule.admits), None)):
+        return NameDecision(Treatment.FORWARD_IF_DIRECT, admitting, families)
     needing_proxy += (rule for rule in listed if rule.action == "reject" or rule.interfaces)
     if needing_proxy or sender.is_sandbox:
         return NameDecision(Treatment.LOOK_UP, next(iter(needing_proxy), None), families)

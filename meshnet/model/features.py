@@ -96,6 +96,7 @@ RULE_FEATURES = (
     RuleFeature("rejecting", "Reject", Needs("nft_reject_inet"), Needs("ipt_REJECT", "ip6t_REJECT")),
     RuleFeature("MSS clamping", "ClampMss", NOTHING, Needs("xt_TCPMSS")),
     LONG_LISTS,
+    RuleFeature("real addresses for names", "Admitted", NOTHING, Needs("ip_set ip_set_hash_ip xt_set")),
 )
 
 SOCKET_LISTS = CommandFeature(

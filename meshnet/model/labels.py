@@ -4,6 +4,9 @@ Other programs overwrite the connection mark, but each label is a bit of its own
 it. A conntrack entry has room for labels only if some rule used labels when the entry was made.
 """
 
+ADMITTED, STAYS_ADMITTED = 37, 38
+"""Its destination was an admitted address. The second label follows with the next packet that is judged."""
+
 BOUND = range(39, 47)
 """A rule let the connection pass because it left through the corresponding one of ``to.interfaces``."""
 

@@ -62,6 +62,8 @@ class NameRule:
 
     ``spec`` is empty in the spec whose proxy asks. ``via`` is the ``qualified`` name of an upstream, or empty.
     With ``interfaces``, the rule only takes what leaves through one of them.
+    ``admits`` is the key of the kernel sets for its names' real addresses, or empty. ``overrides`` are the later rules
+    that reject listed addresses, and that an address in those sets would get past.
     """
 
     origin: str
@@ -73,6 +75,8 @@ class NameRule:
     via: str = ""
     interfaces: tuple[str, ...] = ()
     spec: str = ""
+    admits: str = ""
+    overrides: tuple[NameRule, ...] = ()
 
     __eq__, __hash__ = object.__eq__, object.__hash__
 
@@ -107,7 +111,10 @@ class NameRule:
             return True
         if address.place == "own" and destinations.own:
             return True
-        return _contains(destinations.listed.ranges(address.family), address.number)
+        return self.lists_address(address)
+
+    def lists_address(self, address: Address) -> bool:
+        return _contains(self.destinations.listed.ranges(address.family), address.number)
 
     def lists(self, patterns: list[str]) -> bool:
         """Return whether one of its domains is among a name's ``covering_patterns``."""
@@ -199,6 +206,11 @@ class SenderGroup:
     @cached_property
     def rules_with_domains(self) -> Rules:
         return tuple(rule for spec in self.specs for rule in spec.rules if rule.domains)
+
+    @cached_property
+    def admits(self) -> bool:
+        """Whether a rule admits the real addresses of its names."""
+        return any(rule.admits for rule in self.rules_with_domains)
 
     @cached_property
     def decisions(self) -> dict[Hashable, Any]:

@@ -137,6 +137,21 @@ INBOUND_PORT, OUTBOUND_PORT, TUNNEL_PORT, DNS_PROXY_PORT = 15006, 15001, 15008, 
 SIDECAR_AGENT_PORTS = (15020, 15021, 15090)
 """The sidecar agent's metrics, readiness and statistics ports. They are excluded from interception by default."""
 
+ADMITTED_PREFIX = f"{CHAIN_PREFIX}DNS"
+MAX_ADMITTED = 65536
+"""The sets that meshnet's proxy fills with the real addresses of allowed names, and their size."""
+
+
+def admitted_set_name(key: str, family: int) -> str:
+    return f"{ADMITTED_PREFIX}{family}_{key}"
+
+
+def admitted_family(name: str) -> int:
+    """Return the family of a set of admitted addresses, or 0 for any other set."""
+    start, _, key = name.rpartition("_")
+    is_ours = start in (f"{ADMITTED_PREFIX}4", f"{ADMITTED_PREFIX}6") and key.isascii() and key.isalnum()
+    return int(start[-1]) if is_ours else 0
+
 
 def is_safe_cgroup(path: str) -> bool:
     """Return whether a relative cgroup path can be written in a rule. A backslash only starts systemd's ``\\x2d``."""

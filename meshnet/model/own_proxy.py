@@ -45,6 +45,11 @@ class Names:
 
     ipv4: Cidr | None = None
     ipv6: Cidr | None = None
+    addresses: str | None = None
+
+    @property
+    def has_real_addresses(self) -> bool:
+        return self.addresses == "real"
 
     @property
     def cidrs(self) -> tuple[Cidr, Cidr]:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from meshnet.kernel.netfilter import nft
 from meshnet.kernel.process.tasks import run_all
 from meshnet.model.errors import RulesError
+from meshnet.model.names import admitted_family
 from meshnet.model.nft import NftTable
 from meshnet.model.text import printable
 from meshnet.model.value import replace, value
@@ -60,7 +61,9 @@ def normalise_table(listing: ListedTable) -> ObservedTable:
 
     nft's output varies between versions, so rules must be normalised before they are compared with a plan.
     """
-    table = listing.table
+    # The proxy fills its sets, so their members are no part of a plan.
+    planned_sets = (replace(one, ranges=()) if admitted_family(one.name) else one for one in listing.table.sets)
+    table = replace(listing.table, sets=tuple(planned_sets))
     sets = SetIndex({nft_set.name: nft_set for nft_set in table.sets})
     packets: dict[tuple[str, str], int] = {}
     chains = []

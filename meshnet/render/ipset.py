@@ -10,7 +10,7 @@ from binascii import crc32
 from collections.abc import Iterator
 
 from meshnet.model.cidr import ADDRESS_BITS, Family, format_address
-from meshnet.model.names import CHAIN_PREFIX
+from meshnet.model.names import CHAIN_PREFIX, MAX_ADMITTED, admitted_family
 from meshnet.model.plan import MIN_SET_ENTRIES as MIN_SET_ENTRIES
 from meshnet.model.plan import SetText
 from meshnet.model.ranges import Ranges, merge_ranges
@@ -79,6 +79,8 @@ def render_create(ipset: SetText) -> str:
     """
     if ipset.type == "bitmap:port":
         definition = "bitmap:port range 0-65535"
+    elif admitted_family(ipset.name):
+        definition = f"hash:ip family {'inet6' if ipset.family == 6 else 'inet'} maxelem {MAX_ADMITTED} timeout 0"
     else:
         hash_size = MIN_HASH_SIZE
         while hash_size < len(ipset.members):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from meshnet.model.names import NFT_TABLE_COMMENT
+from meshnet.model.names import MAX_ADMITTED, NFT_TABLE_COMMENT, admitted_family
 from meshnet.model.nft import SET_KEYS, NftSet, NftTable
 from meshnet.model.ranges import format_range
 from meshnet.model.value import replace
@@ -93,12 +93,18 @@ def _summarise_elements(nft_set: NftSet) -> str:
     return ", ".join([*elements, *([f"and {omitted} more"] if omitted else [])])
 
 
+def _set_options(nft_set: NftSet) -> str:
+    if admitted_family(nft_set.name):
+        return f"; flags timeout; size {MAX_ADMITTED}"
+    return "" if nft_set.type == "ifname" else "; flags interval"
+
+
 def _table_lines(table: NftTable) -> Iterator[str]:
     yield f"table inet {table.name} {{"
     yield f'\tcomment "{NFT_TABLE_COMMENT}"'
     for nft_set in table.sets:
         yield f"\tset {nft_set.name} {{"
-        yield f"\t\ttypeof {SET_KEYS[nft_set.type]}" + ("" if nft_set.type == "ifname" else "; flags interval")
+        yield f"\t\ttypeof {SET_KEYS[nft_set.type]}{_set_options(nft_set)}"
         elements = [format_range(nft_set.type, first, last) for first, last in nft_set.ranges]
         rows = [
             ", ".join(elements[start : start + ELEMENTS_PER_LINE])

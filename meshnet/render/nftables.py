@@ -17,7 +17,8 @@ from meshnet.model.nft import NftChain, NftSet, NftTable, SetType, is_safe_name
 from meshnet.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.model.rule_id import NO_LISTENER_SUFFIX, NO_OWNER_SUFFIX, RuleId
 from meshnet.model.value import replace
-from meshnet.rules.extensions.addresses import Address
+from meshnet.rules.extensions.addresses import SET_TYPES, Address
+from meshnet.rules.extensions.admitted import Admitted
 from meshnet.rules.extensions.cgroup import InCgroup
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.owner import Owner
@@ -56,7 +57,8 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
     bases = [renderer.render_base_chain(table, hook) for table in TABLES for hook in HOOKS]
     bases += [renderer.render_base_chain(one.table, one.hook, late=True) for one in program.entries if one.late]
     chains += filter(None, bases)
-    return NftTable(name, tuple(renderer.sets.values()), tuple(sorted(chains, key=lambda chain: chain.name)))
+    admitted = (NftSet(one, SET_TYPES[family], ()) for one, family in program.admitted_sets().items())
+    return NftTable(name, (*renderer.sets.values(), *admitted), tuple(sorted(chains, key=lambda chain: chain.name)))
 
 
 def extract_rule_id(text: str) -> str:
@@ -209,7 +211,8 @@ class _TableRenderer:
         An address match such as ``ip daddr`` already implies the family.
         """
         is_implied = any(
-            isinstance(match, Address) and not _covers_all_addresses(match, rule.family) for match in rule.matches
+            isinstance(match, Address | Admitted) and not _covers_all_addresses(match, rule.family)
+            for match in rule.matches
         )
         return [] if rule.family is None or is_implied else [f"meta nfproto ipv{rule.family}"]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshnet.model.plan import Plan, RoutingEntry
+from meshnet.model.plan import Plan, RoutingEntry, SetText
 from meshnet.model.routing import LocalAddress, Route
 from meshnet.model.value import replace
 from meshnet.render import iptables
@@ -25,9 +25,9 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
 
         ipsets = SetRegistry()
     tables = tuple(replace(table, backend=backend) for table in iptables.render(program, ipsets, traced=traced))
-    return Plan(
-        tables, routing_entries(program), sets=ipsets.all() if ipsets else (), route_localnet=program.route_localnet
-    )
+    admitted = (SetText(name, "hash:ip", family, ()) for name, family in program.admitted_sets().items())
+    all_sets = (*(ipsets.all() if ipsets else ()), *admitted)
+    return Plan(tables, routing_entries(program), sets=all_sets, route_localnet=program.route_localnet)
 
 
 def routing_entries(program: Program) -> tuple[RoutingEntry, ...]:

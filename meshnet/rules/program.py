@@ -95,5 +95,15 @@ class Program:
     route_localnet: bool = False
     has_hosts: bool = False
 
+    def admitted_sets(self) -> dict[str, Family]:
+        """Return the family of each set that meshnet's proxy fills, by name."""
+        return {
+            name: rule.family
+            for rule in self.rules()
+            if rule.family is not None and rule.family in self.families
+            for match in rule.matches
+            if (name := getattr(match, "admitted_set", ""))
+        }
+
     def rules(self) -> tuple[SpecRule, ...]:
         return tuple(rule for chain in self.chains for rule in chain.rules)

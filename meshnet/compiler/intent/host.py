@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 
 from meshnet.compiler.intent.own_proxy import OwnProxy, name_rules
+from meshnet.compiler.intent.real_addresses import admitting_captures, with_admissions
 from meshnet.compiler.intent.sender_groups import EVERYONE, SenderGroups, SpecPolicy
 from meshnet.model.attached import neighbour_networks
 from meshnet.model.captures import Addresses, Capture, CaptureList, Destinations, ReturnPath, Selector
@@ -47,7 +48,12 @@ def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), a
 
     ``others`` are the namespace's other specs, and ``avoid`` has the ports of their proxies.
     """
-    return OwnProxy(spec, _captures_by_rule(spec, facts), SenderGroups(spec_policy(spec, facts), others, avoid))
+    policy, written = spec_policy(spec, facts), _captures_by_rule(spec, facts)
+    admitting = [rule for _, rule in policy.rules if rule.admits]
+    for captures in filter(None, written):
+        own = (rule for rule in admitting if rule.origin == captures[0].origin)
+        captures += [one for rule in own for one in admitting_captures(rule, captures)]
+    return OwnProxy(spec, written, SenderGroups(policy, others, avoid))
 
 
 def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
@@ -55,7 +61,8 @@ def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
     written = zip(spec.rules, _captures_by_rule(spec, facts), strict=True)
     rules = [(rule.senders, one) for rule, captures in written if captures for one in name_rules(rule, captures[0])]
     keys = dict.fromkeys(key for key, _ in rules if key != EVERYONE)
-    return SpecPolicy(spec.name, spec, rules, {key: tuple(_senders(key, facts)) for key in keys})
+    policy = SpecPolicy(spec.name, spec, rules, {key: tuple(_senders(key, facts)) for key in keys})
+    return with_admissions(policy) if spec.names.has_real_addresses else policy
 
 
 def _captures_by_rule(spec: HostSpec, facts: Facts) -> list[list[Capture]]:

@@ -8,13 +8,16 @@ from collections.abc import Callable, Iterable, Sequence
 from meshnet.compiler.common import TO_THIS_HOST
 from meshnet.compiler.draft import Draft
 from meshnet.compiler.passes.selectors import TO_BROADCAST, Scope, alternatives
+from meshnet.model import labels
 from meshnet.model.captures import Capture, CaptureList, Direction
 from meshnet.model.cidr import LINK_LOCAL, MULTICAST
 from meshnet.model.hooks import TableName
 from meshnet.model.names import CHAIN_PREFIX
 from meshnet.model.rule_id import cgroup_part, host_step
 from meshnet.rules.extensions.addresses import destination
+from meshnet.rules.extensions.admitted import Admitted
 from meshnet.rules.extensions.cgroup import InCgroup
+from meshnet.rules.extensions.connlabel import SetLabel
 from meshnet.rules.extensions.verdicts import Jump, Return
 from meshnet.rules.match import Match, Target
 from meshnet.rules.program import SpecRule
@@ -74,6 +77,9 @@ class CaptureChain:
                     return
                 rule_id = f"{self._rule_id(capture, name)}{generation(draft, matches)}"
                 target = self._exemption(capture) if capture.action == "direct" else self._target(capture)
+                if chain[0] == "mangle" and any(isinstance(match, Admitted) for match in matches):
+                    label_id = f"{capture.selector.direction}.seal.admitted{generation(draft, matches)}"
+                    draft.add(chain, label_id, matches, SetLabel(labels.ADMITTED), capture.origin, family, name)
                 draft.add(chain, rule_id, matches, target, capture.origin, family, name)
 
 

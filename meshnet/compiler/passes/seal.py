@@ -78,6 +78,12 @@ def begin_judgement(draft: Draft, direction: Direction) -> None:
     acting = _sealed_captures(specs, direction)
     if acting or any(spec.is_host for spec in specs):
         _begin_chain(draft, direction, acting[0].origin if acting else "rules")
+    selectors = (capture.selector for spec in specs for capture in spec.captures)
+    if acting and any(one.destinations and one.destinations.admitted for one in selectors):
+        # An unanswered flow is judged with each packet, and must outlast its address's entry. With a single label, one
+        # spec's admission would take a first packet past the other specs.
+        rule_id, stay = f"{direction}.seal.stays-admitted", SetLabel(labels.STAYS_ADMITTED)
+        _add(draft, JUDGE_CHAINS[direction], rule_id, [HasLabel(labels.ADMITTED)], stay, acting[0].origin)
 
 
 def _begin_chain(draft: Draft, direction: Direction, origin: str) -> None:

@@ -7,13 +7,16 @@ from itertools import product
 from typing import Literal
 
 from meshnet.compiler.common import TO_THIS_HOST
+from meshnet.model import labels
 from meshnet.model.captures import Destinations, Selector
 from meshnet.model.cidr import Family
 from meshnet.model.facts import Facts
-from meshnet.model.names import is_mac
+from meshnet.model.names import admitted_set_name, is_mac
 from meshnet.rules.extensions.addresses import Address
 from meshnet.rules.extensions.addrtype import AddressType
+from meshnet.rules.extensions.admitted import Admitted
 from meshnet.rules.extensions.cgroup import InCgroup
+from meshnet.rules.extensions.connlabel import HasLabel
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.mac import FromMac
 from meshnet.rules.extensions.mark import has_mark
@@ -76,6 +79,9 @@ def _destinations(destinations: Destinations | None, scope: Scope) -> list[Alter
     for family in families:
         if family not in remote and (ranges := destinations.listed.ranges(family)):
             found.append((family, (Address("destination", ranges),)))
+    if destinations.admitted and scope != "near":
+        found += ((family, (Admitted(admitted_set_name(destinations.admitted, family)),)) for family in families)
+        found.append((None, (HasLabel(labels.STAYS_ADMITTED),)))
     if destinations.own and scope != "remote":
         found.append((None, (TO_THIS_HOST,)))
     if destinations.broadcast and scope != "remote":

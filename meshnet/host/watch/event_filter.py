@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshnet.host.watch.readings import Interest
+from meshnet.kernel.netfilter.admitted_sets import DELETE_ELEMENTS, NEW_ELEMENTS
 from meshnet.kernel.netfilter.nft_table import INET
 from meshnet.kernel.netlink import events, rtnetlink
 from meshnet.kernel.netlink.attached import ON_LINK_PROTOCOLS
 from meshnet.kernel.netlink.events import Event
 from meshnet.model.hooks import BUILT_IN_CHAINS
-from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ROUTE_PROTOCOL
+from meshnet.model.names import ADMITTED_PREFIX, CHAIN_PREFIX, COMMENT_PREFIX, ROUTE_PROTOCOL
 from meshnet.model.routing import DEFAULT_TABLE
 from meshnet.model.text import printable
 
@@ -40,6 +41,8 @@ class NftReader:
 
 
 def _nft_urgency(event: Event, interest: Interest) -> Urgency | None:
+    if event.type in (NEW_ELEMENTS, DELETE_ELEMENTS) and ADMITTED_PREFIX.encode() in event.body:
+        return None
     if any(tag in event.body for tag in TAGS):
         return "damage"
     change = events.parse_nft_change(event)

@@ -13,7 +13,7 @@ from meshnet.kernel.netfilter import ipsets
 from meshnet.kernel.netfilter.xtables import TABLE_LIST_FILES
 from meshnet.kernel.netlink.client import parse_attributes
 from meshnet.model.cidr import Family
-from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX
+from meshnet.model.names import CHAIN_PREFIX, COMMENT_PREFIX, admitted_family
 
 GET_INFO, GET_ENTRIES = 64, 65
 INFO = struct.Struct("=32sI5I5III")
@@ -44,7 +44,7 @@ def legacy_digests() -> dict[tuple[Family, bytes], int]:
 def set_sizes() -> dict[str, bytes | None]:
     headers = ipsets.dump_sets(lambda name: name.startswith(CHAIN_PREFIX), ipsets.HEADER_ONLY)
     return {
-        name: parse_attributes(messages[0].get(ipsets.DATA, b"")).get(SET_ELEMENTS)
+        name: None if admitted_family(name) else parse_attributes(messages[0].get(ipsets.DATA, b"")).get(SET_ELEMENTS)
         for name, messages in headers.items()
     }
 

@@ -27,6 +27,7 @@ from meshnet.kernel.netlink.client import (
 from meshnet.kernel.process.run import CommandResult, find_program, start
 from meshnet.kernel.process.tasks import Task, process_task
 from meshnet.model.errors import ToolError
+from meshnet.model.names import admitted_family
 from meshnet.model.plan import SetText
 
 MODULE_PATH = "/sys/module/ip_set"
@@ -127,7 +128,8 @@ def _parse_set(name: str, messages: list[dict[int, bytes]]) -> SetText:
             set_type = decode_string(attrs[TYPE])
         if FAMILY in attrs:
             family = {INET: 4, INET6: 6}.get(attrs[FAMILY][0], 0)
-        members += [_parse_member(member) for member in parse_attribute_list(attrs.get(MEMBERS, b""))]
+        if not admitted_family(name):  # whose members are no part of a plan
+            members += [_parse_member(member) for member in parse_attribute_list(attrs.get(MEMBERS, b""))]
     if set_type == "bitmap:port":
         return SetText(name, set_type, family=0, members=merge_ranges(members))
     return SetText(name, set_type, family, tuple(sorted(members)))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, format_address
 from meshnet.model.errors import UnsupportedError
+from meshnet.model.names import admitted_family
 from meshnet.model.value import value
 from meshnet.rules.match import Match, PacketTest, SortOrder, iptables_negation
 from meshnet.rules.parsing import (
@@ -121,4 +122,9 @@ def from_nft(tokens: NftTokens) -> Iterable[Match]:
     tokens.restrict_family(family)
     negated = tokens.parse_negation()
     side: Side = "source" if field == "saddr" else "destination"
+    name = tokens.peek().removeprefix("@")
+    if admitted_family(name) == family and side == "destination" and not negated:
+        from meshnet.rules.extensions.admitted import Admitted
+
+        return [Admitted(name, tokens.parse_ranges(SET_TYPES[family]))]
     return [Address(side, tokens.parse_ranges(SET_TYPES[family]), negated)]

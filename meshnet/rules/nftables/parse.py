@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 
 from meshnet.model.errors import InvalidValue, RulesError
+from meshnet.model.names import admitted_family
 from meshnet.model.nft import SET_KEYS, NftChain, NftSet, NftTable, SetType
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import value
@@ -35,6 +36,7 @@ NESTED_WORDS = re.compile(r'(?:[^{}"#]+|"[^"\n]*"|"|#.*)*+')
 PLAIN_RULES = re.compile(r'(?:\n\t*+(?:ip6? [sd]addr|meta l4proto|jump|goto) [^{};\n"#]++(?=\n))*')
 """Lines that hold one whole rule each, without a brace or a comment. A node has some in every chain."""
 HANDLE = re.compile(r"[ \t;]*# handle ([0-9]{1,20})\b")
+TIMEOUT = re.compile(r" (?:timeout|expires) \w+")
 ELEMENT = re.compile(r'(?:"[^"]*"|[^,"])+')
 
 
@@ -306,8 +308,10 @@ class _Parser:
                 self._rest_of_statement()
         members[name] = elements
         set_type = SET_TYPES.get(type_name)
-        if set_type is None or "dynamic" in flags or "timeout" in flags:
+        has_timeouts = bool(admitted_family(name))
+        if set_type is None or "dynamic" in flags or ("timeout" in flags) != has_timeouts:
             return name
+        elements = TIMEOUT.sub("", elements) if has_timeouts else elements
         try:
             texts = (element.strip() for element in ELEMENT.findall(elements))
             ranges = [parse_element(set_type, text) for text in texts if text]

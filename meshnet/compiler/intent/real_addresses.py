@@ -1,0 +1,59 @@
+"""With ``names: {addresses: real}``, give each ``direct`` rule for names a pair of kernel sets for their addresses."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from meshnet.compiler.intent.sender_groups import EVERYONE, Key, SpecPolicy
+from meshnet.compiler.intent.sender_overlap import common_senders
+from meshnet.model.captures import Capture, Destinations
+from meshnet.model.name_policy import NameRule
+from meshnet.model.ranges import subtract_ranges
+from meshnet.model.value import replace
+
+KEY_LENGTH = 12
+
+
+def with_admissions(spec: SpecPolicy) -> SpecPolicy:
+    """Return the policy with the key of each rule's sets. A key stays the same while domains and other rules change."""
+    rules = list(spec.rules)
+    rejecting = [
+        (index, *one) for index, one in enumerate(rules) if one[1].action == "reject" and one[1].lists_addresses
+    ]
+    uses: Counter[str] = Counter()
+    for index, (senders, rule) in enumerate(spec.rules):
+        if rule.action != "direct" or not rule.domains:
+            continue
+        traffic = repr((spec.name, senders, rule.transports, rule.ports, rule.interfaces))
+        uses[traffic] += 1
+        key = hashlib.sha256(f"{traffic} {uses[traffic]}".encode()).hexdigest()[:KEY_LENGTH]
+        later = (
+            one for position, others, one in rejecting if position > index and _share_senders(spec, senders, others)
+        )
+        rules[index] = (
+            senders,
+            replace(rule, admits=key, overrides=tuple(one for one in later if _share_ports(rule, one))),
+        )
+    return spec._replace(rules=rules)
+
+
+def admitting_captures(rule: NameRule, written: Sequence[Capture]) -> Iterator[Capture]:
+    """Yield the captures for the addresses in a rule's sets. ``written`` are those of the rule in the spec."""
+    transports = rule.transports or (("tcp", "udp") if rule.ports else None)
+    places = Destinations(admitted=rule.admits)
+    for one in written:
+        yield replace(one, selector=replace(one.selector, transports=transports, destinations=places, ports=rule.ports))
+
+
+def _share_senders(spec: SpecPolicy, first: Key, second: Key) -> bool:
+    if first == second or EVERYONE in (first, second):
+        return True
+    return any(common_senders(one, other) for one in spec.selectors[first] for other in spec.selectors[second])
+
+
+def _share_ports(first: NameRule, second: NameRule) -> bool:
+    if first.transports and second.transports and set(first.transports).isdisjoint(second.transports):
+        return False
+    return not (first.ports and second.ports) or subtract_ranges(first.ports, second.ports) != first.ports
