@@ -12,10 +12,11 @@ from meshnet.model.errors import ToolError, UsageError
 
 STOP_TIMEOUT_SECONDS = 600
 RUNTIME_DIRECTORY = "meshnet-unit"
+RUNTIME_UNITS = "/run/systemd/system"
 
 
 def is_booted() -> bool:
-    return os.path.isdir("/run/systemd/system")
+    return os.path.isdir(RUNTIME_UNITS)
 
 
 def cgroup_unit(path: str) -> str:
@@ -73,6 +74,29 @@ def await_stops(units: Sequence[str]) -> None:
         if time.monotonic() > deadline:
             raise ToolError(f"timed out waiting for {' or '.join(units)} to stop")
         time.sleep(0.1)
+
+
+def require_before_start(unit: str, name: str, settings: str) -> list[str]:
+    """Write a service that runs before each start of a unit, and return its files. Raises ToolError.
+
+    It takes effect with ``reload_units``, and lasts until a reboot or until its files are deleted.
+    """
+    path, link = f"{RUNTIME_UNITS}/{name}", f"{RUNTIME_UNITS}/{unit}.requires/{name}"
+    # With PartOf, a restart of the unit causes a new run instead of joining one that is about to end.
+    header = f"[Unit]\nDefaultDependencies=no\nBefore={unit}\nPartOf={unit}\nConditionPathExists={RUNTIME_UNITS}/%n\n"
+    try:
+        with open(path, "w", encoding="utf-8") as file:
+            file.write(header + settings)
+        os.makedirs(os.path.dirname(link), exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            os.symlink(path, link)
+    except OSError as error:
+        raise ToolError(f"cannot write {path}: {error.strerror}") from error
+    return [link, path]
+
+
+def reload_units() -> None:
+    _systemctl("daemon-reload")
 
 
 def notify_ready() -> None:

@@ -135,6 +135,15 @@ def test_other_programs_while_the_cgroup_is_gone(pod, tree, backend):
 
 
 @pytest.mark.needs("cgroup v2")
+def test_an_earlier_unit_warns_about_the_proxy_that_it_does_not_run(pod, tree, tmp_path):
+    path = tmp_path / "spec.yaml"
+    rule = f"{{from: {{cgroups: [{tree}/a.service]}}, action: proxy}}"
+    path.write_text(f"apiVersion: meshnet/v1\nkind: Host\nrules: [{rule}]\n")
+    result = commands.meshnet("systemd", "--run", str(path), prefix=("nsenter", f"--net=/run/netns/{pod.name}"))
+    assert result.code == 0 and "needs a proxy that this unit" in result.err
+
+
+@pytest.mark.needs("cgroup v2")
 def test_the_unit_creates_the_cgroup(pod, listeners, tree, tmp_path):
     path = tmp_path / "spec.yaml"
     path.write_text(f"apiVersion: meshnet/v1\nkind: Interception\noutbound: {{cgroups: [{tree}/new.service]}}\n")

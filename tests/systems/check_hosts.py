@@ -122,17 +122,52 @@ def test_two_services_restart_together(machine, servers, backend):
     cgroups = "[system.slice/app.service, system.slice/slow.service]"
     install(machine, f"inbound: {{mode: none}}\noutbound: {{cgroups: {cgroups}}}\n", backend)
     machine.run("systemctl start app slow")
-    # A restart just as the run ends can be missed, as the unit warns. So the run waits until the second has joined it.
-    hold = "[Service]\nExecStartPre=sh -c 'touch /run/waiting; while test -e /run/hold; do sleep 0.05; done'\n"
-    machine.run("mkdir -p /etc/systemd/system/meshnet.service.d")
-    machine.write("/etc/systemd/system/meshnet.service.d/hold.conf", hold)
-    machine.run("systemctl daemon-reload")
-    for first, second in (("app", "slow"), ("slow", "app")):
-        machine.run(f"rm -f /run/waiting; touch /run/hold; systemctl restart --no-block {first}")
-        wait_until(lambda: machine.try_run("test -e /run/waiting").returncode == 0)
-        machine.run(f"systemctl restart --no-block {second}; rm /run/hold; systemctl start app slow")
+    for pause in (0, 0.1, 0.4):
+        machine.run(f"systemctl restart --no-block app; sleep {pause}; systemctl restart slow")
         assert answers(machine, "app") == answers(machine, "slow") == {"outbound-proxy"}
     assert "remote" not in servers.hits
+
+
+def test_a_restart_at_the_end_of_a_run(machine, servers):
+    for name in ("app", "other"):
+        add_service(machine, name)
+    install(
+        machine, "inbound: {mode: none}\noutbound: {cgroups: [system.slice/app.service, system.slice/other.service]}"
+    )
+    machine.run("systemctl start app other")
+    linger = "[Service]\nExecStartPost=sh -c 'touch /run/applied; sleep 2'\n"
+    machine.write("/etc/systemd/system/meshnet-.service.d/linger.conf", linger)
+    # The watcher would hide a miss if it were quick enough.
+    machine.run("systemctl daemon-reload; kill -STOP $(systemctl show --value -p MainPID meshnet)")
+    for first, second in (("restart app", "other"), ("start app", "app")):
+        machine.run(f"rm -f /run/applied; systemctl --no-block {first}")
+        wait_until(lambda: machine.try_run("test -e /run/applied").returncode == 0)
+        machine.run(f"systemctl restart {second}")
+        assert answers(machine, "app") == answers(machine, "other") == {"outbound-proxy"}
+    assert "remote" not in servers.hits
+    machine.run("systemctl kill --signal=CONT meshnet; systemctl disable --now meshnet; systemctl is-active app")
+    machine.run("meshnet remove; systemctl restart app")
+    wait_until(lambda: answers(machine, "app") == {"remote"})
+
+
+def test_a_unit_for_one_spec_repairs_and_runs_its_proxy(machine, servers):
+    rule = "rules: [{from: {users: [games]}, action: %s}]"
+    machine.write(SPEC, HOST % ("jail", rule % "reject"))
+    machine.run(f"meshnet systemd {SPEC} >/etc/systemd/system/meshnet.service; systemctl enable --now meshnet")
+    machine.run("nft flush ruleset")
+    wait_until(lambda: landed(machine, 80, GAMES) == {"refused"})
+    machine.run("systemctl kill --signal=KILL meshnet")
+    wait_until(
+        lambda: (
+            landed(machine, 80, GAMES) != {"refused"}
+            or machine.run("journalctl -u meshnet -o cat").count("meshnet: watching") == 2
+        )
+    )
+    assert landed(machine, 80, GAMES) == {"refused"}
+    machine.write(SPEC, HOST % ("jail", rule % "proxy"))
+    machine.run("systemctl reload meshnet")
+    wait_until(lambda: landed(machine, 80, GAMES) == {"remote"})
+    assert "has to be started" not in machine.run("journalctl -u meshnet -o cat")
 
 
 def test_all_logins(machine, servers):
@@ -151,7 +186,7 @@ def test_a_service_does_not_start_uncaptured(machine, servers):
     install(machine, "inbound: {mode: none}\noutbound: {cgroups: [system.slice/app.service]}\n")
     add_service(machine, "app", "Slice=other.slice")
     assert machine.try_run("systemctl start app").returncode and not servers.hits
-    wait_until(lambda: "app.service runs in other.slice" in machine.run("journalctl -u meshnet"))
+    wait_until(lambda: "app.service runs in other.slice" in machine.run("journalctl -t meshnet"))
 
 
 def test_boot_reload_and_stop(machine, servers, backend):

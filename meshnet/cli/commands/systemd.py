@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,30 +16,24 @@ from meshnet.cli import output
 from meshnet.cli.commands.apply import print_outcome, print_warnings
 from meshnet.cli.commands.watch import print_entry
 from meshnet.cli.options import backend_option, output_option
-from meshnet.compiler.summary import summarise_all
-from meshnet.host import applied_specs
-from meshnet.host.change_results import Changes, describe_changes
-from meshnet.host.store import read_store
-from meshnet.host.supervisor.stored_proxies import StoredProxies
+from meshnet.host.supervisor.single_spec import apply_with_cgroups, keep_applied, selected_units
 from meshnet.host.user_files import as_spec
 from meshnet.host.warnings.writable import writable_warning
-from meshnet.host.watch.emptied_lists import with_previous_lists
-from meshnet.host.watch.loop import Watcher
+from meshnet.host.watch.lock import has_supervisor
 from meshnet.host.watch.spec_folder import read_entry, spec_files
 from meshnet.kernel import systemd as manager
-from meshnet.kernel.netns import CURRENT_NAMESPACE, open_namespace
+from meshnet.kernel.netns import open_namespace
 from meshnet.kernel.process import packed
-from meshnet.model.errors import EXIT_OK, MeshnetError, ToolError, UsageError
+from meshnet.model.errors import EXIT_OK, MeshnetError, UsageError
 from meshnet.model.host_spec import AnySpec
 from meshnet.model.spec import Spec
-from meshnet.reconciler.session import BackendOption, Session
+from meshnet.reconciler.session import BackendOption
 
 EARLY_FIREWALLS = "nftables.service netfilter-persistent.service"
 LATE_FIREWALLS = "iptables.service ip6tables.service firewalld.service"
 """These flush the rules when they start. The late ones follow slices.target, so no slice can wait for them."""
 
 TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/dev")  # noqa: S108
-MAX_ATTEMPTS = 20
 FOLDER = "/etc/meshnet"
 PACKAGE_PARENT = Path(meshnet.__file__).parents[1]
 
@@ -47,19 +42,26 @@ PACKAGE_PARENT = Path(meshnet.__file__).parents[1]
 @click.argument("spec", metavar="[SPEC]", required=False)
 @backend_option
 @click.option("--run", "in_unit", is_flag=True, help="Do the unit's work instead of printing it. The unit uses this.")
+@click.option(
+    "--watch/--no-watch",
+    "watches",
+    default=None,
+    help="With --run: keep running after the spec is applied, or exit.  [default: keep running if the spec needs it]",
+)
 @output_option
-def systemd(spec: str | None, backend: BackendOption, in_unit: bool, output_format: str) -> int:
+def systemd(spec: str | None, backend: BackendOption, in_unit: bool, watches: bool | None, output_format: str) -> int:
     """Print a systemd unit that applies /etc/meshnet/*.yaml before the network starts, and then runs `meshnet watch`.
 
-    SPEC can be another folder. If it is a file, the unit applies only that spec, and keeps running only if the
-    spec needs a proxy or depends on the host's links. With cgroups, that unit runs before each start of the selected
-    services, so nothing escapes.
+    SPEC can be another folder. If it is a file, the unit applies only that spec. With cgroups, it does so before
+    each start of the selected services, so nothing escapes.
 
     \b
     Example:
       meshnet systemd > /etc/systemd/system/meshnet.service
       systemctl enable --now meshnet
     """
+    if watches is not None and not in_unit:
+        raise UsageError("--watch and --no-watch need --run", hint="leave it out, because every printed unit watches")
     path = Path(FOLDER if spec is None else spec).absolute()
     if spec is None or (spec not in ("", "-") and path.is_dir()):
         if in_unit:
@@ -71,8 +73,8 @@ def systemd(spec: str | None, backend: BackendOption, in_unit: bool, output_form
         )
     loaded_spec = as_spec(spec)
     if in_unit:
-        return _run(loaded_spec, backend, output_format)
-    return _print_unit(render_unit(loaded_spec, path, backend), list(_warnings(loaded_spec, path)), output_format)
+        return _run(loaded_spec, path, backend, output_format, watches=watches)
+    return _print_unit(render_unit(loaded_spec, path, backend), list(_place_warnings(path)), output_format)
 
 
 def _print_unit(text: str, warnings: list[str], output_format: str) -> int:
@@ -108,18 +110,8 @@ def render_folder_unit(folder: Path, backend: BackendOption) -> str:
 
 def render_unit(spec: AnySpec, path: Path, backend: BackendOption) -> str:
     program, arguments = _program(), _arguments(path, backend)
-    if spec.container_names:
-        raise UsageError(
-            "from.containers needs `meshnet watch`, because containers start later and change their addresses",
-            hint=f"put the spec in {FOLDER}, and run `meshnet systemd` without a file",
-        )
-    if _needs_supervisor(spec) and _selected_units(spec):
-        raise UsageError(
-            "with cgroups, this unit doesn't keep running, but the spec needs a proxy",
-            hint=f"put the spec in {FOLDER}, and run `meshnet systemd` without a file",
-        )
     option = "" if backend == "auto" else f" --backend {backend}"
-    units = " ".join(_selected_units(spec))
+    units = " ".join(selected_units(spec))
     if _needs_network(spec) and (early := {"user.slice", "machine.slice"} & set(units.split())):
         raise UsageError(
             f"{min(early)} starts before the network, which routing.replyVia and dns.capture: resolvers need",
@@ -130,24 +122,18 @@ def render_unit(spec: AnySpec, path: Path, backend: BackendOption) -> str:
         order = ["Wants=network-online.target", f"After=network-online.target {firewalls}"]
     else:
         order = _early_order(firewalls)
-    if units:
-        # Without RemainAfterExit, every start of a unit that requires this one runs it again.
-        service = ["Type=oneshot", f"ExecStart={program} systemd --run {arguments}"]
-    else:
-        is_backend = _needs_watch(spec)
-        service = [
-            *(
-                ("Type=notify", "Restart=on-failure", "RestartSec=2")
-                if is_backend
-                else ("Type=oneshot", "RemainAfterExit=yes")
-            ),
-            f"ExecStart={program} {'systemd --run' if is_backend or spec.cgroup_paths else 'apply'} {arguments}",
-            f"ExecReload={program} apply {arguments}",
-        ]
-        if not _needs_supervisor(spec):  # systemd runs this after a crash too, which would let the traffic out
-            service.append(f"ExecStop=-{program} remove --name {spec.name}{option}")  # it may be gone already
+    service = [
+        "Type=notify",
+        f"ExecStart={program} systemd --run {arguments} --watch",
+        f"ExecReload={_apply_command(path, backend) if spec.cgroup_paths else f'{program} apply {arguments}'}",
+        "KillMode=mixed",  # lets a repair finish
+    ]
+    if ".slice" not in units:  # a restart would also restart the slice, and so end every login in it
+        service += ("Restart=on-failure", "RestartSec=2")
+    if not (units or _needs_supervisor(spec)):
+        service.append(f"ExecStop=-{program} remove --name {spec.name}{option}")  # it may be gone already
     lines = [
-        "# Print this unit again after changing the name, cgroups, routing, attached, hairpin or dns in the spec.",
+        "# Print this unit again after changing the name, cgroups, routing or dns in the spec.",
         "[Unit]",
         f"Description=meshnet traffic interception ({spec.name})",
         _required_mounts(path.resolve().parent),
@@ -163,6 +149,10 @@ def render_unit(spec: AnySpec, path: Path, backend: BackendOption) -> str:
         *([f"RequiredBy={units}"] if units else []),
     ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _apply_command(path: Path, backend: BackendOption) -> str:
+    return f"{_program()} systemd --run {_arguments(path, backend)} --no-watch"
 
 
 def _program() -> str:
@@ -212,9 +202,9 @@ def _needs_network(spec: AnySpec) -> bool:
 
 
 def _needs_watch(spec: AnySpec) -> bool:
-    """Return whether the unit keeps running, for a proxy, to follow networks, or to put back routes."""
+    """Return whether a unit from before 0.5.0 expects its process to keep running."""
     has_link_routes = bool(spec.routing.reply_via or spec.routing.reply_interfaces)
-    return has_link_routes or _follows_networks(spec) or _needs_supervisor(spec)
+    return (has_link_routes or _follows_networks(spec) or _needs_supervisor(spec)) and not selected_units(spec)
 
 
 def _needs_supervisor(spec: AnySpec) -> bool:
@@ -223,10 +213,6 @@ def _needs_supervisor(spec: AnySpec) -> bool:
 
 def _follows_networks(spec: AnySpec) -> bool:
     return not isinstance(spec, Spec) and spec.follows_networks
-
-
-def _selected_units(spec: AnySpec) -> list[str]:
-    return list(dict.fromkeys(filter(None, map(manager.cgroup_unit, spec.cgroup_paths))))
 
 
 def _folder_warnings(folder: Path) -> Iterator[str]:
@@ -253,51 +239,53 @@ def _place_warnings(path: Path) -> Iterator[str]:
         yield f"other users than root can change {path}, and with it this host's rules. {remedy}"
 
 
-def _warnings(spec: AnySpec, path: Path) -> Iterator[str]:
-    yield from _place_warnings(path)
-    if len(units := _selected_units(spec)) > 1:
-        yield f"if {' and '.join(units)} restart together, the unit can miss one of them. Put them in one slice"
-    if spec.routing.reply_via and _selected_units(spec):
-        yield "with cgroups, the unit doesn't put the route to routing.replyVia back after its link was down"
-    if spec.routing.reply_interfaces and _selected_units(spec):
-        yield "with cgroups, the unit doesn't follow routing.replyInterfaces. Move that to a spec of its own"
-    if _follows_networks(spec) and _selected_units(spec):
-        yield f"with cgroups, the unit doesn't follow attached and hairpin. Use the unit for the folder {FOLDER}"
+def _run(spec: AnySpec, path: Path, backend: BackendOption, output_format: str, *, watches: bool | None) -> int:
+    apply = partial(apply_with_warnings, follows_restarts=True)
 
+    def change(spec: AnySpec) -> None:
+        changes = apply_with_cgroups(spec, backend, apply)
+        print_outcome(changes, output_format, f"applied {spec.source.file} to {changes.namespace}")
 
-def _run(spec: AnySpec, backend: BackendOption, output_format: str) -> int:
-    paths, units = spec.cgroup_paths, _selected_units(spec)
-    manager.require_matching_slices(paths)
-    for _ in range(MAX_ATTEMPTS):
-        ids = manager.create_cgroups(paths)
-        try:
-            changes = _apply(spec, backend)
-        except ToolError:
-            if ids == manager.create_cgroups(paths):
-                raise
-            continue
-        if len(units) > 1:  # a restart of another service joins this run instead of causing a new one
-            manager.await_stops(units)
-        if ids == manager.create_cgroups(paths):
-            break
-    else:
-        raise ToolError("the selected cgroups keep being deleted", hint="put the services in one slice")
-    print_outcome(changes, output_format, f"applied {spec.source.file} to {changes.namespace}")
-    if _needs_watch(spec) and not units:
-        log = partial(print_entry, output_format)
-        with open_namespace() as namespace, StoredProxies(namespace, lambda one: one.name == spec.name, log) as proxies:
-            Watcher(namespace, log, None, manager.notify_ready, apply_with_warnings, proxies).run(waits=True)
-            proxies.drain()
-    else:
+    files = _precede_services(spec, path, backend) if watches and manager.is_booted() else []
+    change(spec)
+    if _needs_watch(spec) if watches is None else watches:
+        keep_applied(spec.name, str(path), change, apply, partial(print_entry, output_format))
+    elif watches is None:
+        print_warnings(list(_earlier_unit_warnings(spec)))
         manager.notify_ready()
+    for file in files:  # after a failure they stay, so that no service starts without its rules
+        Path(file).unlink(missing_ok=True)
     return EXIT_OK
 
 
-def _apply(spec: AnySpec, backend: BackendOption) -> Changes:
-    """Unlike ``meshnet apply``, this doesn't refuse while a change is unconfirmed, because a service may be waiting."""
-    with Session(CURRENT_NAMESPACE, backend) as session:
-        spec, kept_lists = with_previous_lists(spec, read_store(session.namespace).specs)
-        update = applied_specs.beside(session, spec)
-        changes, warnings = apply_with_warnings(update, follows_restarts=True)
-        warnings = (*(entry.message for entry in kept_lists), *warnings)
-        return describe_changes(session, changes, warnings, summarise_all(update.specs, update.facts))
+def _precede_services(spec: AnySpec, path: Path, backend: BackendOption) -> list[str]:
+    """Have the spec applied before each later start of a selected unit, and return the files that do so.
+
+    A watcher sees a new cgroup too late for its first connection. One service for all units would not do either,
+    because systemd lets a start join a run that is about to end.
+    """
+    files = []
+    for unit in selected_units(spec):
+        lines = [
+            f"Description=meshnet traffic interception ({spec.name}) for {unit}",
+            "StartLimitIntervalSec=0",
+            "[Service]",
+            "Type=oneshot",
+            f"ExecStart={_apply_command(path, backend)}",
+            *_environment(),
+            "SyslogIdentifier=meshnet",
+        ]
+        name = f"meshnet-{spec.name}-before-{unit.replace('@', ':').removesuffix('.service')}.service"
+        files += manager.require_before_start(unit, name, "".join(f"{line}\n" for line in lines))
+    if files:
+        manager.reload_units()
+    return files
+
+
+def _earlier_unit_warnings(spec: AnySpec) -> Iterator[str]:
+    remedy = "Print the unit again with `meshnet systemd SPEC`, and restart it"
+    with suppress(OSError), open_namespace() as namespace:
+        if _needs_supervisor(spec) and not has_supervisor(namespace, spec.name):
+            yield f"{spec.name} needs a proxy that this unit doesn't run, so its traffic stops. {remedy}"
+    if len(units := selected_units(spec)) > 1:
+        yield f"if {' and '.join(units)} restart together, this unit can miss one of them. {remedy}"

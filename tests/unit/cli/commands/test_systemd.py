@@ -42,9 +42,11 @@ def test_every_start_of_a_selected_unit_applies_the_spec(unit):
     assert "RemainAfterExit" not in text and "ExecStop" not in text
 
 
-def test_several_selected_units_get_a_warning(unit):
-    assert "a.service and b-c.slice restart together" in " ".join(unit(SERVICES)[2].split())
-    assert "together" not in unit("outbound: {cgroups: [b.slice]}\n")[2]
+@pytest.mark.parametrize("text", ["", BACKEND, SERVICES])
+def test_every_unit_watches(unit, text):
+    _, printed, _ = unit(text)
+    assert "\nType=notify\n" in printed and " --watch\n" in printed
+    assert ("Restart=" in printed) == (text != SERVICES), "it would restart the slice too"
 
 
 @pytest.mark.parametrize("path", ["user.slice/session-3.scope", "user.slice/user@1000.service/app.slice/a.service"])
