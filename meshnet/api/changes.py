@@ -17,14 +17,16 @@ from meshnet.host.connection_notices import end_proxied, with_connections
 from meshnet.host.drain import drain as drain_namespace
 from meshnet.host.drain import require_only_spec
 from meshnet.host.open_connections import OpenConnections
+from meshnet.host.supervisor.followers import await_followers
 from meshnet.host.user_files import File, as_spec
 from meshnet.kernel.netns import open_namespace, require_capabilities
 from meshnet.kernel.process.locks import NamespaceLock
 from meshnet.model import arguments
 from meshnet.model.cidr import Family
-from meshnet.model.errors import MeshnetError, UsageError
+from meshnet.model.errors import MeshnetError, NamespaceError, UsageError
 from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.model.plan import Plan
+from meshnet.model.value import replace
 from meshnet.observe.facts import local_facts, namespace_facts
 from meshnet.reconciler.session import BackendOption as Backend
 from meshnet.reconciler.session import Session
@@ -104,11 +106,21 @@ def apply(
             return with_connections(changes, update.open_connections, reset=False)
         unconfirmed.require_none(session.namespace)
         if confirm_within is None:
-            return _apply(update, (), summary, reset=reset_connections)
-        # This reports errors before a watchdog starts, and decides whether Istio's rules are adopted.
-        session.compile(update.specs)
-        with unconfirmed.rollback_unless_confirmed(session, confirm_within, update.affected_names) as limits:
-            return _apply(update, tuple(limits), summary, reset=reset_connections)
+            changes = _apply(update, (), summary, reset=reset_connections)
+        else:
+            # This reports errors before a watchdog starts, and decides whether Istio's rules are adopted.
+            session.compile(update.specs)
+            with unconfirmed.rollback_unless_confirmed(session, confirm_within, update.affected_names) as limits:
+                changes = _apply(update, tuple(limits), summary, reset=reset_connections)
+    return _after_proxies(update, changes)
+
+
+def _after_proxies(update: applied_specs.Update, changes: Changes) -> Changes:
+    """Return the result once the running proxies follow the change. The session must have ended."""
+    if applied_specs.use_own_proxy(update.specs):
+        with suppress(NamespaceError), open_namespace(update.session.namespace_ref) as namespace:
+            return replace(changes, warnings=(*changes.warnings, *await_followers(namespace)))
+    return changes
 
 
 def _emptied_list(update: applied_specs.Update, spec: AnySpec) -> UsageError | None:
@@ -229,7 +241,8 @@ def remove(
         update = applied_specs.without(session, name)
         if drain is not None:
             require_only_spec(update, name)
-        return _remove_one(update, dry_run=dry_run, reset=reset_connections)
+        changes = _remove_one(update, dry_run=dry_run, reset=reset_connections)
+    return changes if dry_run else _after_proxies(update, changes)
 
 
 def _remove_all(session: Session, *, dry_run: bool, reset: bool) -> Changes:

@@ -23,6 +23,7 @@ from meshnet.host.warnings.inputs import Situation
 from meshnet.kernel import cgroups
 from meshnet.kernel.host_facts import with_host_facts
 from meshnet.kernel.netfilter import detect, ipsets, nft
+from meshnet.kernel.netlink import sender_routes
 from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.cidr import Cidr
@@ -103,6 +104,8 @@ class Update(Transaction):
     def apply(self) -> ChangeSet:
         changes = self.session.apply(self.specs, transaction=self).changes
         store.forget_dead_namespaces(self.session.namespace)
+        if use_own_proxy(entry.spec for entry in self.before.specs) and not use_own_proxy(self.specs):
+            sender_routes.clear()
         if (changes.steps or self.changed) and requirements.has_hosts(self.specs):
             self._judge_unanswered_flows_again()
         return changes
@@ -288,7 +291,13 @@ def remove_all(session: Session, remainder: Plan = Plan()) -> ChangeSet:  # noqa
     stored = Stored((), session.backend, rule_ids(remainder)) if remainder.backends else Stored()
     changes = session.apply_plan(remainder, Replace(session, store.encode(session.namespace, stored))).changes
     store.forget_dead_namespaces(session.namespace)
+    if not remainder.backends:
+        sender_routes.clear()
     return changes
+
+
+def use_own_proxy(specs: Iterable[AnySpec]) -> bool:
+    return any(isinstance(spec, HostSpec) and spec.uses_own_proxy for spec in specs)
 
 
 def rule_ids(plan: Plan) -> frozenset[RuleId]:

@@ -130,3 +130,23 @@ def test_a_killed_removal_is_finished_and_half_a_draft_is_ignored(office):
         kill_after_the_rules(office, lambda session: apply_set(session, [], rules_only, gone=["a"]))
         meshnet.remove(name="a")
         assert [(spec.name, spec.in_sync) for spec in meshnet.status().specs] == [("b", True)]
+
+
+def test_a_change_waits_for_the_running_proxy(office, monkeypatch):
+    up = office.up("--from-interface", "br-lan", "--allow", "a.test")
+    address = office.resolve("a.test")
+    blocked = host(
+        f"name: blocked\nrules: [{{from: {{interfaces: [br-lan]}}, to: {{cidrs: [{SERVER[4]}]}}, action: reject}}]"
+    )
+    with office.router.entered():
+        meshnet.apply(blocked)
+        assert office.fetch(address) == "refused"
+        meshnet.remove(name="blocked")
+        assert office.fetch(address) == WAN[4]
+        monkeypatch.setattr("meshnet.host.supervisor.followers.WAIT_SECONDS", 0.1)
+        up.process.send_signal(signal.SIGSTOP)
+        try:
+            assert "previous specs" in str(meshnet.apply(blocked).warnings)
+        finally:
+            up.stop(signal.SIGKILL)
+        eventually(lambda: "previous specs" not in str(meshnet.apply(blocked).warnings))

@@ -15,6 +15,7 @@ from meshnet.cli import output
 from meshnet.cli.options import backend_option, netns_options, output_option
 from meshnet.host.store import read_store
 from meshnet.host.store_format import Stored
+from meshnet.host.supervisor.followers import await_followers
 from meshnet.host.supervisor.stored_proxies import StoredProxies
 from meshnet.host.watch.container_restarts import await_container, carry_over
 from meshnet.host.watch.log import Entry, Log
@@ -119,6 +120,8 @@ def _follow(name: str, first: Namespace, folder: Folder | None, log: Log, *, wai
 def _run_once(namespace: Namespace, folder: Folder | None, log: Log) -> int:
     loaded = Load(namespace, folder.path, folder.backend, log, apply_with_warnings).run() if folder else Loaded()
     outcome = Check(namespace, State(reported=loaded.warnings), ["--once"], log, None, apply_with_warnings).run()
+    for warning in await_followers(namespace):
+        log(Entry("warning", warning))
     return loaded.exit_code or (EXIT_FAILED if outcome.has_failed or outcome.has_unloaded_lists else EXIT_OK)
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.host import store
 from meshnet.host.store_format import StoredSpec
+from meshnet.host.supervisor.followers import Follower, store_time
 from meshnet.host.supervisor.services import DRAIN_SECONDS, Service, Supervisor
 from meshnet.host.supervisor.stored_facts import stored_policy
 from meshnet.host.watch.forked_job import run_apart
@@ -65,6 +66,7 @@ class StoredProxies(Supervisor):
         self._store: object = None
         self._files: dict[Path, object] = {}
         self._retry_at = math.inf
+        self._follower, self._followed = Follower(namespace), 0
         self._locks: dict[str, contextlib.ExitStack] = {}
         self._reported: set[str] = set()
 
@@ -81,9 +83,11 @@ class StoredProxies(Supervisor):
         elif time.monotonic() < self.due:
             return
         super().step()
+        self._follower.report(self._followed)
 
     def _follow_store(self) -> None:
         problems: list[str] = []
+        changed = store_time(self._namespace)
         try:
             needs = run_apart(self._read_needs, private_fd=-1)
             if isinstance(needs, str):  # what can't be read changes nothing
@@ -92,6 +96,7 @@ class StoredProxies(Supervisor):
             served = [one for one in needs if self._take_lock(one.name, problems)]
             problems += (f"{one.name}: {problem}" for one in served if one.plan for problem in one.plan.problems)
             self._update_services(served)
+            self._followed = changed
         except (MeshnetError, OSError) as error:
             problems.append(f"cannot update the proxies: {describe_error(error)}")
             self._files, self._retry_at = {}, time.monotonic() + RETRY_SECONDS
@@ -173,6 +178,7 @@ class StoredProxies(Supervisor):
 
     def __exit__(self, *_: object) -> None:
         with contextlib.ExitStack() as stack:
+            stack.callback(self._follower.close)
             for lock in self._locks.values():
                 stack.enter_context(lock)
             super().__exit__()

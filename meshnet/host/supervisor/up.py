@@ -7,13 +7,15 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 
 from meshnet.host import confirm, flag_spec
+from meshnet.host.applied_specs import use_own_proxy
 from meshnet.host.change_results import Changes
 from meshnet.host.spec_set import apply_set
 from meshnet.host.store import read_store
 from meshnet.host.supervisor.egress_plans import Passwords, upstream_address
+from meshnet.host.supervisor.followers import await_followers
 from meshnet.host.supervisor.services import POLL_SECONDS
 from meshnet.host.supervisor.stored_proxies import Options, StoredProxies
 from meshnet.host.user_files import as_spec, spec_directory
@@ -70,7 +72,7 @@ class Up:
         """Return after SIGTERM or SIGINT. An error leaves the rules, as a crash does."""
         specs = self.source.read()
         require_capabilities(("CAP_NET_ADMIN",), "changing the rules")
-        if any(isinstance(spec, HostSpec) and spec.uses_own_proxy for spec in specs):
+        if use_own_proxy(specs):
             require_capabilities(("CAP_SETUID", "CAP_SETGID"), "running the proxy as a user of its own")
         names = [spec.name for spec in specs]
         options = Options(_open_log(log_path), self.source.passwords, workers, names)
@@ -82,10 +84,16 @@ class Up:
             del specs  # their lists can be long
             with _Proxies(namespace, self, options) as proxies:
                 # A watcher that has waited for another one is ready twice.
-                watcher = Watcher(namespace, self.log, None, cache(on_ready), self.apply, proxies, proxies.reload)
+                announce = cache(partial(self._announce, namespace, on_ready))
+                watcher = Watcher(namespace, self.log, None, announce, self.apply, proxies, proxies.reload)
                 watcher.run(waits=True, signals=signals, reopen_log=proxies.reopen_log)
                 proxies.drain(signals)
             self._remove(names)
+
+    def _announce(self, namespace: Namespace, on_ready: Callable[[], None]) -> None:
+        for warning in await_followers(namespace):
+            self.log(Entry("warning", warning))
+        on_ready()
 
     def change(self, specs: Sequence[AnySpec]) -> None:
         with Session(CURRENT_NAMESPACE, self.backend) as session:
