@@ -126,3 +126,24 @@ def test_a_later_request_for_another_site_never_arrives(office):
         with pytest.raises(ConnectionResetError):
             server.recv(100)
     up.expect("server name b.test")
+
+
+def test_passive_ftp_leads_back_to_the_synthetic_address(office):
+    up = office.up("--from-interface", "br-lan", "--allow", "a.test")
+    listener, client = bound(office, SERVER[4], 2121, TCP), office.socket(office.phone, SERVER[4])
+    listener.listen()
+    address = office.resolve("a.test")
+    client.connect((address, 2121))
+    real, synthetic = (f"227 Passive ({one.replace('.', ',')},4,1)." for one in (SERVER[4], address))
+    with listener.accept()[0] as server:
+        for source, sink, sent, received in (
+            (server, client, "220 Hello", "220 Hello"),
+            (server, client, real, real),
+            (client, server, "PASV", "PASV"),
+            (server, client, real, synthetic),
+            (client, server, "EPSV 1", "EPSV"),
+            (client, server, "PORT 192,168,1,60,4,1", "PORT 192,168,1,60,4,1"),
+        ):
+            source.sendall(f"{sent}\r\n".encode())
+            assert sink.recv(100).decode() == f"{received}\r\n"
+    up.expect("uses active FTP")

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, NotAllowed
 from meshnet.proxy.tcp.stream_filter import StreamFilter
-from meshnet.proxy.wire.request_hosts import RequestHosts
+from meshnet.proxy.wire.request_hosts import HttpHost, RequestHosts
 from meshnet.proxy.wire.tls import HANDSHAKE, parse_server_name
 
 MAX_PREAMBLE_BYTES = 4096
@@ -20,6 +20,16 @@ HTTP_OR_SOCKS = re.compile(rb"[A-Z]+ \S+ HTTP/|[\x04\x05]")
 """In these protocols, a ClientHello is payload, and doesn't select a site on this server."""
 
 
+def is_same_site(name: str, destination: str | None) -> bool:
+    """Return whether a client names the host that it connected to. It may have found "wiki" in a search domain."""
+    is_short_form = isinstance(name, HttpHost) and destination is not None and destination.partition(".")[0] == name
+    return name == destination or is_short_form
+
+
+def describe_site(name: str) -> str:
+    return f"HTTP host {name}" if isinstance(name, HttpHost) else f"TLS server name {name}"
+
+
 class HelloFilter(StreamFilter):
     """Calls ``check_name`` with the TLS server name before the server has the whole ClientHello.
 
@@ -27,6 +37,7 @@ class HelloFilter(StreamFilter):
     """
 
     watches_server = False
+    _requests: RequestHosts | None = None
     _is_past_hello = False
     _forwarded = _needed = 0
     _hello_offset: int | None = 0  # None while the client sends plain text
@@ -36,9 +47,12 @@ class HelloFilter(StreamFilter):
         self._check_name = check_name
         self._strict = strict
         self._data = bytearray()
-        self._requests = RequestHosts(check_name) if strict else None
 
     def from_client(self, data: bytes) -> bytes:
+        is_first = data and not (self._is_past_hello or self._data)
+        if is_first and data[0] != HANDSHAKE:
+            self._requests = RequestHosts(self._check_name) if self._strict else None
+            self._is_past_hello = HTTP_OR_SOCKS.match(data) is not None
         if self._requests is not None:
             try:
                 self._requests.feed(data)
@@ -46,8 +60,6 @@ class HelloFilter(StreamFilter):
                 raise NotAllowed(f"cannot check the host of an HTTP request: {error}") from error
             if self._requests.finished:
                 self._requests = None
-        if not (self._is_past_hello or self._data) and HTTP_OR_SOCKS.match(data):
-            self._is_past_hello = True
         if not self._is_past_hello:
             data = self._follow_hello(data)
         self.finished = self._is_past_hello and self._requests is None

@@ -16,11 +16,13 @@ import socket
 from collections.abc import Callable
 
 from meshnet.model.errors import NotAllowed
-from meshnet.proxy.connection_log import error_text
+from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.poller import MAX_EVENTS, open_poller
 from meshnet.proxy.tcp import buffers, tcp_socket
 from meshnet.proxy.tcp.connections import ZERO_LINGER, Connection, reset_on_close
+from meshnet.proxy.tcp.sides import Failure, Side
 from meshnet.proxy.tcp.splice import Pipe
+from meshnet.proxy.wire import ftp
 
 CHUNK_BYTES = 512 * 1024
 """Size of one read. The next read waits until the other socket has accepted all of it."""
@@ -40,57 +42,6 @@ BROKEN = select.EPOLLERR | select.EPOLLHUP
 RESET_TEXT = os.strerror(errno.ECONNRESET).lower()
 
 
-class Side:
-    """One of a connection's two sockets. ``unsent`` is data read from it that the ``other`` side has yet to accept."""
-
-    __slots__ = (
-        "at_eof",
-        "buffer",
-        "bytes_read",
-        "connection",
-        "failure",
-        "fd",
-        "has_urgent_data",
-        "is_bulk",
-        "is_filtered",
-        "must_read_until_empty",
-        "other",
-        "resize_at",
-        "socket",
-        "unsent",
-        "watching_writable",
-    )
-
-    other: Side
-
-    def __init__(self, connection: Connection, socket: socket.socket, buffer: memoryview) -> None:
-        self.connection = connection
-        self.buffer = buffer
-        self.socket = socket
-        self.fd = socket.fileno()
-        self.bytes_read = 0
-        self.unsent = b""
-        self.at_eof = False
-        self.failure: Failure | None = None  # shared by both sides
-        self.must_read_until_empty = False
-        """Whether to keep reading after a short read. Set when epoll reports EOF, urgent data or an error."""
-        self.watching_writable = self.is_bulk = self.has_urgent_data = self.is_filtered = False
-        self.resize_at = buffers.SMALL_AFTER_BYTES
-
-
-class Failure:
-    """The state of a connection between an error on ``side`` and the delivery of that side's last bytes."""
-
-    def __init__(self, side: Side, error: OSError) -> None:
-        self.fd = side.fd
-        name = "client" if side.socket is side.connection.client_socket else "server"
-        # After EOF it is not an error: peers often close without reading the last bytes, such as a TLS close_notify.
-        self.text = None if side.at_eof else f"{name}: {error_text(error)}"
-        self.follows_eof = isinstance(error, BrokenPipeError)
-        self.is_forwarded = side.at_eof
-        self.flush_task: asyncio.Task[None] | None = None
-
-
 class Relay:
     """Forwards data for all open connections, and calls ``on_finished(connection, error)`` when one ends.
 
@@ -101,7 +52,9 @@ class Relay:
         self,
         on_finished: Callable[[Connection, str | None], None],
         on_resume: Callable[[Connection], None] | None = None,
+        log: LimitedLog | None = None,
     ) -> None:
+        self._log = log
         self._on_resume = on_resume
         self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
@@ -127,6 +80,7 @@ class Relay:
         upstream = Side(connection, connection.upstream, self._first_buffer)
         client.other = upstream
         upstream.other = client
+        upstream.may_be_ftp = connection.host is not None  # only a synthetic address needs help
         self._sides[client.fd], self._sides[upstream.fd] = client, upstream
         self._handlers[client.fd] = self._handlers[upstream.fd] = self._handle_events
         self._epoll.register(client.fd, READ_EVENTS)
@@ -268,6 +222,8 @@ class Relay:
                     if not size:
                         self._handle_eof(source)
                         return
+                    if source.may_be_ftp:
+                        data = self._follow_ftp(source, data)
                     current_side = sink
                     source.bytes_read += len(data)
                     try:
@@ -311,6 +267,23 @@ class Relay:
             self._postpone(source.other)
         connection.filter.from_server(bytes(data))
         return data
+
+    def _follow_ftp(self, source: Side, data: memoryview) -> memoryview:
+        connection = source.connection
+        if source.socket is connection.client_socket:
+            if self._log and ftp.ACTIVE_COMMAND.fullmatch(data):
+                self._log.warn(
+                    "FTP", f"{connection.client.host} uses active FTP, which isn't relayed; use passive mode"
+                )
+            return ftp.rewrite_command(data)
+        if not source.bytes_read:
+            source.may_be_ftp = source.other.may_be_ftp = data[:3] == ftp.GREETING and not source.other.bytes_read
+        # Without a command, this is no reply, but a download that starts like a greeting.
+        return (
+            ftp.rewrite_reply(data, connection.destination.host)
+            if source.may_be_ftp and source.other.bytes_read
+            else data
+        )
 
     def _review_filter(self, source: Side) -> bool:
         """Act on the state of the connection's filter, and return whether ``source`` may be read."""

@@ -90,7 +90,7 @@ class Proxy:
 
     async def serve(self, listeners: Sequence[Listener]) -> None:
         """Serve until cancelled, then close all connections. The listeners stay open."""
-        self._relay = Relay(self._finish, self._resume)
+        self._relay = Relay(self._finish, self._resume, self.log)
         self._acceptor = Acceptor(self._relay.poller, listeners, self._handle_client, self.log)
         try:
             await asyncio.gather(

@@ -29,6 +29,12 @@ CHUNK_SIZE = re.compile(rb"([\da-fA-F]{1,16})[ \t]*(?:;[^\r]*)?\r")
 LENGTH = re.compile(rb"\d{1,19}")
 
 
+class HttpHost(str):
+    """A name that came from an HTTP request."""
+
+    __slots__ = ()
+
+
 class RequestHosts:
     """Calls ``on_name`` with the name in each Host header and absolute URL, as soon as its line is complete.
 
@@ -174,5 +180,5 @@ def _parse_authority(authority: bytes) -> str | None:
     if parts and parts[1] is None:
         return None
     if parts and (name := normalise_host_name(parts[1].decode())):
-        return name
+        return HttpHost(name)
     raise ValueError("invalid host name")
