@@ -78,6 +78,13 @@ class Cidr:
 LOOPBACK: dict[Family, Cidr] = {4: Cidr(4, 127 << 24, 8), 6: Cidr(6, 1, 128)}
 MULTICAST: dict[Family, Cidr] = {4: Cidr(4, 224 << 24, 4), 6: Cidr(6, 0xFF << 120, 8)}
 LINK_LOCAL: dict[Family, Cidr] = {4: Cidr(4, 0xA9FE << 16, 16), 6: Cidr(6, 0xFE80 << 112, 10)}
+PRIVATE_CIDRS = (
+    Cidr(4, 10 << 24, 8),
+    Cidr(4, 100 << 24 | 64 << 16, 10),
+    Cidr(4, 172 << 24 | 16 << 16, 12),
+    Cidr(4, 192 << 24 | 168 << 16, 16),
+    Cidr(6, 0xFC << 120, 7),
+)
 LOCALHOST: dict[Family, Cidr] = {4: Cidr(4, 127 << 24 | 1, 32), 6: Cidr(6, 1, 128)}
 
 

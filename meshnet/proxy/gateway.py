@@ -12,29 +12,41 @@ import socket
 from collections.abc import Callable, Collection
 
 from meshnet.kernel.netlink.sockets import ClientProcesses
-from meshnet.model.cidr import LOOPBACK, parse_address
+from meshnet.model.name_policy import NameDecision
+from meshnet.model.ports import Transport
 from meshnet.model.proxy_address import ProxyAddress
+from meshnet.proxy.dns.choice import Asker, upstream_servers
+from meshnet.proxy.dns.failures import NotCarried, UpstreamDown
 from meshnet.proxy.dns.lookup import CACHE_TTL_SECONDS as CACHE_TTL_SECONDS
 from meshnet.proxy.dns.lookup import MAX_CACHE_ENTRIES as MAX_CACHE_ENTRIES
 from meshnet.proxy.dns.lookup import CachingResolver as CachingResolver
+from meshnet.proxy.dns.site import Site
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, NameTable, is_synthetic
+from meshnet.proxy.dns.through_upstream import Upstream
+from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.policy.access import AccessRules
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.connector import NotAllowed
 from meshnet.proxy.tcp.hello_filter import HelloFilter
 from meshnet.proxy.tcp.relay import close_with_reset
 from meshnet.proxy.upstream.connect import connect
+from meshnet.proxy.way_out import OWN_WAY
 
 LOOPBACK_NAME, LOOPBACK_ADDRESSES = "localhost", ("127.0.0.1", "::1")
 CONNECT_TIMEOUT_SECONDS = 30.0
+UNCHECKED = (
+    "warning: no resolver can be asked through {}: {}. All names seem to exist, records such as MX and SRV are empty, "
+    "and this host looks names up for CIDR rules. Set --resolver to a server that the proxy reaches on TCP port 53"
+)
 
 
-class Gateway:
+class Gateway(Site):
     """Opens connections on behalf of a sandbox, if the access rules allow them.
 
     ``get_rules`` returns the active rules, which can change at any time. ``processes`` finds the process that owns a
     connection. ``host_ports`` are forwarded from the sandbox's 127.0.0.1 to the host's.
-    ``on_proxy_failure`` gets the reason why a connection through ``proxy`` failed.
+    ``on_proxy_failure`` gets the reason why a connection through ``proxy`` failed. ``resolver`` is asked through
+    ``proxy``, and ``notify`` prints a line for the user.
     """
 
     def __init__(
@@ -44,30 +56,40 @@ class Gateway:
         processes: ClientProcesses,
         host_ports: Collection[int] = (),
         on_proxy_failure: Callable[[OSError], None] = lambda _: None,
+        resolver: Endpoint | None = None,
+        notify: Callable[[str], None] = lambda _: None,
     ) -> None:
+        super().__init__(search=True)  # the sandbox has no search list of its own
         self.names = NameTable()
-        self._resolver = CachingResolver()
+        self._upstream = None if proxy is None else Upstream(proxy, resolver)
+        self._notify = notify
+        self._topics: set[str] = set()
+        self._askers: dict[Transport, Asker] = {}
         self._get_rules = get_rules
         self._proxy = proxy
         self._processes = processes
         self._host_ports = host_ports
         self._on_proxy_failure = on_proxy_failure
 
-    async def resolve(self, name: str) -> tuple[str, ...] | None:
-        """Return the synthetic addresses for a name, or None if the name does not exist.
+    def asker(self, transport: Transport) -> Asker:
+        """Return the command as a DNS client, with the rules that hold now."""
+        sender, asker = self._get_rules().sender, self._askers.get(transport)
+        if asker is None or asker.group is not sender:
+            asker = self._askers[transport] = Asker(sender, "the command", None, transport)
+        return asker
 
-        A real DNS lookup checks that the name exists. The lookup is skipped if an upstream proxy is in use, or if the
-        rules forbid the name. Forbidden names are refused later, when the program connects.
-        """
-        if self._proxy is None and self._get_rules().may_allow(name):
-            try:
-                addresses = await self._resolver.resolve(name)
-            except ConnectionError:
-                return None
-            if all(LOOPBACK[family].contains(family, address) for family, address in map(parse_address, addresses)):
-                # The name is an alias for localhost, so point it at the sandbox's own loopback.
-                return LOOPBACK_ADDRESSES
-        return self.names.assign_addresses(name)
+    def upstream(self, _decision: NameDecision, /) -> Upstream | None:
+        return self._upstream
+
+    def say_once(self, topic: str, text: str) -> None:
+        if topic not in self._topics:
+            self._topics.add(topic)
+            self._notify(text)
+
+    def report_unchecked(self, upstream: Upstream, reason: str, *, loses_records: bool) -> None:
+        # Rules for addresses still hold, so most commands lose nothing, and their output should stay their own.
+        if loses_records or upstream.resolver is not None:
+            self.say_once("unchecked", UNCHECKED.format(upstream.address, reason))
 
     async def connect(self, connection: Connection) -> socket.socket:
         """Connect to the original destination, set up the check of the TLS server name, and return the socket.
@@ -132,10 +154,24 @@ class Gateway:
         if self._proxy is not None and decision.verdict == "allowed":  # allowed by name, so no lookup is needed
             return ()
         # Resolve the name, and check its addresses against the CIDR rules.
-        decision = rules.check_addresses(await self._resolver.resolve(host), port, host)
+        decision = rules.check_addresses(await self._look_up(host), port, host)
         if decision.verdict == "refused":
             raise NotAllowed(decision.reason)
         return decision.addresses
+
+    async def _look_up(self, name: str) -> tuple[str, ...]:
+        """Return the addresses of a name, through the upstream proxy if that is possible. Raises OSError."""
+        upstream = self._upstream
+        if upstream is not None and not upstream.hides(self._get_rules().sender, name):
+            servers = upstream_servers(None, upstream.resolver)
+            try:
+                return await self.through_upstream.resolve(upstream, servers, OWN_WAY, "", name)
+            except NotCarried as error:
+                self.report_unchecked(upstream, str(error), loses_records=False)
+            except UpstreamDown as error:
+                self._on_proxy_failure(error)
+                raise
+        return await self.direct.resolve(name)
 
     def _check_server_name(self, connection: Connection, name: str) -> None:
         """Raise NotAllowed if the rules refuse the TLS server name (SNI).

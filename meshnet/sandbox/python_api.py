@@ -38,6 +38,7 @@ def run(
     deny: str | Iterable[str] = (),
     policy: str | os.PathLike[str] | None = None,
     proxy: str | None = None,
+    resolver: str | None = None,
     transparent_proxy: str | None = None,
     ca: str | os.PathLike[str] | None = None,
     udp: bool = False,
@@ -66,7 +67,13 @@ def run(
     arguments.check_optional_seconds("timeout", timeout)
     if cwd is not None:
         arguments.as_path("cwd", cwd)
-    texts = {"policy": policy, "proxy": proxy, "transparent_proxy": transparent_proxy, "user": user}
+    texts = {
+        "policy": policy,
+        "proxy": proxy,
+        "resolver": resolver,
+        "transparent_proxy": transparent_proxy,
+        "user": user,
+    }
     options = {
         "allow": None if allow is None else _as_hosts("allow", allow),
         "deny": _as_hosts("deny", deny),

@@ -13,6 +13,7 @@ from importlib import import_module
 
 from meshnet.model.errors import EXIT_NEGATIVE, UsageError
 from meshnet.model.proxy_address import ProxyAddress, parse_proxy_url
+from meshnet.model.resolver_address import parse_resolver_flag
 from meshnet.model.text import printable
 from meshnet.proxy.connection_log import RecordWriter
 from meshnet.proxy.policy.access import AccessRules, Rule, build_access_rules, parse_rules
@@ -51,6 +52,7 @@ class RunOptions:
     summary: bool = False
     strict: bool = False
     user: str | None = None
+    resolver: str | None = None
 
 
 def run(command: tuple[str, ...], options: RunOptions) -> int:
@@ -64,6 +66,7 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
             "--udp cannot be used with --proxy, because UDP would bypass the proxy",
             hint="remove one of the two options",
         )
+    resolver = parse_resolver_flag(options.resolver, has_proxy=upstream_proxy is not None)
     get_access_rules = _rules_provider(options)
     sandbox = _sandbox_settings(options)
     for warning in _option_warnings(options):
@@ -87,7 +90,7 @@ def run(command: tuple[str, ...], options: RunOptions) -> int:
             command,
             environment,
             lambda: _load_proxy(
-                get_access_rules, upstream_proxy, journal, behind_transparent_proxy=has_transparent_proxy
+                get_access_rules, upstream_proxy, resolver, journal, behind_transparent_proxy=has_transparent_proxy
             ),
         )
     finally:
@@ -208,6 +211,7 @@ def _split_command(command: str) -> tuple[str, ...]:
 def _load_proxy(
     get_rules: Callable[[], AccessRules],
     upstream_proxy: ProxyAddress | None,
+    resolver: str | None,
     journal: Journal,
     *,
     behind_transparent_proxy: bool,
@@ -224,4 +228,6 @@ def _load_proxy(
         journal.add,
         behind_transparent_proxy=behind_transparent_proxy,
         on_proxy_failure=journal.add_proxy_failure,
+        resolver=resolver,
+        notify=print_notice,
     )

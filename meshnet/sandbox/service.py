@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import Callable
 
 from meshnet.kernel.netlink.sockets import ClientProcesses
+from meshnet.model.own_proxy import DNS_PORT
 from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.connection_log import ConnectionRecord
+from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.server import DnsServer
 from meshnet.proxy.gateway import Gateway
 from meshnet.proxy.listener import Listener
+from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.policy.access import AccessRules
 from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp.late_refusal import LateRefusalConnector
@@ -34,6 +37,8 @@ async def serve(
     *,
     behind_transparent_proxy: bool = False,
     on_proxy_failure: Callable[[OSError], None] = lambda _: None,
+    resolver: str | None = None,
+    notify: Callable[[str], None] = lambda _: None,
 ) -> None:
     """Serve a sandbox until cancelled, then close its sockets. ``report`` is called with each connection's record.
 
@@ -44,9 +49,10 @@ async def serve(
     """
     listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
     host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port
-    gateway = Gateway(get_rules, proxy, ClientProcesses(sockets["sock_diag"][0]), host_ports, on_proxy_failure)
+    processes, server = ClientProcesses(sockets["sock_diag"][0]), Endpoint(resolver, DNS_PORT) if resolver else None
+    gateway = Gateway(get_rules, proxy, processes, host_ports, on_proxy_failure, server, notify)
     connector = LateRefusalConnector(gateway) if behind_transparent_proxy else gateway
-    dns = DnsServer(gateway.resolve, gateway.names.find_name)
+    dns = DnsServer(Answerer(gateway), gateway.asker)
     tcp_proxy = Proxy(SETTINGS, connector, report)
     forwarder = DatagramForwarder(gateway, sockets["conntrack"][0], report) if "udp" in sockets else None
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from meshnet.kernel.process.run import find_program
 from meshnet.proxy.wire import dns_message as dns
+from meshnet.proxy.wire.dns_records import BLOCKED
 from meshnet.testbed.servers import is_listening
 from tests.netns.commands import MESHNET, ROOT
 from tests.netns.home import ISP, LAN, RELAY, SERVER, TCP, TV, UDP, WAN, Home
@@ -139,11 +140,13 @@ class Office(Home):
             result = subprocess.run(self.with_files(argv, **files), capture_output=True, text=True, timeout=2 * SECONDS)
         return result.stdout or result.stderr
 
-    def query(self, name, record_type=dns.A, server=LAN[4], host=None, kind=UDP, uid=0):
+    def query(self, name, record_type=dns.A, server=LAN[4], host=None, kind=UDP, uid=0, edns=False):
         sock = self.socket(host or self.phone, server, kind, uid=uid)
         sock.settimeout(SECONDS)
         sock.connect((server, 53))
         message = dns.build_query(name, record_type)
+        if edns:
+            message = message[:11] + b"\1" + message[12:] + dns.OPT_RECORD
         sock.send(len(message).to_bytes(2) + message if kind == TCP else message)
         return sock.recv(int.from_bytes(sock.recv(2)), socket.MSG_WAITALL) if kind == TCP else sock.recv(4096)
 
@@ -153,7 +156,10 @@ class Office(Home):
 
     def visit(self, name, port=80, family=4, kind=TCP, host=None, uid=0):
         """Return the address that the server sees, or "refused"."""
-        return self.fetch(self.resolve(name, family, host=host, uid=uid), port, kind, host, uid)
+        reply = self.query(name, dns.A if family == 4 else dns.AAAA, host=host, uid=uid, edns=True)
+        if reply.endswith(BLOCKED):
+            return "refused"
+        return self.fetch(dns.answered_addresses(reply)[0], port, kind, host, uid)
 
     def fetch(self, address, port=80, kind=TCP, host=None, uid=0):
         try:

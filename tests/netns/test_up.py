@@ -54,10 +54,14 @@ def test_a_lan_goes_through_a_socks_server_without_udp(office, backend):
         assert office.visit("b.test", family=family, kind=UDP) == office.fetch(SERVER[family], kind=UDP) == "refused"
         for kind in (TCP, UDP):
             assert is_synthetic(office.resolve("c.test", family, server=LAN[family], kind=kind))
-            assert is_synthetic(office.resolve("c.test", family, server=ISP[family], kind=kind))
     assert office.resolve("nas.lan") == TV[4]
     assert destinations() == {RELAY[4]}
     assert office.names_at_isp() == set()
+    assert up.output.count("warning: no resolver can be asked") == 1
+    for family in (4, 6):
+        for kind in (TCP, UDP):
+            assert is_synthetic(office.resolve("a.test", family, server=ISP[family], kind=kind))
+            assert office.resolve("c.test", family, server=ISP[family], kind=kind) is None
     assert b"mail" in office.query("a.test", MX, server=ISP[4])
     assert destinations() == {RELAY[4]}
     assert up.stop() == 0
@@ -150,7 +154,7 @@ def test_an_allowlist_lets_nothing_else_out(office):
     assert office.names_at_isp() == {"a.test", "router.test", "metadata.test", "loop.test", "missing.test"}
     allowing, rejecting = office.status()["specs"][0]["rules"]
     assert (allowing["action"], allowing["busiest"][0]["connections"]) == ("proxy", 2)
-    assert {"b.test", "secret.other.test"} - {one["name"] for one in rejecting["refused"]} == {"secret.other.test"}
+    assert {"b.test", "secret.other.test"} <= {one["name"] for one in rejecting["refused"]}
     assert "rules[1], refused: " in office.meshnet("status").out
 
 

@@ -36,6 +36,9 @@ def validate_log_path(context: click.Context, option: click.Parameter, value: st
 @access_options
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
 @click.option(
+    "--resolver", metavar="ADDRESS", help="Ask this DNS server through --proxy.  [default: the host's, if public]"
+)
+@click.option(
     "--with",
     "transparent_proxy",
     metavar="COMMAND",

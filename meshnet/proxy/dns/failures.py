@@ -21,3 +21,11 @@ class TooManyLookups(LookupFailed):
 
 class NotCarried(LookupFailed):
     """No resolver can be asked through an upstream, so nothing is known about the name."""
+
+
+class NoResolver(LookupFailed):
+    """There is no resolver that may be asked for this sender."""
+
+
+class UpstreamDown(LookupFailed):
+    """The upstream itself can't be used, for lookups or for anything else."""

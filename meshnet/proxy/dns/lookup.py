@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from meshnet.model.cidr import parse_address
 from meshnet.model.errors import InvalidValue, NotAllowed
 from meshnet.model.hostname import normalise_host_name
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
-from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName
+from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, UpstreamDown
 from meshnet.proxy.dns.host_files import HostFiles, host_files
 from meshnet.proxy.dns.libc_names import ask_libc
 from meshnet.proxy.dns.resolver import Done, Result, running_resolver
@@ -81,6 +81,20 @@ async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
     return NameAddresses(addresses, any(answer.exists for answer in answers), expires)
 
 
+async def required_addresses(name: str, lookup: Awaitable[NameAddresses]) -> tuple[str, ...]:
+    """Return the addresses that a lookup finds. Raises LookupFailed with the name, also if there is none."""
+    try:
+        answer = await lookup
+    except (NotCarried, UpstreamDown):  # not about the name
+        raise
+    except LookupFailed as error:
+        raise type(error)(f"cannot resolve {name}: {error}") from error
+    if not answer.addresses:
+        reason = "No address associated with hostname" if answer.exists else "Name or service not known"
+        raise NoSuchName(f"cannot resolve {name}: {reason}")
+    return tuple(answer.addresses)
+
+
 class CachingResolver:
     """Resolves the names that the proxy connects to. With ``search``, the host's search list applies."""
 
@@ -88,29 +102,29 @@ class CachingResolver:
         self.search = search
         self._cache: Cache[object, NameAddresses] = Cache(MAX_CACHE_ENTRIES * ENTRY_BYTES)
 
-    async def resolve(self, host: str, way: WayOut = OWN_WAY, client: str = "") -> tuple[str, ...]:
-        """Return the real addresses of ``host`` in order of preference. Raises LookupFailed."""
-        try:
-            answer = await self.find(host, way, client)
-        except LookupFailed as error:
-            raise type(error)(f"cannot resolve {host}: {error}") from error
-        if not answer.addresses:
-            reason = "No address associated with hostname" if answer.exists else "Name or service not known"
-            raise NoSuchName(f"cannot resolve {host}: {reason}")
-        return tuple(answer.addresses)
+    async def resolve(
+        self, host: str, way: WayOut = OWN_WAY, client: str = "", servers: tuple[Endpoint, ...] = ()
+    ) -> tuple[str, ...]:
+        """Return the real addresses of ``host`` in order of preference. Raises LookupFailed.
 
-    async def find(self, host: str, way: WayOut, client: str) -> NameAddresses:
+        ``servers`` are asked instead of this host's.
+        """
+        return await required_addresses(host, self.find(host, way, client, servers))
+
+    async def find(self, host: str, way: WayOut, client: str, servers: tuple[Endpoint, ...] = ()) -> NameAddresses:
         """Return what is known about a name or an address. Raises LookupFailed if the resolver fails."""
         files = host_files()
-        key = host, way, files.version
+        key = host, way, servers, files.version
         answer = self._cache.get(key)
         if answer is None or answer.expires <= time.monotonic():
-            answer = await self._find_anew(files, host, way, client)
+            answer = await self._find_anew(files, host, way, client, servers or files.servers)
             answer = answer._replace(addresses=_by_preference(answer.addresses, way))
             self._cache.put(key, answer)
         return answer
 
-    async def _find_anew(self, files: HostFiles, host: str, way: WayOut, client: str) -> NameAddresses:
+    async def _find_anew(
+        self, files: HostFiles, host: str, way: WayOut, client: str, servers: tuple[Endpoint, ...]
+    ) -> NameAddresses:
         name, now = normalise_host_name(host), time.monotonic()
         addresses = files.fixed_addresses(name) if name else _literal(host)
         if addresses or name is None:
@@ -119,7 +133,7 @@ class CachingResolver:
             addresses = await ask_libc(name if self.search else f"{name}.", client)
             return NameAddresses(addresses, bool(addresses), now + (CACHE_TTL_SECONDS if addresses else 0))
         resolver = running_resolver()
-        source = resolver.source(files.servers, way, files.transport)
+        source = resolver.source(servers, way, files.transport)
         return await _search(
             partial(resolver.ask_in_full, source, client), files.candidates(name) if self.search else [name]
         )

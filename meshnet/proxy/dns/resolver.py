@@ -33,6 +33,7 @@ SILENT_SECONDS = 30.0
 CACHE_BYTES, RECORD_BYTES = 8 << 20, 160
 MAX_WAITING, MAX_WAITING_PER_CLIENT = 4096, 512
 MAX_STREAMS_PER_CLIENT = 4
+FILE_SHARE = 8
 
 Result = Reply | LookupFailed
 Done = Callable[[Result], None]
@@ -80,8 +81,7 @@ class Resolver:
             return
         count = self._waiting.get(client, 0)
         if count >= MAX_WAITING_PER_CLIENT or count >= self._room:  # busy clients always leave room for a quiet one
-            self.on_share_reached(client)
-            done(TooManyLookups(f"it already waits for {count} lookups"))
+            done(self.refuse(client))
             return
         self._waiting[client] = count + 1
         self._room -= 1
@@ -93,6 +93,15 @@ class Resolver:
         if self._timer is None:
             self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
         exchange.ask_next_server(now)
+
+    def refuse(self, client: str) -> TooManyLookups:
+        self.on_share_reached(client)
+        return TooManyLookups("it already waits for its share of lookups")
+
+    def reserve_files(self, files: int) -> int:
+        """Fit the waiting lookups to a limit on open files, before the first. Return how many they may need."""
+        self._room = min(MAX_WAITING, files // FILE_SHARE)
+        return self._room
 
     def ask_in_full(self, source: Source, client: str, message: bytes, done: Done) -> None:
         """Like ``ask`` for a message that is only a question, but repeat it over TCP if the reply is truncated."""

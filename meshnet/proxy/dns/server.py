@@ -1,59 +1,34 @@
-"""Answer the DNS queries of a sandboxed command.
-
-It never forwards a query. Instead it gives each name a synthetic IP address, which the proxy later maps back to the
-name.
-"""
+"""Serve DNS on a sandbox's sockets, and on any TCP connection. ``answerer.py`` makes the replies."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Any
 
-from meshnet.model.errors import MeshnetError
-from meshnet.proxy.receive import receive_exactly
-from meshnet.proxy.wire.dns_message import (
-    AAAA,
-    NO_SUCH_NAME,
-    PTR,
-    SERVER_FAILURE,
-    A,
-    Query,
-    address_records,
-    build_reply,
-    parse_query,
-    parse_reverse_name,
-    ptr_record,
-)
-
-Resolve = Callable[[str], Awaitable[tuple[str, ...] | None]]
+from meshnet.model.errors import NotAllowed
+from meshnet.model.ports import Transport
+from meshnet.proxy.dns.answerer import MAX_QUERY_BYTES, Answerer
+from meshnet.proxy.dns.channels import framed, receive_message
+from meshnet.proxy.dns.choice import Asker
+from meshnet.proxy.dns.host_files import LOOPBACK as LOOPBACK
 
 MAX_QUERIES, MAX_CONNECTIONS = 256, 64
-"""Concurrency limits. Further queries and connections wait in the kernel's buffers."""
-
-MAX_QUERY_BYTES = 4096
-
-RESOLVE_TIMEOUT_SECONDS = 20.0
-"""Longer than the 5 seconds after which most clients retry. A retry joins the lookup in progress, so names still
-resolve when the host's first name server is down."""
+"""Limits on the open queries of a socket, and on a sandbox's connections. Further ones wait in the kernel's buffers."""
 
 IDLE_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.05
 
-LOOPBACK = ("127.0.0.1", "::1")
-
 
 class DnsServer:
-    """Serves A, AAAA and PTR queries over UDP and TCP.
+    """Serves one client over UDP and TCP. ``get_asker`` returns it with the rules that hold now."""
 
-    ``resolve`` returns a name's addresses, or None if it does not exist. ``reverse_lookup`` maps an address to a name.
-    """
-
-    def __init__(self, resolve: Resolve, reverse_lookup: Callable[[str], str | None]) -> None:
-        self._resolve = resolve
-        self._reverse_lookup = reverse_lookup
-        self._lookups: dict[str, asyncio.Task[tuple[str, ...] | None]] = {}
+    def __init__(self, answerer: Answerer, get_asker: Callable[[Transport], Asker]) -> None:
+        self._answerer, self._get_asker = answerer, get_asker
         self._query_slots = asyncio.Semaphore(MAX_QUERIES)
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
 
@@ -61,73 +36,29 @@ class DnsServer:
         """Serve queries on non-blocking UDP sockets and TCP listeners until cancelled. The sockets stay open."""
         async with asyncio.TaskGroup() as tasks:
             for sock in sockets:
-                serve = self._serve_tcp if sock.type == socket.SOCK_STREAM else self._serve_udp
-                tasks.create_task(serve(sock, tasks))
+                is_stream = sock.type == socket.SOCK_STREAM
+                tasks.create_task(self._serve_tcp(sock, tasks) if is_stream else self._serve_udp(sock))
 
-    async def handle_query(self, message: bytes) -> bytes | None:
-        """Return the reply to a DNS message, or None if the message should be ignored."""
-        query = parse_query(message)
-        if query is None:
-            return None
-        if query.error_rcode:
-            return build_reply(query)
-        if query.record_type in (A, AAAA):
-            try:
-                addresses = await self._look_up_addresses(query.name) if query.name else None
-            except (MeshnetError, OSError):
-                return build_reply(query, rcode=SERVER_FAILURE)
-            if addresses is None:
-                return build_reply(query, rcode=NO_SUCH_NAME)
-            return build_reply(query, address_records(query.record_type, addresses))
-        return build_reply(query, self._ptr_records(query))
-
-    def _ptr_records(self, query: Query) -> list[bytes]:
-        """Return the record for a PTR query, or an empty list for an unknown address or another query type.
-
-        Other query types get no records on purpose: HTTPS and SVCB records would reveal a host's real addresses.
-        """
-        address = parse_reverse_name(query.name) if query.name and query.record_type == PTR else None
-        name = self._reverse_lookup(address) if address else None
-        return [ptr_record(name)] if name else []
-
-    async def _look_up_addresses(self, name: str) -> tuple[str, ...] | None:
-        """Return the addresses for ``name``, or None if it does not exist. Concurrent queries share one lookup."""
-        if name == "localhost" or name.endswith(".localhost"):
-            return LOOPBACK  # the sandbox's loopback, not the host's (RFC 6761 section 6.3)
-        lookup = self._lookups.get(name)
-        if lookup is None:
-            lookup = self._lookups[name] = asyncio.create_task(self._resolve_with_timeout(name))
-            lookup.add_done_callback(lambda _: self._lookups.pop(name))
-        # Cancelling this query also cancels the shared lookup. That is safe, because it only happens on shutdown.
-        return await lookup
-
-    async def _resolve_with_timeout(self, name: str) -> tuple[str, ...] | None:
-        async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
-            return await self._resolve(name)
-
-    async def _serve_udp(self, sock: socket.socket, tasks: asyncio.TaskGroup) -> None:
+    async def _serve_udp(self, sock: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await self._query_slots.acquire()
             await asyncio.sleep(0)  # yield, so that a flood of queries cannot starve other tasks
             try:
                 message, client = await loop.sock_recvfrom(sock, MAX_QUERY_BYTES)
             except OSError:
-                self._query_slots.release()
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            tasks.create_task(self._reply(sock, message, client))
+            await self._query_slots.acquire()
+            asker, send = self._get_asker("udp"), partial(self._reply, sock, client)
+            if reply := self._answerer.repeat(asker, client[1], message, time.monotonic()):
+                send(reply)
+            elif not self._answerer.answer(asker, client[1], message, send):
+                self._query_slots.release()
 
-    async def _reply(self, sock: socket.socket, message: bytes, client: Any) -> None:
-        """Reply to one UDP query, then release its concurrency slot."""
-        try:
-            reply = await self.handle_query(message)
-            if reply is not None:
-                await asyncio.get_running_loop().sock_sendto(sock, reply, client)
-        except OSError:
-            pass  # the client will retry
-        finally:
-            self._query_slots.release()
+    def _reply(self, sock: socket.socket, client: Any, reply: bytes) -> None:
+        self._query_slots.release()
+        with contextlib.suppress(OSError):  # the client will retry
+            sock.sendto(reply, client)
 
     async def _serve_tcp(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         loop = asyncio.get_running_loop()
@@ -135,35 +66,75 @@ class DnsServer:
             await self._connection_slots.acquire()
             await asyncio.sleep(0)  # yield, so that a flood of connections cannot starve other tasks
             try:
-                client, _ = await loop.sock_accept(listener)
+                client, address = await loop.sock_accept(listener)
             except OSError:
                 self._connection_slots.release()
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            tasks.create_task(self._serve_connection(client))
+            tasks.create_task(self._serve_connection(client, address[1]))
 
-    async def _serve_connection(self, client: socket.socket) -> None:
+    async def _serve_connection(self, client: socket.socket, port: int) -> None:
         try:
             with client:
-                await serve_stream(client, self.handle_query)
+                await serve_stream(client, port, self._answerer, partial(self._get_asker, "tcp"))
         finally:
             self._connection_slots.release()
 
 
-async def serve_stream(client: socket.socket, handle_query: Callable[[bytes], Awaitable[bytes | None]]) -> None:
-    """Serve the queries on one TCP connection. Each message has a 2-byte length prefix (RFC 1035 section 4.2.2)."""
+async def serve_stream(client: socket.socket, port: int, answerer: Answerer, get_asker: Callable[[], Asker]) -> None:
+    """Serve the queries on one TCP connection. Each reply is sent as soon as it is ready (RFC 7766 section 6.2.1.1)."""
+    stream = _Stream(client)
     try:
-        while True:
-            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
-                length = int.from_bytes(await receive_exactly(client, 2), "big")
-                if length > MAX_QUERY_BYTES:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        async with asyncio.TaskGroup() as tasks:
+            writer = tasks.create_task(stream.write_replies())
+            while message := await stream.next_query():
+                asker = get_asker()
+                if replies := answerer.transfer(asker, message):
+                    await stream.write_all(replies)
+                elif not answerer.answer(asker, port, message, stream.replies.put_nowait):
                     break
-                message = await receive_exactly(client, length)
-            reply = await handle_query(message)
-            if reply is None:
-                break
-            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
-                framed = len(reply).to_bytes(2, "big") + reply
-                await asyncio.get_running_loop().sock_sendall(client, framed)
-    except (OSError, EOFError):
+                else:
+                    await stream.expect_reply()
+            await stream.wait_for_replies(0)  # a client may close its side first
+            writer.cancel()
+    except* (OSError, NotAllowed):
         pass  # the client is gone or too slow
+
+
+class _Stream:
+    """A client's connection. No query is read while too many replies are missing or unsent."""
+
+    def __init__(self, client: socket.socket) -> None:
+        self._client, self._open_queries, self._has_sent = client, 0, asyncio.Event()
+        self.replies: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def next_query(self) -> bytes:
+        """Return the next message, or nothing if no more will come."""
+        await asyncio.sleep(0)  # yield, so that a flood of queries cannot starve other tasks
+        with contextlib.suppress(EOFError, TimeoutError):
+            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+                return await receive_message(self._client, MAX_QUERY_BYTES)
+        return b""
+
+    async def expect_reply(self) -> None:
+        self._open_queries += 1
+        await self.wait_for_replies(MAX_QUERIES - 1)
+
+    async def wait_for_replies(self, remaining: int) -> None:
+        while self._open_queries > remaining or not self.replies.empty():
+            self._has_sent.clear()
+            await self._has_sent.wait()
+
+    async def write_all(self, replies: AsyncIterator[bytes]) -> None:
+        async for reply in replies:
+            self.replies.put_nowait(reply)
+            await self.expect_reply()
+
+    async def write_replies(self) -> None:
+        while True:
+            reply = await self.replies.get()
+            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+                await asyncio.get_running_loop().sock_sendall(self._client, framed(reply))
+            self._open_queries -= 1
+            self._has_sent.set()

@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import os
 import socket
+import struct
 import time
 from collections.abc import Iterator
 
@@ -35,6 +36,13 @@ NAME_BYTES, STAMP_BYTES = 253, 3
 RECORD_BYTES, MINUTES = NAME_BYTES + STAMP_BYTES, 1 << 8 * STAMP_BYTES
 BUCKET_SIZE = 16
 """A name may take any of this many places, which fill one page."""
+
+HOLD_MINUTES = 60
+"""In a shared table, an address gets another name only after it was unused for this long, which is 60 times its TTL."""
+
+NOTE = struct.Struct("8s24p")
+MAX_NOTES = 1 << 15
+"""Notes for the other processes follow the names. Each has the hash of its key, and may be overwritten by another."""
 
 
 class NameTable:
@@ -86,6 +94,36 @@ class NameTable:
     def has_name(self, name: str) -> bool:
         return any(record.startswith(_padded(name)) for _, record in self._bucket(name))
 
+    def find_addresses(self, name: str) -> tuple[str, str] | None:
+        """Return the addresses that ``name`` already has, and mark them as used."""
+        first, _, data = self._read_bucket(name)
+        padded = _padded(name)
+        position = data.find(padded)
+        while position > 0 and position % RECORD_BYTES:
+            position = data.find(padded, position + 1)
+        if position < 0:
+            return None
+        if not data.startswith(_stamp(), position + NAME_BYTES):
+            return self.assign_addresses(name)
+        return self._addresses(first + position // RECORD_BYTES)
+
+    def write_note(self, key: str, note: bytes) -> None:
+        digest, position = self._place_note(key)
+        os.pwrite(self._fd, NOTE.pack(digest, note), position)
+
+    def read_note(self, key: str) -> bytes:
+        """Return the note that any process has written for a key, or nothing."""
+        digest, position = self._place_note(key)
+        owner, note = NOTE.unpack(os.pread(self._fd, NOTE.size, position).ljust(NOTE.size, b"\0"))
+        return bytes(note) if owner == digest else b""
+
+    def _place_note(self, key: str) -> tuple[bytes, int]:
+        digest = self._hash(key)
+        return digest, MAX_NAMES * RECORD_BYTES + int.from_bytes(digest) % MAX_NOTES * NOTE.size
+
+    def _hash(self, text: str) -> bytes:
+        return hashlib.blake2s(text.encode(), digest_size=8, key=self._key).digest()
+
     def find_name(self, address: str) -> str | None:
         """Return the name that ``address`` is assigned to, or None."""
         offset = self._offset(address)
@@ -125,13 +163,15 @@ class NameTable:
     def _bucket(self, name: str) -> list[tuple[int, bytes]]:
         """Return the places that a name may have, with their records, starting at the one that it prefers."""
         size = self._bucket_size
-        preferred = (
-            int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8, key=self._key).digest()) % self.capacity
-        )
-        first = preferred - preferred % size
-        data = os.pread(self._fd, size * RECORD_BYTES, first * RECORD_BYTES).ljust(size * RECORD_BYTES, b"\0")
+        first, preferred, data = self._read_bucket(name)
         indexes = ((preferred + step) % size for step in range(size))
         return [(first + index, data[index * RECORD_BYTES : (index + 1) * RECORD_BYTES]) for index in indexes]
+
+    def _read_bucket(self, name: str) -> tuple[int, int, bytes]:
+        """Return the first place that a name may have, the one that it prefers, and the records of all."""
+        preferred, size = int.from_bytes(self._hash(name)) % self.capacity, self._bucket_size * RECORD_BYTES
+        first = preferred - preferred % self._bucket_size
+        return first, preferred, os.pread(self._fd, size, first * RECORD_BYTES).ljust(size, b"\0")
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:

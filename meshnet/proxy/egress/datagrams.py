@@ -2,32 +2,38 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import select
 import socket
-from collections import Counter
-from collections.abc import Callable
-from functools import partial
+import time
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 from meshnet.model.errors import NotAllowed
 from meshnet.proxy.connection_log import ConnectionRecord
-from meshnet.proxy.egress.queries import Queries, Question
+from meshnet.proxy.dns.answerer import Answerer
+from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.egress.routes import NO_RULE, Route, Router
 from meshnet.proxy.gateway import CONNECT_TIMEOUT_SECONDS
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
+from meshnet.proxy.poller import open_poller
 from meshnet.proxy.settings import DEFAULT_FLOWS
 from meshnet.proxy.udp.conntrack import Timeouts, read_timeouts
 from meshnet.proxy.udp.flows import Flow, Send
 from meshnet.proxy.udp.forwarder import QueueingRelay, connect_datagrams
-from meshnet.proxy.udp.sockets import parse_destination, sender_from_listener
+from meshnet.proxy.udp.relay import ANCILLARY_BYTES, MAX_DATAGRAM_BYTES, RECHECK_SECONDS
+from meshnet.proxy.udp.sockets import Ancillary, parse_destination, report_destinations, with_source
 from meshnet.proxy.udp.unreachable import Unreachable
 
 PEERS_PER_FILE = 4
 """A peer needs no socket of its own, and about a quarter of the memory."""
 
-MAX_QUERIES, MAX_QUERIES_PER_CLIENT = 1024, 256
-"""Limits on the queries that wait for a resolver. Clients repeat one that is dropped."""
+QUIET_EVENTS = 2
+"""With more sockets ready than this, a listener is read in batches, so that it gets its share of the time."""
+
+QueryPort = tuple[float, Asker, int, Ancillary]
+"""A client's port that sends DNS: until when that is certain, the client, the port before NAT, and how to answer."""
 
 
 class EgressRelay(QueueingRelay):
@@ -37,46 +43,77 @@ class EgressRelay(QueueingRelay):
         self,
         max_flows: int,
         router: Router,
-        queries: Queries,
+        answerer: Answerer,
         unreachable: Unreachable,
         report: Callable[[ConnectionRecord], None] | None,
     ) -> None:
         super().__init__(min(DEFAULT_FLOWS, PEERS_PER_FILE * max_flows), None, report, max_files=max_flows)
-        self._router, self._queries, self._unreachable = router, queries, unreachable
-        self._waiting: Counter[str] = Counter()
-        self._query_tasks: set[asyncio.Task[None]] = set()
+        self._router, self._answerer, self._unreachable = router, answerer, unreachable
+        self._query_ports: dict[tuple[Any, bytes], QueryPort] = {}
+        self._poller = open_poller()
 
     def timeouts(self) -> Timeouts:
         return read_timeouts()
 
+    async def serve(self, sockets: Sequence[socket.socket]) -> None:
+        try:
+            await super().serve(sockets)
+        finally:
+            self.listen_on(())
+
+    def listen_on(self, sockets: Sequence[socket.socket]) -> None:
+        """Read these listeners from the poller. A turn of the event loop would cost more than a DNS answer."""
+        for fd in self._listeners:
+            self._poller.epoll.unregister(fd)
+            del self._poller.handlers[fd]
+        self._listeners = {listener.fileno(): listener for listener in sockets}
+        self._query_ports.clear()
+        for fd, listener in self._listeners.items():
+            report_destinations(listener)
+            self._poller.epoll.register(fd, select.EPOLLIN)
+            self._poller.handlers[fd] = self._on_readable
+
+    def sweep(self, now: float) -> None:
+        self._query_ports.clear()
+        super().sweep(now)
+
+    def _on_readable(self, fd: int, _events: int) -> None:
+        """Handle one datagram. Queries mostly come alone, so a second read would only fail."""
+        listener, now = self._listeners[fd], time.monotonic()
+        try:
+            data, ancillary, _, sender = listener.recvmsg(MAX_DATAGRAM_BYTES, ANCILLARY_BYTES)
+            key = sender, ancillary[0][2]
+        except (OSError, IndexError):  # the kernel reports no destination for port 0
+            return
+        port, expects_more = self._query_ports.get(key), self._poller.batch_size > QUIET_EVENTS
+        if port is not None and now < port[0]:
+            self._answer(listener, sender, port, data, now)
+        else:
+            self._review(listener, key, memoryview(data), now)
+            expects_more = expects_more or key in self.table.by_key
+        if expects_more:
+            self._forward_requests(listener, now)
+
     def _create(self, listener: socket.socket, key: tuple[Any, bytes], data: memoryview, now: float) -> Flow | None:
         """Answer a DNS query without a flow, because each has another source port and would push out real flows."""
-        sender, local = endpoint_from_sockaddr(key[0]), parse_destination(key[1])
+        sender, (local, source), lookups = endpoint_from_sockaddr(key[0]), _own_end(key[1]), self._router.lookups
         original, group = self.find_original(sender, local), self._router.plan.groups.get(local.port)
         if original is None or group is None:
             return None
-        if not self._queries.takes(group, original.destination):
-            return self._start(listener, Flow("outbound", key, sender, local, *original, now, now), data)
-        if len(self._query_tasks) < MAX_QUERIES and self._waiting[sender.host] < MAX_QUERIES_PER_CLIENT:
-            question = Question(group, original.source, original.destination, "udp")
-            self._waiting[sender.host] += 1
-            task = asyncio.create_task(
-                self._answer(question, bytes(data), sender_from_listener(listener, local, sender))
-            )
-            self._query_tasks.add(task)
-            task.add_done_callback(partial(self._end_query, sender.host))
+        client, destination = original
+        if not lookups.takes(group, destination):
+            return self._start(listener, Flow("outbound", key, sender, local, client, destination, now, now), data)
+        asker = lookups.asker(local.port, client, destination, "udp")
+        port = self._query_ports[key] = now + RECHECK_SECONDS, asker, client.port, source
+        self._answer(listener, key[0], port, bytes(data), now)
         return None
 
-    async def _answer(self, question: Question, message: bytes, send: Send) -> None:
-        if reply := await self._queries.answer(question, message):
-            with contextlib.suppress(OSError):  # the client will ask again
-                send(memoryview(reply))
-
-    def _end_query(self, client: str, task: asyncio.Task[None]) -> None:
-        self._query_tasks.discard(task)
-        self._waiting[client] -= 1
-        if not self._waiting[client]:
-            del self._waiting[client]
+    def _answer(self, listener: socket.socket, sender: Any, port: QueryPort, message: bytes, now: float) -> None:
+        _, asker, client_port, source = port
+        if reply := self._answerer.repeat(asker, client_port, message, now):
+            _send_reply(listener, source, sender, reply)
+        else:
+            self._answerer.answer(asker, client_port, message, partial(_send_reply, listener, source, sender))
 
     async def connect_flow(self, flow: Flow) -> None:
         router, group = self._router, self._router.plan.groups.get(flow.local.port)
@@ -125,3 +162,17 @@ def _first_with_route(route: Route, addresses: tuple[str, ...]) -> Endpoint:
         with contextlib.suppress(OSError, NotAllowed), connect_datagrams(target, route.way):
             return target
     return targets[0]
+
+
+@lru_cache(maxsize=256)
+def _own_end(raw: bytes) -> tuple[Endpoint, Ancillary]:
+    """Return the address at which a datagram arrived, and the data for answering from it."""
+    local = parse_destination(raw)
+    return local, with_source(local)
+
+
+def _send_reply(listener: socket.socket, source: Ancillary, client: Any, reply: bytes) -> None:
+    try:
+        listener.sendmsg((reply,), source, 0, client)
+    except OSError:
+        return  # the client will ask again

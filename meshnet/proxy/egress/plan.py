@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from meshnet.model.cidr import Cidr
 from meshnet.model.name_policy import SenderGroup
 from meshnet.model.proxy_address import ProxyAddress
+from meshnet.proxy.original_destination import Endpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +17,7 @@ class Plan:
 
     ``revision`` changes with the rules, but not with the content of their lists.
     ``selects_by_source``: some rule has ``from.cidrs``, so a client may have other rules in its other family.
+    ``resolvers`` has ``names.resolver`` for each upstream, and this spec's own for the empty name.
     """
 
     groups: Mapping[int, SenderGroup]
@@ -23,3 +25,4 @@ class Plan:
     synthetic: tuple[Cidr, Cidr]
     revision: str = ""
     selects_by_source: bool = False
+    resolvers: Mapping[str, Endpoint] = field(default_factory=dict)

@@ -12,8 +12,9 @@ from meshnet.model.hostname import join_host_port
 from meshnet.model.name_policy import NameRule, SenderGroup
 from meshnet.model.ports import Transport
 from meshnet.model.proxy_address import ProxyAddress
-from meshnet.proxy.dns.lookup import CachingResolver
+from meshnet.proxy.dns.failures import LookupFailed, UpstreamDown
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, NameTable
+from meshnet.proxy.egress.lookups import Lookups
 from meshnet.proxy.egress.plan import Plan
 from meshnet.proxy.egress.usage import Usage
 from meshnet.proxy.limited_log import LimitedLog
@@ -69,7 +70,8 @@ class Router:
 
     def __init__(self, plan: Plan, names: NameTable, log: LimitedLog) -> None:
         self.names, self.log = names, log
-        self.usage, self.resolver, self._routing = Usage(), CachingResolver(), SenderRouting()
+        self.usage, self.lookups, self._routing = Usage(), Lookups(self), SenderRouting()
+        self.identify = self._routing.identify
         self.plan = plan
         self.use(plan)
 
@@ -78,6 +80,7 @@ class Router:
         if plan.revision != self.plan.revision:
             self.usage = Usage()
         self.plan = plan
+        self.lookups.follow_plan()
         groups = plan.groups.values()
         self._lists_addresses = {one.port for one in groups if any(map(_proxies_listed_addresses, one.rules))}
         rules = [(group.port, rule) for group in groups for spec in group.specs_with_names for rule in spec.rules]
@@ -106,16 +109,10 @@ class Router:
             with contextlib.suppress(OSError):  # only the upstream may have a route there
                 if has_interface(decision.direct_through, self._routing.exit(sender, destination, transport).device):
                     decision = decision._replace(via="")
-        way = self._way(group, sender, name, is_indirect=bool(decision.via))
+        way = self.way(group, sender, name, is_indirect=bool(decision.via))
         return Route(group, client, destination, transport, name, host, decision, way)
 
-    def way(
-        self, group: SenderGroup, client: Endpoint, resolver: Endpoint, transport: Transport, name: str | None
-    ) -> WayOut:
-        """Return the way for looking up a name that a client asked ``resolver`` for. Raises OSError."""
-        return self._way(group, self._routing.identify(group, client, resolver, transport), name, is_indirect=True)
-
-    def _way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
+    def way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
         if sender is None and not group.specs_with_interfaces:
             return OWN_WAY
         return WayOut(self._routing, sender, confinement(group, name, is_indirect=is_indirect))
@@ -129,6 +126,8 @@ class Router:
 
     def note_attempt(self, via: str, error: BaseException | None) -> bool:
         """Record the result of using an upstream. If the upstream is at fault, print one line and return True."""
+        if isinstance(error, LookupFailed) and not isinstance(error, UpstreamDown):
+            return False
         is_at_fault = bool(via) and self.usage.note_attempt(via, error)
         if is_at_fault:
             self.log.warn(f"upstream {via}", f"connections through {via} fail, and are refused: {error}")
@@ -141,8 +140,8 @@ class Router:
         """Return the final route, and the addresses to try if it is direct. Raises NotAllowed or OSError."""
         if route.name is None or not route.needs_lookup:
             return route, () if route.via else (route.host,)
-        indirect = self._way(route.group, route.way.sender, route.name, is_indirect=True)
-        addresses = await self._look_up(route, route.name, indirect)
+        indirect = self.way(route.group, route.way.sender, route.name, is_indirect=True)
+        addresses = await self.lookups.addresses(route, route.name, indirect)
         if not addresses:
             if route.decision.refusal:
                 raise NotAllowed(f"{route.decision.refusal}, unless names.resolver shows that its address is allowed")
@@ -157,11 +156,6 @@ class Router:
         if decision.via:  # given the name, the upstream might find an address that wasn't checked
             return route._replace(host=host, decision=decision, way=indirect), ()
         return route, tuple(host for host, one in allowed.items() if not one.via)
-
-    async def _look_up(self, route: Route, name: str, way: WayOut) -> tuple[str, ...]:
-        """Return the name's addresses, or none if only its upstream can know them. Raises NotAllowed or OSError."""
-        del way
-        return () if route.via else await self.resolver.resolve(name)
 
     def _candidates(self, route: Route, addresses: tuple[str, ...]) -> list[str]:
         """Return the addresses that the client itself could have used, the best one first. Raises OSError.

@@ -10,8 +10,8 @@ from functools import partial
 
 from meshnet.model.errors import NotAllowed
 from meshnet.proxy.connection_log import ConnectionRecord, error_text
+from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.server import serve_stream
-from meshnet.proxy.egress.queries import Queries, Question
 from meshnet.proxy.egress.routes import Route, Router
 from meshnet.proxy.gateway import CONNECT_TIMEOUT_SECONDS
 from meshnet.proxy.listener import Listener
@@ -28,10 +28,10 @@ from meshnet.proxy.upstream.socks_tunnel import start_handshake
 
 class EgressProxy(Proxy):
     def __init__(
-        self, settings: Settings, router: Router, queries: Queries, report: Callable[[ConnectionRecord], None] | None
+        self, settings: Settings, router: Router, answerer: Answerer, report: Callable[[ConnectionRecord], None] | None
     ) -> None:
         super().__init__(settings, report=report, log=router.log)
-        self._router, self._queries = router, queries
+        self._router, self._answerer = router, answerer
         self._port = 0  # of the connection that was admitted last
         self._quick = QuickConnects(CONNECT_TIMEOUT_SECONDS)
         self._pool = self._pools["outbound"]
@@ -54,9 +54,8 @@ class EgressProxy(Proxy):
 
     def _start_forwarding(self, connection: Connection) -> None:
         router, group = self._router, self._router.plan.groups[self._port]
-        if self._queries.takes(group, connection.destination):
-            question = Question(group, connection.client, connection.destination, "tcp")
-            connection.connect_task = asyncio.create_task(self._serve_queries(connection, question))
+        if router.lookups.takes(group, connection.destination):
+            connection.connect_task = asyncio.create_task(self._serve_queries(connection, group.port))
             return
         try:
             route = router.route(group, connection.client, connection.destination, "tcp")
@@ -148,8 +147,9 @@ class EgressProxy(Proxy):
             )
             self._close_with_reset(connection)
 
-    async def _serve_queries(self, connection: Connection, question: Question) -> None:
-        await serve_stream(connection.client_socket, partial(self._queries.answer, question))
+    async def _serve_queries(self, connection: Connection, port: int) -> None:
+        get_asker = partial(self._router.lookups.asker, port, connection.client, connection.destination, "tcp")
+        await serve_stream(connection.client_socket, connection.client.port, self._answerer, get_asker)
         connection.connect_task = None
         tcp_socket.finish_on_close(connection.client_socket)
         self._close(connection)

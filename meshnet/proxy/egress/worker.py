@@ -17,10 +17,11 @@ from dataclasses import dataclass, replace
 
 from meshnet.model.own_proxy import PROXY_ID
 from meshnet.proxy.connection_log import RecordWriter
-from meshnet.proxy.dns.synthetic_addresses import NameTable
+from meshnet.proxy.dns.answerer import Answerer
+from meshnet.proxy.dns.resolver import running_resolver
+from meshnet.proxy.dns.synthetic_addresses import HOLD_MINUTES, NameTable
 from meshnet.proxy.egress.datagrams import EgressRelay
 from meshnet.proxy.egress.plan import Plan
-from meshnet.proxy.egress.queries import HOLD_MINUTES, Queries
 from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.egress.streams import EgressProxy
 from meshnet.proxy.health.server import REPORT_VERSION, PrivateReports
@@ -58,7 +59,8 @@ class Worker:
             importlib.import_module(name)
         log, report = LimitedLog(program=self.program), self.writer.write if self.writer else None
         resources, has_udp = claim_resources(), self.index == 0
-        settings = fit_limits(SETTINGS, replace(resources, memory=resources.memory // self.count))
+        files = resources.files - running_resolver().reserve_files(resources.files)
+        settings = fit_limits(SETTINGS, replace(resources, files=files, memory=resources.memory // self.count))
         unreachable = Unreachable() if has_udp else None
         drop_privileges(PROXY_ID, PROXY_ID, (CAP_NET_ADMIN,))
         updates = _Updates(self.key)
@@ -66,9 +68,11 @@ class Worker:
         if first is None:
             return
         router = Router(*first, log)
-        queries = Queries(router)
-        proxy = EgressProxy(settings, router, queries, report)
-        relay = EgressRelay(settings.max_flows, router, queries, unreachable, report) if unreachable else None
+        answerer = Answerer(router.lookups)
+        router.lookups.report = report
+        answerer.resolver.on_share_reached = lambda client: router.usage.note_limit(client, "lookups")
+        proxy = EgressProxy(settings, router, answerer, report)
+        relay = EgressRelay(settings.max_flows, router, answerer, unreachable, report) if unreachable else None
 
         def use_plan(fds: Sequence[int]) -> None:
             earlier = updates.sockets

@@ -16,6 +16,7 @@ from meshnet.model.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH
 
 A, PTR, TXT, AAAA, OPT = 1, 12, 16, 28, 41
 NS, CNAME, SOA, SVCB, HTTPS, IXFR, AXFR = 2, 5, 6, 64, 65, 251, 252
+TRANSFER_TYPES = (IXFR, AXFR)
 UNSUPPORTED_TYPE = 0
 CLASS_IN = 1
 
@@ -119,6 +120,20 @@ def parse_query(message: bytes) -> Query | None:
         except ValueError:
             query.error_rcode = FORMAT_ERROR
     return query
+
+
+def parse_other_operation(message: bytes) -> Query | None:
+    """Parse the zone of a message such as an update (RFC 2136) as if it were a question."""
+    query_id, flags, zone_count, *_ = HEADER.unpack_from(message)
+    query = parse_query(HEADER.pack(query_id, 0, zone_count, 0, 0, 0) + message[HEADER.size :])
+    if query is not None:
+        query.flags, query.has_records = flags, True
+    return query
+
+
+def plain_request(query: Query) -> bytes:
+    """Return an A or AAAA query as ``build_query`` makes it with the id 0, so that they share a cached reply."""
+    return HEADER.pack(0, RECURSION_DESIRED, 1, 0, 0, 0) + query.question.lower()
 
 
 def _read_edns(query: Query, message: bytes, records: list[Record]) -> None:

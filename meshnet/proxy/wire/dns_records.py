@@ -11,11 +11,9 @@ import struct
 
 import dns.exception
 import dns.name
+import dns.rdata
 import dns.wire
 from dns.edns import EDECode, EDEOption, OptionType
-from dns.rdataclass import RdataClass
-from dns.rdatatype import RdataType
-from dns.rdtypes.ANY.SOA import SOA
 
 from meshnet.proxy.wire import dns_message as wire
 from meshnet.proxy.wire.dns_message import HEADER, Query, Record
@@ -28,6 +26,7 @@ TTL_TO_RDATA = 6
 OPTION_FIELDS = struct.Struct("!2H")
 PASSED_FLAGS = wire.RECURSION_DESIRED | wire.AUTHENTIC_DATA | wire.CHECKING_DISABLED
 
+NEGATIVE_SOA = dns.rdata.from_text("IN", "SOA", "meshnet.invalid. nobody.invalid. 1 3600 1200 604800 0")
 HOP_BY_HOP = frozenset((OptionType.COOKIE, OptionType.KEEPALIVE, OptionType.PADDING))
 
 
@@ -151,6 +150,5 @@ def negative_reply(query: Query, rcode: int, ttl: int, options: bytes = b"") -> 
 
 @functools.lru_cache(maxsize=128)
 def _soa_fields(ttl: int) -> bytes:
-    server, mailbox = dns.name.from_text("meshnet.invalid"), dns.name.from_text("nobody.invalid")
-    rdata = SOA(RdataClass.IN, RdataType.SOA, server, mailbox, 1, 3600, 1200, 604800, ttl).to_wire() or b""
+    rdata = NEGATIVE_SOA.replace(minimum=ttl).to_wire() or b""
     return wire.RECORD_FIELDS.pack(wire.SOA, wire.CLASS_IN, ttl, len(rdata)) + rdata

@@ -8,12 +8,15 @@ import pytest
 
 from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns import lookup
+from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.synthetic_addresses import is_synthetic
 from meshnet.proxy.gateway import LOOPBACK_ADDRESSES, Gateway
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.policy.access import build_access_rules, parse_rules
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.connector import NotAllowed
+from meshnet.proxy.wire.dns_message import AAAA, A, answered_addresses, build_query
+from tests.unit.proxy.dns.name_server import use_host_files
 from tests.unit.proxy.servers import reply_with, serving
 
 HOSTS = {"shop.test": ("192.0.2.1", "10.0.0.1"), "local.test": ("127.0.0.1",), "inside.test": ("10.0.0.2",)}
@@ -30,17 +33,24 @@ class Harness:
 
         async def find(_resolver, _files, name, *_):
             if name == "127.0.0.1":  # a test's upstream proxy
-                return lookup.NameAddresses((name,), True, 0)
+                return lookup.NameAddresses((name,), True, 0.0)
             self.looked_up.append(name)
-            return lookup.NameAddresses(HOSTS.get(name, ()), name in HOSTS, float("inf"))
+            return lookup.NameAddresses(HOSTS.get(name, ()), name in HOSTS, 1e12)
 
         monkeypatch.setattr(lookup.CachingResolver, "_find_anew", find)
+        use_host_files(monkeypatch)
         rules = build_access_rules(*(parse_rules(text, "") if text else () for text in (allow, deny)))
         processes = SimpleNamespace(find_process=lambda *_: None)
         self.gateway = Gateway(lambda: rules, proxy, processes, host_ports)
 
-    def resolve(self, name: str) -> tuple[str, ...] | None:
-        return asyncio.run(self.gateway.resolve(name))
+    def resolve(self, name):
+        async def ask():
+            answerer, replies = Answerer(self.gateway), asyncio.Queue()
+            for kind in (A, AAAA):
+                answerer.answer(self.gateway.asker("udp"), 4000, build_query(name, kind), replies.put_nowait)
+            return [await replies.get(), await replies.get()]
+
+        return tuple(address for reply in asyncio.run(ask()) for address in answered_addresses(reply)) or None
 
     def addresses(self, host: str, port: int = 443) -> tuple[str, ...]:
         return asyncio.run(self.gateway.allowed_addresses(host, port))
@@ -115,7 +125,7 @@ def test_upstream_proxy_gets_the_address_that_was_checked(monkeypatch, rules, ta
     async def run() -> None:
         async with serving(reply_with(b"HTTP/1.1 200 OK\r\n\r\n", received=requests)) as port:
             subject = Harness(monkeypatch, **rules, proxy=ProxyAddress("http", "127.0.0.1", port)).gateway
-            destination = Endpoint((await subject.resolve("shop.test"))[0], 443)
+            destination = Endpoint(subject.names.assign_addresses("shop.test")[0], 443)
             (await subject.connect(Connection("outbound", Endpoint("198.18.0.1", 4000), destination, None))).close()
 
     asyncio.run(run())

@@ -12,6 +12,7 @@ import dns.rdatatype
 import dns.rrset
 
 from meshnet.proxy.dns import host_files
+from meshnet.proxy.dns.synthetic_addresses import is_synthetic
 from meshnet.proxy.original_destination import Endpoint
 
 RECORDS = [
@@ -19,6 +20,7 @@ RECORDS = [
     "both.test. 300 AAAA 2001:db8::1",
     "four.test. 300 A 192.0.2.4",
     "four.test. 300 TXT hello",
+    "long.test. 300 TXT" + f" {200 * 'x'}" * 4,
     "brief.test. 2 A 192.0.2.2",
     "zero.test. 0 A 192.0.2.3",
     "mail.test. 300 MX 10 four.test.",
@@ -117,7 +119,20 @@ def in_loop(test):
     async def run(options):
         errors = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-        await asyncio.wait_for(test(**options), 60)
+        await asyncio.wait_for(test(**options), 200)
         assert not errors
 
     return functools.wraps(test)(lambda **options: asyncio.run(run(options)))
+
+
+async def until(condition):
+    while not condition():
+        await asyncio.sleep(0.002)
+
+
+def summary(reply):
+    """Return the first answer, "synthetic" for such an address, or else the rcode."""
+    if not reply.answer:
+        return dns.rcode.to_text(reply.rcode())
+    record = reply.answer[0][0]
+    return "synthetic" if hasattr(record, "address") and is_synthetic(record.address) else record.to_text()

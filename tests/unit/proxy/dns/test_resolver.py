@@ -12,7 +12,7 @@ from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, TooManyLookups
 from meshnet.proxy.dns.resolver import running_resolver
 from meshnet.proxy.way_out import OWN_WAY
 from meshnet.proxy.wire.dns_message import A, build_query
-from tests.unit.proxy.dns.name_server import NameServer, in_loop, rrset
+from tests.unit.proxy.dns.name_server import NameServer, in_loop, rrset, until
 
 
 def ask(name, *servers, transport="udp", client="one", way=OWN_WAY):
@@ -20,11 +20,6 @@ def ask(name, *servers, transport="udp", client="one", way=OWN_WAY):
     source = running_resolver().source(tuple(server.endpoint for server in servers), way, transport)
     running_resolver().ask_in_full(source, client, build_query(name, A, 0), future.set_result)
     return future
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.002)
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])

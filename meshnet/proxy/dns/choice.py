@@ -1,0 +1,109 @@
+"""Choose the resolver for a client's lookup. meshnet never picks one that neither the client nor this host names."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+
+from meshnet.model.cidr import LOOPBACK, PRIVATE_CIDRS
+from meshnet.model.decision import Decision, Verdict, decide
+from meshnet.model.name_policy import SenderGroup
+from meshnet.model.own_proxy import DNS_PORT
+from meshnet.model.ports import Transport
+from meshnet.proxy.dns.failures import NoResolver
+from meshnet.proxy.dns.host_files import host_files
+from meshnet.proxy.dns.resolver import Source, running_resolver
+from meshnet.proxy.local_addresses import locate
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.sender_routing import Sender
+from meshnet.proxy.way_out import OWN_WAY, WayOut
+
+Servers = tuple[Endpoint, ...]
+
+ONLY_LOCAL_RESOLVERS = (
+    "this host's resolver would not use the sender's route; let the sender reach a resolver, or set names.resolver"
+)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Asker:
+    """A client and the ``resolver`` that it asked, which is None in a sandbox. Methods raise OSError."""
+
+    group: SenderGroup
+    client: str
+    resolver: Endpoint | None
+    transport: Transport
+    sender: Sender | None = None
+
+    def direct_resolver(self) -> Endpoint | None:
+        """Return the resolver if the client may reach it directly. Otherwise a query must not carry data there."""
+        decision = self._decide(self.transport)
+        return self.resolver if decision.verdict is not Verdict.REJECT and not decision.via else None
+
+    def public_resolver(self) -> Endpoint | None:
+        """Return the resolver if the client may reach it, and if it is the same one when seen from an upstream."""
+        is_public = self.resolver is not None and not is_near(self.resolver.host)
+        return self.resolver if is_public and self._decide("tcp").verdict is not Verdict.REJECT else None
+
+    def proxied_resolver(self) -> Endpoint | None:
+        """Return the resolver if the rules send it through an upstream."""
+        return self.resolver if self._decide("tcp").via else None
+
+    def _decide(self, transport: Transport) -> Decision:
+        if self.resolver is None or (self.resolver.may_reach_loopback and not self.group.is_local):
+            return Decision(Verdict.REJECT)
+        return decide(self.group, None, locate(self.resolver.host), DNS_PORT, transport)
+
+
+def direct_servers(way: WayOut, asked: Endpoint | None, configured: Endpoint | None) -> Servers:
+    """Return the servers for a name that the proxy connects to directly. Raises OSError.
+
+    A resolver on this host passes names on by its own route. A sender with another route gets it only by asking it.
+    """
+    servers = host_files().servers
+    if way == OWN_WAY:
+        return servers
+    if chosen := asked or configured:
+        return (chosen,)
+    if remote := tuple(server for server in servers if not is_on_this_host(server.host)):
+        return remote
+    raise NoResolver(ONLY_LOCAL_RESOLVERS)
+
+
+def upstream_servers(asked: Endpoint | None, configured: Endpoint | None) -> Servers:
+    """Return the servers to ask through an upstream, which may be none. Raises OSError."""
+    if chosen := configured or asked:
+        return (chosen,)
+    return tuple(server for server in host_files().servers if not is_near(server.host))
+
+
+@functools.lru_cache(maxsize=256)
+def forwarding_source(asker: Asker, way: WayOut, configured: Endpoint | None, _second: int) -> Source:
+    """Return where to pass a query on to. Raises OSError."""
+    asked = asker.direct_resolver()
+    return running_resolver().source((asked,) if asked else direct_servers(way, None, configured), way, asker.transport)
+
+
+@functools.lru_cache(maxsize=256)
+def lookup_source(asker: Asker, way: WayOut, configured: Endpoint | None, _second: int) -> Source:
+    """Return where to look up a name that the proxy will connect to. Raises OSError."""
+    servers = direct_servers(way, asker.direct_resolver(), configured)
+    return running_resolver().source(servers, way, host_files().transport)
+
+
+@functools.lru_cache(maxsize=256)
+def servers_for_query(asker: Asker, configured: Endpoint | None, is_for_address: bool, _second: int) -> Servers:
+    """Return the ``upstream_servers``. As a last resort for other records, a private one may be behind the upstream."""
+    servers = upstream_servers(asker.public_resolver(), configured)
+    proxied = None if servers or is_for_address else asker.proxied_resolver()
+    return (proxied,) if proxied else servers
+
+
+def is_on_this_host(host: str) -> bool:
+    return Endpoint(host, 0).may_reach_loopback or locate(host).place == "own"
+
+
+def is_near(host: str) -> bool:
+    """Return whether an address is this host's, on its links, or private."""
+    family, number, place = locate(host)
+    return place != "remote" or any(cidr.contains(family, number) for cidr in (*PRIVATE_CIDRS, LOOPBACK[family]))

@@ -1,0 +1,59 @@
+"""What the answerer needs from the proxy that it works in, which is that of ``up`` or of ``run``."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable
+
+from meshnet.model.name_policy import NameDecision
+from meshnet.proxy.dns.choice import Asker
+from meshnet.proxy.dns.lookup import CachingResolver
+from meshnet.proxy.dns.synthetic_addresses import NameTable
+from meshnet.proxy.dns.through_upstream import Upstream, UpstreamLookups
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.way_out import OWN_WAY, WayOut
+
+ReportRefusal = Callable[[int], None]
+"""Takes the client's port."""
+
+
+class Site(abc.ABC):
+    """The defaults are for a proxy with one sender, which has the proxy's own route."""
+
+    names: NameTable
+    configured_resolver: Endpoint | None = None
+    upstream_names: frozenset[str] = frozenset()
+
+    def __init__(self, *, search: bool) -> None:
+        self.direct, self.through_upstream = CachingResolver(search=search), UpstreamLookups()
+
+    @abc.abstractmethod
+    def upstream(self, decision: NameDecision, /) -> Upstream | None:
+        """Return the upstream that a name goes through. Raises UpstreamDown if it can't be used."""
+
+    @abc.abstractmethod
+    def say_once(self, topic: str, text: str) -> None:
+        """Print a line for the user, unless there has been one on this topic."""
+
+    @abc.abstractmethod
+    def report_unchecked(self, upstream: Upstream, reason: str, *, loses_records: bool) -> None:
+        """Say that no resolver can be asked through an upstream. ``loses_records``: an answer is empty for that."""
+
+    def report_failure(self, _asker: Asker, _name: str, _error: Exception, /) -> None:
+        """Say why a client gets SERVFAIL."""
+        return
+
+    def refusal(self, _asker: Asker, _name: str, _decision: NameDecision, _count: int, /) -> ReportRefusal | None:
+        """Return what reports each query for a rejected name, or None if its connections are refused instead."""
+        return None
+
+    def way(self, _asker: Asker, _name: str, /) -> WayOut:
+        return OWN_WAY
+
+    def assign(self, _asker: Asker, name: str, /) -> tuple[str, str]:
+        """Return the synthetic addresses of a name. Raises OSError."""
+        return self.names.assign_addresses(name)
+
+    def remember_resolver(self, _asker: Asker, _name: str, /) -> None:
+        """Note the resolver that was asked, so that the connection to the name can use it too."""
+        return

@@ -1,0 +1,153 @@
+"""Ask a resolver through an upstream, over TCP, and tell a failed lookup from an upstream that doesn't carry DNS.
+
+The difference matters, because names go unchecked in the second case. So a name whose own servers are silent must
+never look like it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+import time
+from functools import partial
+from typing import NamedTuple
+
+from meshnet.model.errors import NotAllowed, TunnelRefused
+from meshnet.model.name_policy import LOCAL_ZONES, SenderGroup
+from meshnet.model.proxy_address import ProxyAddress
+from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
+from meshnet.proxy.dns.choice import Servers
+from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NotCarried, TooManyLookups, UpstreamDown
+from meshnet.proxy.dns.host_files import host_files
+from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
+from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS, Done, Result, Source, running_resolver
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.upstream.connect import connect
+from meshnet.proxy.way_out import WayOut
+from meshnet.proxy.wire import dns_message as wire
+
+PROBE_SECONDS, SILENCE_SECONDS = 1.0, 3.5
+"""When to test a route that has never answered with ``PROBE``, and when to give it up. Clients wait for 5 seconds."""
+
+PROBE = wire.HEADER.pack(0, 0, 1, 0, 0, 0) + b"\0" + wire.QUESTION_FIELDS.pack(wire.NS, wire.CLASS_IN)
+"""Asks for the root's servers without recursion, which a resolver answers or refuses at once."""
+
+RETRY_SECONDS, SILENT_RETRY_SECONDS = 5.0, 30.0
+"""How long a route that has failed isn't tried. Trying a silent one makes a connection wait."""
+
+MAX_ROUTES = 1024
+HIDDEN_ZONES = ("onion", "i2p", "alt")
+"""These must never be sent to DNS (RFC 7686, RFC 9476)."""
+
+NO_RESOLVER = "the client's resolver and this host's are local, private or rejected"
+
+
+class Upstream(NamedTuple):
+    """An upstream proxy, and ``names.resolver`` of its spec."""
+
+    address: ProxyAddress
+    resolver: Endpoint | None = None
+
+    async def connect(self, server: Endpoint, way: WayOut) -> socket.socket:
+        try:
+            return await connect(self.address, server.host, server.port, (), TIMEOUT_SECONDS, way=way)
+        except OSError as error:
+            is_about_the_server = isinstance(error.__cause__, TunnelRefused | EOFError | ConnectionResetError)
+            raise (error if is_about_the_server else UpstreamDown(str(error))) from None
+
+    def hides(self, group: SenderGroup, name: str) -> bool:
+        """Return whether a name may exist for the upstream, although the resolver can't know it."""
+        parent, _, zone = name.rpartition(".")
+        is_private = not parent or zone in LOCAL_ZONES or name.endswith(".home.arpa")
+        if is_private and self.resolver is None:  # unless a rule lists it, it may stem from a client's search list
+            return group.is_sandbox or not parent or bool(group.listing(name))
+        return zone in HIDDEN_ZONES
+
+
+class UpstreamLookups:
+    def __init__(self) -> None:
+        self._routes: Cache[object, _Route] = Cache(MAX_ROUTES * ENTRY_BYTES)
+
+    def ask(
+        self, upstream: Upstream, servers: Servers, way: WayOut, client: str, message: bytes, size: int, done: Done
+    ) -> None:
+        """Like ``Resolver.ask``. The result may also be NotCarried or UpstreamDown."""
+        self._route(upstream, servers, way).ask(client, message, done, size)
+
+    async def resolve(
+        self, upstream: Upstream, servers: Servers, way: WayOut, client: str, name: str
+    ) -> tuple[str, ...]:
+        """Return a name's addresses. Raises LookupFailed."""
+        route = self._route(upstream, servers, way)
+        route.retry_if_due()
+        ask = partial(route.ask, client)
+        return host_files().hosts.get(name) or await required_addresses(name, ask_both_families(ask, name))
+
+    def _route(self, upstream: Upstream, servers: Servers, way: WayOut) -> _Route:
+        key = upstream, servers, way
+        if (route := self._routes.get(key)) is None:
+            self._routes.put(key, route := _Route(running_resolver().source(servers, way, "tcp", upstream)))
+        return route
+
+
+class _Route:
+    """The servers behind one upstream. Once they have answered, a failure is only that of a lookup."""
+
+    def __init__(self, source: Source) -> None:
+        self._source, self._has_answered = source, False
+        self._problem, self._retry_at = ("", 0.0) if source.servers else (NO_RESOLVER, math.inf)
+        self._waiting: dict[object, Done] = {}
+        self._test: asyncio.Task[None] | None = None
+
+    def retry_if_due(self) -> None:
+        """Let the next query wait for another attempt. Otherwise that is made in the background."""
+        if time.monotonic() >= self._retry_at:
+            self._problem = ""
+
+    def ask(self, client: str, message: bytes, done: Done, question_size: int = 0) -> None:
+        if self._problem:
+            done(NotCarried(self._problem))
+            if time.monotonic() < self._retry_at:
+                return
+            self._retry_at, done = time.monotonic() + RETRY_SECONDS, lambda _: None
+        elif not self._has_answered and (self._test is None or self._test.done()):
+            self._test = asyncio.create_task(self._test_silence())
+        self._waiting[ticket := object()] = done
+        size = question_size or len(message) - wire.HEADER.size
+        running_resolver().ask(self._source, message, size, client, partial(self._on_result, ticket))
+
+    def _on_result(self, ticket: object, result: Result) -> None:
+        if not isinstance(result, LookupFailed):
+            self._problem = ""
+            if result.rcode != wire.REFUSED:
+                self._has_answered = True
+            elif not self._has_answered:  # as a provider's resolver does for strangers
+                result = NotCarried(f"{self._source.servers[-1].host} refuses the upstream's queries")
+        elif isinstance(result.__cause__, UpstreamDown):
+            result = result.__cause__
+        elif not (self._source.heard_at or isinstance(result, TooManyLookups) or _is_forbidden(result)):
+            self._give_up(str(result), is_silent=isinstance(result, NoAnswer))
+        if done := self._waiting.pop(ticket, None):
+            done(result)
+
+    async def _test_silence(self) -> None:
+        await asyncio.sleep(PROBE_SECONDS)
+        if self._waiting and not self._source.heard_at:
+            running_resolver().ask_in_full(self._source, "meshnet", PROBE, lambda _: None)
+            await asyncio.sleep(SILENCE_SECONDS - PROBE_SECONDS)
+        if self._waiting and not self._source.heard_at:
+            self._give_up(f"{self._source.servers[0].host} doesn't answer on TCP port 53", is_silent=True)
+
+    def _give_up(self, problem: str, *, is_silent: bool) -> None:
+        self._problem, self._retry_at = (
+            problem,
+            time.monotonic() + (SILENT_RETRY_SECONDS if is_silent else RETRY_SECONDS),
+        )
+        while self._waiting:
+            self._waiting.popitem()[1](NotCarried(problem))
+
+
+def _is_forbidden(failure: LookupFailed) -> bool:
+    """Return whether the sender may not reach the upstream now, as while its VPN is down."""
+    return isinstance(failure.__cause__, NotAllowed)

@@ -1,0 +1,218 @@
+"""The lookups of one worker: what the answerer needs to know about ``up``, and the addresses for a connection.
+
+Queries and connections reach different workers. Notes in the table of names tell them which resolver a client uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from meshnet.model.decision import Verdict, decide
+from meshnet.model.name_policy import NameDecision, SenderGroup
+from meshnet.model.own_proxy import DNS_PORT
+from meshnet.model.ports import MAX_PORT, Transport
+from meshnet.model.proxy_address import ProxyAddress
+from meshnet.proxy.connection_log import ConnectionRecord
+from meshnet.proxy.dns import choice
+from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
+from meshnet.proxy.dns.choice import Asker, Servers
+from meshnet.proxy.dns.failures import NoResolver, NotCarried, UpstreamDown
+from meshnet.proxy.dns.host_files import host_files
+from meshnet.proxy.dns.site import ReportRefusal, Site
+from meshnet.proxy.dns.synthetic_addresses import HOLD_MINUTES
+from meshnet.proxy.dns.through_upstream import NO_RESOLVER, Upstream
+from meshnet.proxy.local_addresses import locate
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.sender_routing import Sender
+from meshnet.proxy.way_out import OWN_WAY, WayOut
+
+if TYPE_CHECKING:
+    from meshnet.proxy.egress.routes import Route, Router
+
+CLIENT_SHARE = 8
+"""Within ``HOLD_MINUTES``, one client may add at most one name in this many, so that it can't fill the table."""
+
+MAX_CLIENTS = 4096
+UNCHECKED = (
+    "warning: no resolver can be asked through {}: {}. Its names aren't checked against rejected CIDRs, all of them "
+    "seem to exist, and records such as MX and SRV are empty. Set names.resolver or --resolver to a server that the "
+    "upstream reaches on TCP port 53"
+)
+
+
+class Lookups(Site):
+    """``report`` gets a log record for each query that is refused."""
+
+    def __init__(self, router: Router) -> None:
+        super().__init__(search=False)  # a client applies its own search list
+        self._router = router
+        self.report: Callable[[ConnectionRecord], None] | None = None
+        self._new_names: Counter[tuple[int, str]] = Counter()
+        self._period = 0
+        self._topics: set[str] = set()
+
+    def follow_plan(self) -> None:
+        plan, self.names = self._router.plan, self._router.names
+        self.configured_resolver = plan.resolvers.get("")
+        self.upstream_names = frozenset(one.host for one in plan.upstreams.values() if isinstance(one, ProxyAddress))
+        self._askers: Cache[object, Asker] = Cache(MAX_CLIENTS * ENTRY_BYTES)
+
+    def takes(self, group: SenderGroup, destination: Endpoint) -> bool:
+        """Return whether traffic for a destination is DNS that the rules captured."""
+        return destination.port == DNS_PORT and group.uses_names and not self.names.is_synthetic(destination.host)
+
+    def asker(self, port: int, client: Endpoint, resolver: Endpoint, transport: Transport) -> Asker:
+        """Return the client that reached one of the proxy's ports. Raises OSError."""
+        if (group := self._router.plan.groups.get(port)) is None:
+            raise ConnectionAbortedError("its rules were removed")
+        key = group, client.host, resolver, transport, self._router.identify(group, client, resolver, transport)
+        if (asker := self._askers.get(key)) is None:
+            self._askers.put(key, asker := Asker(*key))
+        return asker
+
+    def way(self, asker: Asker, name: str) -> WayOut:
+        return self._router.way(asker.group, asker.sender, name, is_indirect=True)
+
+    def upstream(self, decision: NameDecision) -> Upstream | None:
+        return self._upstream(decision.rule.via if decision.rule else "")
+
+    def _upstream(self, via: str) -> Upstream | None:
+        try:
+            address = self._router.upstream(via)
+        except ConnectionError as error:
+            raise UpstreamDown(str(error)) from None
+        return None if address is None else Upstream(address, self._router.plan.resolvers.get(via))
+
+    def assign(self, asker: Asker, name: str) -> tuple[str, str]:
+        if addresses := self.names.find_addresses(name):
+            return addresses
+        period = int(time.monotonic()) // 60 // HOLD_MINUTES
+        if period != self._period or len(self._new_names) > MAX_CLIENTS:
+            self._period, self._new_names = period, Counter()
+        client = asker.group.port, "" if asker.group.is_local else asker.client
+        if self._new_names[client] >= self.names.capacity // CLIENT_SHARE:
+            self._router.usage.note_limit(asker.client, "new names")
+            raise OSError(f"it has asked for {self._new_names[client]:,} new names within {HOLD_MINUTES} minutes")
+        self._new_names[client] += 1
+        return self.names.assign_addresses(name)
+
+    def refusal(self, asker: Asker, name: str, decision: NameDecision, count: int) -> ReportRefusal:
+        router, label, name = self._router, decision.rule.label if decision.rule else "", name or "."
+        reason = decide(asker.group, name, None, MAX_PORT, "tcp").refusal or f"{label} takes another spelling of it"
+        line = f"refused {asker.client} -> {name}: {reason}"
+
+        def report(port: int) -> None:
+            router.usage.count(label, name, is_name=True, is_refused=True, connections=count)
+            router.log.warn("refused name", line)
+            if self.report is not None:
+                self.report(_refusal_record(asker, port, name, reason))
+
+        return report
+
+    def report_failure(self, asker: Asker, name: str, error: Exception) -> None:
+        self._router.log.warn("dns", f"cannot answer {asker.client} for {name}: {error}")
+
+    def report_unchecked(self, upstream: Upstream, reason: str, **_: bool) -> None:
+        self.say_once(f"{upstream.address} {upstream.resolver}", UNCHECKED.format(upstream.address, reason))
+
+    def say_once(self, topic: str, text: str) -> None:
+        if topic not in self._topics:
+            self._topics.add(topic)
+            supervisor = os.getppid().to_bytes(4)
+            if self.names.read_note(topic) != supervisor:
+                self.names.write_note(topic, supervisor)
+                self._router.log.warn(topic, text)
+
+    def remember_resolver(self, asker: Asker, name: str) -> None:
+        if asker.resolver is not None:
+            for key in _note_keys(asker.group, asker.client, asker.sender, name):
+                self.names.write_note(key, asker.resolver.scope.to_bytes(4) + asker.resolver.packed)
+
+    async def addresses(self, route: Route, name: str, way: WayOut) -> tuple[str, ...]:
+        """Return the name's addresses, or none if only its upstream can know them. Raises OSError."""
+        upstream, client = self._upstream(route.via), route.client.host
+        if upstream is None and (way is OWN_WAY or name in host_files().hosts):
+            return await self.direct.resolve(name, way, client)
+        if upstream is not None and upstream.hides(route.group, name):
+            return ()
+        problem = NO_RESOLVER
+        for servers in self._server_choices(route, name, way, upstream):
+            try:
+                if upstream is None:
+                    addresses = await self.direct.resolve(name, way, client, servers)
+                else:
+                    addresses = await self.through_upstream.resolve(upstream, servers, way, client, name)
+            except NotCarried as error:
+                problem = str(error) if servers else problem
+                continue
+            if not servers or self._is_trusted(servers[0]):
+                return addresses
+            if harmless := tuple(one for one in addresses if not _is_opened_by_name(route, one)):
+                return harmless
+        if upstream is None:
+            raise NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
+        self.report_unchecked(upstream, problem)
+        return ()
+
+    def _server_choices(self, route: Route, name: str, way: WayOut, upstream: Upstream | None) -> list[Servers]:
+        """Return the client's resolver, this host's, and the one that was last asked for the name.
+
+        The last is for a client that asks from its address in the other family.
+        """
+        own, latest = map(self._noted_resolver, _note_keys(route.group, route.client.host, way.sender, name))
+        choices = []
+        for resolver in (own, None, latest):
+            asker = Asker(route.group, route.client.host, resolver, "udp")
+            if upstream is not None:
+                choices.append(choice.upstream_servers(asker.public_resolver(), upstream.resolver))
+                continue
+            with contextlib.suppress(NoResolver):
+                choices.append(choice.direct_servers(way, asker.direct_resolver(), self.configured_resolver))
+        return list(dict.fromkeys(choices))
+
+    def _noted_resolver(self, key: str) -> Endpoint | None:
+        note = self.names.read_note(key)
+        family = {8: socket.AF_INET, 20: socket.AF_INET6}.get(len(note))
+        return Endpoint(socket.inet_ntop(family, note[4:]), DNS_PORT, int.from_bytes(note[:4])) if family else None
+
+    def _is_trusted(self, server: Endpoint) -> bool:
+        is_named = server in host_files().servers or server in self._router.plan.resolvers.values()
+        return is_named or choice.is_on_this_host(server.host)
+
+
+def _is_opened_by_name(route: Route, host: str) -> bool:
+    """Return whether only the name allows an address. A resolver that the client chose could claim any for it."""
+    target = locate(host), route.destination.port, route.transport, route.destination.family
+    by_name, by_address = (decide(route.group, name, *target).verdict for name in (route.name, None))
+    return by_address is Verdict.REJECT and by_name is not Verdict.REJECT
+
+
+def _note_keys(group: SenderGroup, client: str, sender: Sender | None, name: str) -> tuple[str, str]:
+    identity = (sender and sender.origin.uid) if group.is_local else client
+    return f"client {group.port} {identity}", f"name {group.port} {name}"
+
+
+def _refusal_record(asker: Asker, port: int, name: str, reason: str) -> ConnectionRecord:
+    return ConnectionRecord(
+        time=time.time(),
+        direction="outbound",
+        client=str(Endpoint(asker.client, port)),
+        process=None,
+        pid=None,
+        host=name,
+        server_name=None,
+        address=None,
+        port=DNS_PORT,
+        protocol=asker.transport,
+        sent=0,
+        received=0,
+        seconds=0.0,
+        allowed=False,
+        refusal_reason=reason,
+    )
