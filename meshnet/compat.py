@@ -149,6 +149,8 @@ MODULES = {
     ("probe", "probe.cases"): "captures clash conditions flows layout samples subject",
     ("probe", "probe.checks"): "replies settings=interface_settings source_nat",
     ("probe", "probe.traffic"): "cgroup_socket client craft frames sink testbed=network",
+    ("proxy.dns", "proxy.dns"): "forward=channels",
+    ("proxy.egress", "proxy.egress"): "queries=lookups",
     ("proxy.egress", "model"): "packed_domains",
     ("reconciler", "api"): "compiled=compile_result",
     ("reconciler", "host"): "applied=applied_specs changes=change_results drain probe_counts read_status=status "

@@ -46,6 +46,7 @@ class Names:
     ipv4: Cidr | None = None
     ipv6: Cidr | None = None
     addresses: str | None = None
+    resolver: Cidr | None = None
 
     @property
     def has_real_addresses(self) -> bool:

@@ -12,6 +12,7 @@ from meshnet.model.observed import containers
 from meshnet.model.own_proxy import Names, SocketRange, UnwrapEntry, Upstream, parse_listen, parse_target
 from meshnet.model.ports import parse_decimal
 from meshnet.model.proxy_address import MAX_CREDENTIAL_BYTES, parse_proxy_url
+from meshnet.model.resolver_address import parse_resolver
 from meshnet.spec import fields, scalars
 from meshnet.spec.check import Conflict
 from meshnet.spec.nearest import closest_match
@@ -71,6 +72,7 @@ TARGET = ScalarType("target", "an address, with or without a port", '"127.0.0.1:
 UDP_HEADERS = ScalarType("udpHeaders", "a mode", "first", scalars.choice("auto", "first", "every"))
 CONNECTIONS = ScalarType("connections", "a number", "1000", _count(MAX_CONNECTIONS))
 WORKERS = ScalarType("workers", "a number", "2", _count(MAX_WORKERS))
+RESOLVER = ScalarType("address", "an address", "192.0.2.53", parse_resolver)
 RANGE4 = ScalarType("ipv4Cidr", "an IPv4 CIDR", "198.19.0.0/16", _synthetic_range(4))
 RANGE6 = ScalarType("ipv6Cidr", "an IPv6 CIDR", "2001:2:0:1::/64", _synthetic_range(6))
 
@@ -83,6 +85,12 @@ UPSTREAM = (
 NAMES = (
     Field("ipv4", SingleValue(RANGE4), "The IPv4 range. The default is 198.18.0.0/15."),
     Field("ipv6", SingleValue(RANGE6), "The IPv6 range. The default is 2001:2::/48."),
+    Field(
+        "resolver",
+        SingleValue(RESOLVER),
+        "The DNS server to ask through an upstream. The default is the one that the client asked, or else the host's, "
+        "unless it is local or private.",
+    ),
 )
 
 UNWRAP = (
@@ -121,7 +129,7 @@ TOP_LEVEL = (
         ),
         "The proxies that rules can name in via.",
     ),
-    Field("names", Section(Names, NAMES), "The synthetic addresses that stand for names."),
+    Field("names", Section(Names, NAMES), "How names are looked up, and the addresses that stand for them."),
     Field(
         "unwrap",
         SectionList(Section(UnwrapEntry, UNWRAP), MAX_UNWRAPS, ("listen", "to", "trust"), EXAMPLE_UNWRAP),

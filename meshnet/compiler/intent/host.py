@@ -9,7 +9,7 @@ from meshnet.compiler.intent.real_addresses import admitting_captures, with_admi
 from meshnet.compiler.intent.sender_groups import EVERYONE, SenderGroups, SpecPolicy
 from meshnet.model.attached import neighbour_networks
 from meshnet.model.captures import Addresses, Capture, CaptureList, Destinations, ReturnPath, Selector
-from meshnet.model.cidr import LINK_LOCAL, MULTICAST, Cidr, Family, parse_cidr
+from meshnet.model.cidr import LINK_LOCAL, MULTICAST, PRIVATE_CIDRS, Cidr, Family
 from meshnet.model.errors import SpecError
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import HostRule, HostSpec, Ids, Senders, Targets
@@ -21,7 +21,7 @@ from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.spec import MAX_ID, IdRange
 from meshnet.model.value import replace
 
-PRIVATE = Addresses.of(map(parse_cidr, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+PRIVATE = Addresses.of(PRIVATE_CIDRS)
 ON_LINK = Addresses.of((*LINK_LOCAL.values(), *MULTICAST.values()))
 TCP_AND_UDP: tuple[Transport, ...] = ("tcp", "udp")
 FAMILIES: tuple[Family, ...] = (4, 6)

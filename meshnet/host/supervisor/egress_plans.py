@@ -15,9 +15,10 @@ from typing import NamedTuple
 from meshnet.compiler.intent.policy import Policy
 from meshnet.model.cidr import Cidr
 from meshnet.model.errors import UsageError
-from meshnet.model.own_proxy import Upstream
+from meshnet.model.own_proxy import DNS_PORT, Upstream
 from meshnet.model.proxy_address import MAX_CREDENTIAL_BYTES, Hints, ProxyAddress, parse_proxy_url
 from meshnet.proxy.egress.plan import Plan
+from meshnet.proxy.original_destination import Endpoint
 from meshnet.spec.host import host_document
 
 MAX_FILE_BYTES = 4096
@@ -58,13 +59,25 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
     rules = [host_document(host).get("rules") for host in policy.hosts.values() if host.name in counted]
     revision = hashlib.sha256(json.dumps(rules).encode()).hexdigest()
     by_source = any(rule.senders.cidrs for host in policy.hosts.values() for rule in host.rules)
-    plan = Plan({group.port: group for group in groups}, upstreams, spec.names.cidrs, revision, by_source)
+    plan = Plan(
+        {group.port: group for group in groups},
+        upstreams,
+        spec.names.cidrs,
+        revision,
+        by_source,
+        _resolvers(policy, name),
+    )
     return PackedPlan(
         pickle.dumps(plan),
         tuple(Port(group.port, group.is_local) for group in groups),
         spec.names.cidrs,
         tuple(problem for problem in upstreams.values() if isinstance(problem, str)),
     )
+
+
+def _resolvers(policy: Policy, name: str) -> dict[str, Endpoint]:
+    owners = {"": policy.hosts[name]} | {key: owner for key, (owner, _) in policy.upstreams(name).items()}
+    return {key: Endpoint(one.names.resolver.address, DNS_PORT) for key, one in owners.items() if one.names.resolver}
 
 
 def upstream_address(upstream: Upstream, directory: Path, passwords: Passwords) -> ProxyAddress:

@@ -191,9 +191,19 @@ class Router:
         destination = route.destination
         address = None if route.name else locate(destination.host)
         rule = decide(route.group, name, address, destination.port, "tcp", destination.family, is_claimed=True).rule
-        if rule and rule.action == "reject":
+        if rule and rule.action == "reject" and not _is_short_form(route, name):
             self.usage.count(rule.label, name, is_name=False, is_refused=True)
             raise NotAllowed(f"{rule.label} rejects the TLS server name {name}")
+
+
+def _is_short_form(route: Route, name: str) -> bool:
+    """Return whether a client's search list may have made the route's name of one that no rule lists.
+
+    Under a wildcard, only a single label counts. A client could put any site's name before the allowed domain.
+    """
+    if route.name is None or not route.name.startswith(f"{name}.") or route.group.listing(name):
+        return False
+    return "." not in name or (route.rule is not None and route.rule.lists([route.name]))
 
 
 def _proxies_listed_addresses(rule: NameRule) -> bool:
