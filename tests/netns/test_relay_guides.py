@@ -95,7 +95,8 @@ def proxy_for_a_lan(reader, section, _docker):
     section.follow("To undo it")
     assert reader.fetch("example.net") == LAPTOP[4]
     eventually(lambda: "example.net" in reader.resolver.log.read_text())
-    assert "example.com" not in reader.resolver.log.read_text()
+    lines = reader.resolver.log.read_text().splitlines()
+    assert {line.split()[-1] for line in lines if "] example.com from" in line} == {RELAY[4]}
 
     section.follow("Say whose traffic")
     reader.stop(reader.running[""], signal.SIGKILL)
