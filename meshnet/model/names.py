@@ -174,9 +174,8 @@ def parse_rule_id(comment: str) -> str:
 
 
 def is_clash_rule(comment: str) -> bool:
-    from meshnet.model.rule_id import RuleId  # it imports this module
-
-    return RuleId.from_comment(comment).is_clash
+    """Return whether a comment may be that of a rule against the port clash. Deprecated: use ``RuleId.is_clash``."""
+    return CLASH_RULE in parse_rule_id(comment)
 
 
 def is_spec_name(text: str) -> bool:

@@ -8,20 +8,7 @@ from meshnet.model.cidr import LOOPBACK, Cidr
 from meshnet.model.marks import FULL_MASK
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import Spec
-from meshnet.model.value import rare_value
-
-
-@rare_value
-class Conflict:
-    """An invalid combination of fields.
-
-    ``path`` is the field to report. ``involved`` lists every field that contributes. Only a Host's rules have indexes.
-    """
-
-    path: str
-    message: str
-    hint: str
-    involved: tuple[str, ...]
+from meshnet.spec.conflict import Conflict as Conflict
 
 
 def find_conflicts(spec: Spec, *, check_lengths: bool = True, check_host_fields: bool = True) -> list[Conflict]:

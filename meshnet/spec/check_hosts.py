@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from meshnet.model.cidr import LOOPBACK, MULTICAST
 from meshnet.model.spec import Routing, Spec
-from meshnet.spec.check import Conflict
+from meshnet.spec.conflict import Conflict
 
 MAX_UDP_LISTENERS = 64
 

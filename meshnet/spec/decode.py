@@ -10,7 +10,7 @@ from meshnet.model.errors import MAX_PROBLEMS, InvalidValue, SpecError
 from meshnet.model.spec import Source, Spec
 from meshnet.model.value import replace
 from meshnet.spec.check import Conflict, find_conflicts
-from meshnet.spec.document import dump_section
+from meshnet.spec.encode import dump_section
 from meshnet.spec.fields import FIELDS, HEADER, HOST_KIND, KIND, SPEC
 from meshnet.spec.host_defaults import with_host_defaults
 from meshnet.spec.nearest import closest_match

@@ -12,7 +12,7 @@ from meshnet.model.ranges import Ranges
 from meshnet.model.spec import Routing
 from meshnet.model.value import replace
 from meshnet.spec.decode import Decoder
-from meshnet.spec.document import dump_section
+from meshnet.spec.encode import dump_section
 from meshnet.spec.fields import API_VERSION, HOST_KIND
 from meshnet.spec.host_checks import find_conflicts, unknown_key_hint
 from meshnet.spec.host_fields import HOST, MAX_ENTRIES, SUBDOMAINS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.model.spec import Spec
-from meshnet.spec.check import Conflict
+from meshnet.spec.conflict import Conflict
 from meshnet.spec.fields import SPEC
 from meshnet.spec.shapes import ScalarList, Section, SectionList
 
