@@ -1,8 +1,10 @@
 /* Unpacks the bundle that dist/meshnet contains, once for each build. It is part of command.c.
  *
  * The files stay, because meshnet starts processes that outlive the command, such as the one that rolls a change back.
+ * A later build deletes them once no process uses them.
  * PAYLOAD is a zlib stream of PAYLOAD_SIZE bytes. Each entry is "MODE SIZE PATH", a NUL, and the file's content. */
 
+#include <dirent.h>
 #include <ftw.h>
 #include <sys/file.h>
 #include <sys/stat.h>
@@ -16,6 +18,7 @@ extern const unsigned char payload_end[] __attribute__((visibility("hidden")));
 #define SYSTEM_DIRECTORY "/var/lib/meshnet"
 /* This file is written first and never read, so a cleaner of old temporary files deletes it no later than the others. */
 #define MARKER "unpacked"
+#define STAGING ".unpacking"
 
 /* Return whether no other user can replace anything on a path, which has no symlinks. In a user namespace, root's
  * directories have another uid, so the owner of / stands for root. */
@@ -89,7 +92,7 @@ static bool unpack(const char *parent, const char *bundle, const char *marker)
         return false;
     /* Without the lock, a command that starts at the same time would delete the staging directory. */
     bool is_ready = flock(lock, LOCK_EX) == 0;
-    const char *staging = format("%s/.unpacking", parent);
+    const char *staging = format("%s/" STAGING, parent);
     if (is_ready && access(marker, F_OK) != 0) {
         remove_tree(staging);
         remove_tree(bundle);
@@ -101,6 +104,63 @@ static bool unpack(const char *parent, const char *bundle, const char *marker)
     close(lock);
     errno = error;
     return is_ready;
+}
+
+/* Return whether a process may run from the bundle of this name. */
+static bool is_in_use(const char *name)
+{
+    DIR *processes = opendir("/proc");
+    if (processes == NULL)
+        return true;
+    bool is_used = false;
+    char *line = NULL;
+    size_t size = 0;
+    for (struct dirent *entry; !is_used && (entry = readdir(processes)) != NULL;) {
+        if (atoi(entry->d_name) == 0)
+            continue;
+        /* Its command line names the bundle's interpreter. Unlike the mappings, any user can read it. */
+        FILE *arguments = fopen(format("/proc/%s/cmdline", entry->d_name), "re");
+        if (arguments == NULL)
+            continue;
+        while (!is_used && getdelim(&line, &size, '\0', arguments) > 0)
+            is_used = strstr(line, name) != NULL;
+        fclose(arguments);
+    }
+    free(line);
+    closedir(processes);
+    return is_used;
+}
+
+/* Return whether a directory is the bundle of a lower version, or one of this version that was unpacked earlier. */
+static bool is_older(const char *parent, const char *name)
+{
+    const char *hash = strrchr(name, '-'), *own_hash = strrchr(BUILD, '-');
+    if (hash == NULL || strlen(hash) != strlen(own_hash) || strspn(hash, "-0123456789abcdef") != strlen(hash))
+        return false;
+    struct stat other, own;
+    if (stat(format("%s/%s/" MARKER, parent, name), &other) != 0 || other.st_uid != geteuid())
+        return false;
+    int order = strverscmp(strndup(name, (size_t)(hash - name)), strndup(BUILD, strlen(BUILD) - strlen(own_hash)));
+    if (order != 0)
+        return order < 0;
+    return stat(format("%s/" BUILD "/" MARKER, parent), &own) == 0 && other.st_mtime < own.st_mtime;
+}
+
+/* Delete the unused older bundles. Each is renamed first, so that its executable never finds half of it. */
+static void delete_older_bundles(const char *parent)
+{
+    DIR *bundles = opendir(parent);
+    if (bundles == NULL)
+        return;
+    const char *staging = format("%s/" STAGING, parent);
+    for (struct dirent *entry; (entry = readdir(bundles)) != NULL;) {
+        if (!is_older(parent, entry->d_name) || flock(dirfd(bundles), LOCK_EX | LOCK_NB) != 0)
+            continue;
+        remove_tree(staging);
+        if (!is_in_use(entry->d_name) && rename(format("%s/%s", parent, entry->d_name), staging) == 0)
+            remove_tree(staging);
+    }
+    closedir(bundles);
 }
 
 /* Return the bundle in `directory`, and unpack it if necessary. On failure, return NULL and set `problem`. */
@@ -119,8 +179,10 @@ static const char *bundle_in(const char *directory, const char **problem)
         *problem = "the dynamic loader cannot use a path with one of : ; $";
     } else {
         const char *bundle = format("%s/" BUILD, parent), *marker = format("%s/" MARKER, bundle);
-        if (access(marker, F_OK) == 0 || unpack(parent, bundle, marker))
+        if (access(marker, F_OK) == 0 || unpack(parent, bundle, marker)) {
+            delete_older_bundles(parent);
             return bundle;
+        }
         *problem = strerror(errno);
     }
     return NULL;

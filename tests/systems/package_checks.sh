@@ -123,6 +123,21 @@ unpacking() {
     rm -r together/*/unpacked together/*/bin # as a cleaner of old files would
     expect 0 version env MESHNET_UNPACK_DIR=together meshnet --version
 
+    local older=together/0.0.9-0123456789ab newer=together/99.0.0-0123456789ab
+    cp -a together/* "$older"
+    mkdir "$newer" together/0-notes
+    touch "$newer/unpacked" together/0-notes/unpacked
+    coproc "$older/bin/python" -c 'print(flush=True); input()'
+    pid=$!
+    read -r <&"${COPROC[0]}"
+    MESHNET_UNPACK_DIR=together meshnet --version
+    [ -x "$older/bin/python" ]
+    echo >&"${COPROC[1]}"
+    wait "$pid"
+    MESHNET_UNPACK_DIR=together meshnet --version
+    [ ! -e "$older" ]
+    [ "$(ls -A together | wc -l)" = 3 ]
+
     mkdir shared foreign small noexec
     chmod 777 shared
     chown nobody foreign
