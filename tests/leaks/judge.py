@@ -110,7 +110,9 @@ class Judge:
                 flow.must_work = flow.is_inbound and not flow.was_untracked
 
     def _is_tracked_one_way(self, flow):
-        """The rule for the proxy's zone overrides NOTRACK, but not for replies, so no NAT of the flow is undone."""
+        """In iptables, the proxy's zone keeps a later NOTRACK rule from the requests, but not from the replies."""
+        if self.backend == "nftables":
+            return False
         is_proxy_udp = flow.traffic.transport == "udp" and flow.traffic.sender.uid == PROXY_ID
         return is_proxy_udp and self.is_untracked(flow) and any(policy.has_proxy_zone for policy in self.policies)
 

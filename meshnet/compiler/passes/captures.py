@@ -174,6 +174,9 @@ def _assign_proxy_zone(draft: Draft) -> None:
     """Keep a proxy's datagrams from joining a local flow that was redirected earlier from the same source port."""
     if not any("udp" in (one.selector.transports or ()) for one in _with_action(draft, "out", "redirect")):
         return
+    # In nftables, a zone cancels another program's NOTRACK, but not for the replies, whose NAT would not be undone.
+    has_hosts = any(spec.is_host for spec in draft.intent.captures)
+    tracked = [UDP, in_state("UNTRACKED", negated=True)] if has_hosts else [UDP]
     for spec in draft.intent.captures:
         for capture in spec.proxy:
             if capture.selector.transports or capture.selector.sources:  # a sidecar's way to its application
@@ -181,4 +184,4 @@ def _assign_proxy_zone(draft: Draft) -> None:
             for _, matches in alternatives(capture.selector, draft.facts):
                 rule_id = f"out.capture.zone.{capture_label(capture, spec.name)}{generation(draft, matches)}"
                 target = Track(original_zone=ZONE_SIDECAR)
-                draft.add(("raw", OUTPUT_CHAIN), rule_id, [UDP, *matches], target, capture.origin, spec=spec.name)
+                draft.add(("raw", OUTPUT_CHAIN), rule_id, [*tracked, *matches], target, capture.origin, spec=spec.name)
