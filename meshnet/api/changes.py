@@ -25,11 +25,11 @@ from meshnet.model import arguments
 from meshnet.model.cidr import Family
 from meshnet.model.errors import MeshnetError, NamespaceError, UsageError
 from meshnet.model.host_spec import AnySpec, HostSpec
-from meshnet.model.plan import Plan
+from meshnet.model.plan import ChangeSet, Plan
 from meshnet.model.value import replace
 from meshnet.observe.facts import local_facts, namespace_facts
+from meshnet.reconciler.session import CLASH_WARNING, Session
 from meshnet.reconciler.session import BackendOption as Backend
-from meshnet.reconciler.session import Session
 
 MAX_CONFIRM_SECONDS = 86400
 
@@ -197,7 +197,10 @@ def diff(
         update = applied_specs.beside(session, spec)
         refusal = _emptied_list(update, spec)
         warnings = (f"apply would refuse: {refusal.message}",) if refusal else ()
-        return describe_changes(session, update.changes(), warnings)
+        changes = update.changes()
+        if not changes.empty and update.lacks_only_clash_rules():
+            changes, warnings = ChangeSet((), ()), (*warnings, f"the last apply {CLASH_WARNING}")
+        return describe_changes(session, changes, warnings)
 
 
 def remove(

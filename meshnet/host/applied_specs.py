@@ -135,6 +135,16 @@ class Update(Transaction):
         finally:
             self._is_diff = False
 
+    def lacks_only_clash_rules(self) -> bool:
+        """Return whether these very specs are applied, without the rules against the port clash, which didn't load."""
+        is_stored = all(any(spec == entry.spec for entry in self.before.specs) for spec in self.new)
+        if not is_stored or any(rule_id.is_clash for rule_id in self.before.rule_ids):
+            return False
+        if not any(rule_id.is_clash for rule_id in rule_ids(self.session.compile(self.specs))):
+            return False
+        self.session.facts = replace(self.session.facts, has_clash_modules=False)
+        return self.changes().empty
+
     def check(self, installed: Plan, plan: Plan) -> None:
         self._installed = installed
         if self._probe_packets and not reconcile(plan, Observed(installed)).empty:

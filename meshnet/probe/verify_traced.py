@@ -20,7 +20,7 @@ from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS
 from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import PORTS_PER_SECOND, ProbeResult, source_ports
+from meshnet.probe.verify import ProbeResult, source_ports
 
 BATCH_SIZE = 64
 """How many packets to trace at once. Each causes about ten events, and the kernel drops events if its buffer fills."""
@@ -42,12 +42,9 @@ def trace_probes(
     """
     results: dict[tuple[Flow, str], ProbeResult] = {}
     for family in dict.fromkeys(probe.flow.family for probe in probes):
-        start = time.time()
-        ports = source_ports(start, {listener.port for listener in judge.sockets})
+        ports = source_ports(time.time(), {listener.port for listener in judge.sockets})
         in_family = [probe for probe in probes if probe.flow.family == family]
-        local = [probe for probe in in_family if probe.flow.direction == "out"]
-        arriving = [probe for probe in in_family if probe.flow.direction == "in"]
-        by_id = {testbed.prepare(probe, ports): probe for probe in (*local, *arriving)}
+        by_id = {testbed.prepare(probe, ports): probe for probe in in_family}
         rules = sink.sink_rules(family, [(probe.flow.source, probe_id) for probe_id, probe in by_id.items()])
         tracer = Tracer(family, incoming=None, outgoing=None, inet_rule_numbers=rule_numbers(family))
         with testbed.pod.entered(), sink.probe_table(family, rules), tracer:
@@ -55,8 +52,6 @@ def trace_probes(
                 keys = ((probe.flow, probe.stray) for probe in batch.values())
                 results.update(zip(keys, _trace_batch(testbed, tracer, batch, judge), strict=True))
                 progress(len(results), len(probes))
-        # Only probes that pass lo leave conntrack entries. The next run must start after their ports.
-        time.sleep(max(0.0, start + len(local) / PORTS_PER_SECOND - time.time()))
     return tuple(results[probe.flow, probe.stray] for probe in probes)
 
 

@@ -159,13 +159,13 @@ Specs with different names are active together, beside at most one `Interception
 - After a conntrack flush, local proxied connections may hang. A confined server's connections from outside recover
   only when the peer sends something.
 - While a rule redirects local UDP, as `action: proxy` does, the datagrams of `proxy` have their own conntrack zone.
-  When that starts or ends, the proxy's open UDP flows may get another source port. The zone also overrides NOTRACK, but
-  not for replies, so those are lost if NAT changes such a flow.
+  When that starts or ends, the proxy's open UDP flows may get another source port. With an iptables backend, the zone
+  also overrides a later NOTRACK rule, but not for replies, so those are lost if NAT changes such a flow.
 - A closed socket has no owner. Without a conntrack entry, its data is dropped if any user's would be.
 - On a router whose conntrack was off, the first `apply` waits one second to learn the open connections. Idle forwarded
   ones that the spec selects hang.
 - With an iptables backend, `iptables-save` warns "cannot open /etc/xtables/connlabel.conf" for each label rule. To stop
-  that, create the file with the line `0 unused`. Don't name labels 39-127 there, or `status` reports drift.
+  that, create the file with the line `0 unused`.
 
 ## Errors and warnings
 

@@ -8,6 +8,7 @@ import pytest
 
 import meshnet
 from meshnet.kernel import cgroups, links
+from meshnet.kernel.netlink import conntrack
 from meshnet.kernel.process.run import run
 from meshnet.spec.load import load_data
 from tests.examples import interception_path
@@ -32,6 +33,11 @@ def shell(namespace, command):
     with namespace.entered():
         result = run(["sh", "-ec", command])
     assert result.ok, result.err
+
+
+def tracked(host):
+    with host.entered():
+        return [entry.original for family in (4, 6) for entry in conntrack.list_entries(family, (1, 6, 17, 58))]
 
 
 def applied(host, name, backend="auto"):
@@ -63,6 +69,20 @@ def test_examples(host, backend, example, probe, outcome):
     assert result.ok and not result.not_probed, result
     assert {entry.observed for entry in result.probes if entry.name == probe} == {outcome}
     assert links.interface_names(host) == ("lo", "lan0")
+    assert tracked(host) == []
+
+
+@pytest.mark.slow
+def test_only_the_conntrack_entries_of_probes_are_deleted(host):
+    host, _ = host
+    spec = host_spec(
+        "rules: [{from: {users: [1001]}, action: reject}, {from: {users: [1002]}, action: tproxy, port: 7000}]"
+    )
+    meshnet.apply(spec, netns=host.ref.text)
+    shell(host, "bash -c 'echo >/dev/udp/10.0.1.1/9; echo >/dev/udp/127.0.0.1/9'")
+    before = tracked(host)
+    assert failures(spec, host) == {} and len(before) == 2
+    assert sorted(tracked(host)) == sorted(before)
 
 
 @pytest.mark.slow

@@ -38,7 +38,6 @@ rules() {
 
 has_rules() { [[ $(nft list ruleset) == *meshnet* ]]; }
 has_no_rules() { ! has_rules; }
-has_old_nft() { [[ $(nft --version) == *v0.9.* ]]; } # see "Differences" in docs/reference/systems.md
 listens() { [ -n "$(ss -Hltn "sport = :$1")" ]; }
 as_nobody() { setpriv --reuid=65534 --regid=65534 --clear-groups env HOME=/nonexistent "$@"; }
 
@@ -298,7 +297,13 @@ verify_uses_scapy() {
     expect 1 15006 meshnet trace --in --peer pk-peer --src 10.77.0.1 --dport 80
     meshnet remove
     meshnet apply "$SPEC"
-    has_old_nft || expect 0 'probes behaved' meshnet verify "$SPEC"
+    expect 0 'probes behaved' meshnet verify "$SPEC"
+    local spec
+    for spec in minimal phone udp; do
+        meshnet remove
+        meshnet apply $EXAMPLES/$spec.yaml --backend nftables
+        expect 0 'in sync' meshnet diff $EXAMPLES/$spec.yaml
+    done
 }
 
 "$1"

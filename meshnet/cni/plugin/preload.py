@@ -18,6 +18,7 @@ import meshnet.kernel.early_demux
 import meshnet.kernel.host_facts
 import meshnet.kernel.localnet
 import meshnet.kernel.modules
+import meshnet.kernel.netfilter.label_names
 import meshnet.kernel.netfilter.nft
 import meshnet.kernel.netlink.address_conflicts
 import meshnet.kernel.netlink.conntrack

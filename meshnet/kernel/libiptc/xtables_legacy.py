@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from meshnet.kernel import libc, netns
 from meshnet.kernel.libiptc import legacy_child
+from meshnet.kernel.netfilter.label_names import numbered_iptables
 from meshnet.kernel.netfilter.xtables import LOCK_TIMEOUT_SECONDS, Xtables
 from meshnet.kernel.process.locks import acquire_lock
 from meshnet.kernel.process.run import DEFAULT_TIMEOUT, CommandResult, pip_install_hint, start_fork
@@ -56,7 +57,7 @@ class LegacyLibrary(Xtables):
             return deferred_task(lambda: "")
 
         def operation() -> str:
-            return legacy_child.save(family, tables, counters)
+            return numbered_iptables(legacy_child.save(family, tables, counters))
 
         return start_in_child(operation)
 

@@ -12,7 +12,7 @@ REQUIRED_FEATURES: dict[tuple[int, int, int], str] = {
     (0, 9, 2): "redirect in inet tables",
     (0, 9, 7): "comments on tables",
 }
-"""The features that meshnet needs, by the nft release that added them. The oldest release tested is 1.0.6."""
+"""The features that meshnet needs, by the nft release that added them. The oldest release tested is 0.9.8."""
 
 HINTS = {
     "Operation not permitted": "run as root, or grant CAP_NET_ADMIN",
@@ -56,7 +56,7 @@ def begin_list(name: str, family: str = "inet") -> Task[str]:
         # nft leaves out an expression that it can't decode, reports that on stderr, and still exits with 0.
         return process_task(
             process,
-            lambda result: cgroups.from_nft_paths(result.out) if result.ok and "Error" not in result.err else "",
+            lambda result: _as_written(result.out) if result.ok and "Error" not in result.err else "",
         )
     except MissingToolError:
         return deferred_task(lambda: "")
@@ -67,7 +67,17 @@ def list_family(family: str) -> str:
     result = run(["nft", "-a", "-y", "list", "ruleset", family])
     if not result.ok or "Error" in result.err:
         raise ToolError("nft cannot list this table", detail=result.err)
-    return cgroups.from_nft_paths(result.out)
+    return _as_written(result.out)
+
+
+def _as_written(listing: str) -> str:
+    """Return a listing with its cgroups and labels as meshnet writes them."""
+    listing = listing.replace("meta iiftype ether ether ", "ether ")  # nft 0.9.8 prints this implied test
+    if "ct label" in listing:
+        from meshnet.kernel.netfilter.label_names import numbered_nft
+
+        listing = numbered_nft(listing)
+    return cgroups.from_nft_paths(listing)
 
 
 def parse_version(output: str) -> tuple[int, int, int]:

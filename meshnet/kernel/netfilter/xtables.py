@@ -178,6 +178,10 @@ def _output_or_raise(result: CommandResult, tables: tuple[str, ...]) -> str:
         header = text.find(f"\n*{table}\n")
         if (header < 0 or text.find("\nCOMMIT\n", header) < 0) and not is_hidden(table, text):
             raise ToolError(f"{result.argv[0]} did not print all of table {table}", detail=result.err)
+    if "-m connlabel" in text:
+        from meshnet.kernel.netfilter.label_names import numbered_iptables
+
+        return numbered_iptables(result.out)
     return result.out
 
 

@@ -30,6 +30,7 @@ GET, DELETE = SUBSYSTEM << 8 | 1, SUBSYSTEM << 8 | 2
 TUPLE_ORIG, TUPLE_REPLY, STATUS, PROTOINFO, MARK, ID, ZONE, LABELS = 1, 2, 3, 4, 8, 12, 18, 22
 TUPLE_IP, TUPLE_PROTO, PROTO_NUMBER, PROTO_SOURCE, PROTO_DESTINATION = 1, 2, 1, 2, 3
 PROTOINFO_TCP, TCP_STATE = 1, 1
+PROTO_ICMP_ID = {4: 4, 6: 7}
 IP_SOURCE, IP_DESTINATION = {4: 1, 6: 3}, {4: 2, 6: 4}
 """Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
@@ -91,8 +92,8 @@ class Entry:
         return self.protocol == TCP and self.tcp_state in OPEN_TCP_STATES
 
 
-def list_entries(family: Family) -> tuple[Entry, ...]:
-    """Return all TCP and UDP entries of an address family, or () if the kernel has no conntrack.
+def list_entries(family: Family, protocols: tuple[int, ...] = (TCP, UDP)) -> tuple[Entry, ...]:
+    """Return the entries of these protocols in an address family, or () if the kernel has no conntrack.
 
     Entries may be duplicated or missed if the table changes during the dump. Raises PermissionMissing without
     CAP_NET_ADMIN, and ToolError if the request fails.
@@ -104,7 +105,7 @@ def list_entries(family: Family) -> tuple[Entry, ...]:
         if error.errno in UNSUPPORTED_ERRNOS:
             return ()
         raise kernel_error(error.errno or 0, "listing conntrack entries") from error
-    return tuple(entry for body in bodies if (entry := _parse_entry(family, body)) is not None)
+    return tuple(entry for body in bodies if (entry := _parse_entry(family, body, protocols)) is not None)
 
 
 def delete_entries(entries: Iterable[Entry]) -> int:
@@ -157,15 +158,15 @@ def reply_ends(family: Family, protocol: int, ends: Ends) -> Ends | None:
     return decode_tuple(family, attributes.get(TUPLE_REPLY, b""))[1]
 
 
-def _parse_entry(family: Family, body: bytes) -> Entry | None:
-    """Parse a conntrack message. Return None if it is incomplete, or neither TCP nor UDP."""
+def _parse_entry(family: Family, body: bytes, protocols: tuple[int, ...] = (TCP, UDP)) -> Entry | None:
+    """Parse a conntrack message. Return None if it is incomplete, or of another protocol."""
     attrs = parse_attributes(body, NFGENMSG_SIZE)
     if TUPLE_ORIG not in attrs or TUPLE_REPLY not in attrs:
         return None
     original = _parse_nested(attrs, TUPLE_ORIG, TUPLE_PROTO)
     reply = _parse_nested(attrs, TUPLE_REPLY, TUPLE_PROTO)
     protocol = _decode_int(original.get(PROTO_NUMBER))
-    if protocol not in (TCP, UDP):
+    if protocol not in protocols:
         return None
     tcp_info = _parse_nested(attrs, PROTOINFO, PROTOINFO_TCP)
     return Entry(
@@ -195,10 +196,11 @@ def encode_tuple(family: Family, protocol: int, ends: Ends) -> bytes:
 
 
 def decode_tuple(family: Family, body: bytes) -> tuple[int, Ends]:
-    """Return the protocol and the ends of one direction. What the tuple lacks is 0."""
+    """Return the protocol and the ends of one direction. A ping's id is its source port, and what is missing is 0."""
     parts = parse_attributes(body)
     addresses, ports = _parse_nested(parts, TUPLE_IP), _parse_nested(parts, TUPLE_PROTO)
-    source = _decode_int(addresses.get(IP_SOURCE[family])), _decode_int(ports.get(PROTO_SOURCE))
+    source_port = ports.get(PROTO_SOURCE) or ports.get(PROTO_ICMP_ID[family])
+    source = _decode_int(addresses.get(IP_SOURCE[family])), _decode_int(source_port)
     destination = _decode_int(addresses.get(IP_DESTINATION[family])), _decode_int(ports.get(PROTO_DESTINATION))
     return _decode_int(ports.get(PROTO_NUMBER)), (source, destination)
 

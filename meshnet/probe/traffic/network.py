@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from meshnet.kernel import links, netns
-from meshnet.kernel.netlink import flow_routes, link_state
+from meshnet.kernel.netlink import conntrack, flow_routes, link_state
 from meshnet.kernel.netlink.interfaces import read_interfaces
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netns import Namespace
@@ -34,6 +34,7 @@ VETH_BASES = {family: text.partition("/")[0] for family, text in PROBE_NETWORKS.
 OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
 INTERFACE_NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
 STRICT_RP_FILTER = 1
+PROBE_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +114,7 @@ class ProbeTestbed:
         self.peer = peer if peer is not None else netns.create_anonymous()
         self.veths: list[VethPair] = []
         self._policy_rules: set[tuple[Family, int, int, int, bytes]] = set()
+        self._senders: set[tuple[Family, tuple[int, int], int]] = set()  # each probe's source, and its destination
 
     @links.shared_handles()
     def __enter__(self) -> ProbeTestbed:
@@ -154,9 +156,24 @@ class ProbeTestbed:
         for veth in self.veths:
             if veth.temporary:
                 links.delete_link(self.pod, veth.device)
+        with self.pod.entered():
+            entries = (entry for family in self.families for entry in conntrack.list_entries(family, PROBE_PROTOCOLS))
+            conntrack.delete_entries(filter(self._is_from_probe, entries))
         self._policy_rules, self.veths = set(), []
         if self._existing_peer is None:
             self.peer.close()
+
+    def _is_from_probe(self, entry: conntrack.Entry) -> bool:
+        family, (source, destination) = entry.family, entry.original
+        if (family, source, destination[0]) in self._senders or (family, destination, source[0]) in self._senders:
+            return True
+        for link in (veth.link for veth in self.veths if veth.temporary):
+            made_up = link.pod[family], link.peer[family]
+            if source[0] == link.remote_address[family]:
+                return destination[0] in made_up or LOOPBACK[family].contains(family, destination[0])
+            if source[0] in made_up:
+                return True
+        return False
 
     def prepare(self, probe: Probe, ports: Iterator[int]) -> int:
         """Return a free source port for a probe, and route that flow alone through the peer."""
@@ -166,6 +183,7 @@ class ProbeTestbed:
                 raise UsageError(
                     "the namespace has no free source port for a probe", hint="try again when it is less busy"
                 )
+            self._senders.add((probe.flow.family, (probe.flow.source, port), probe.flow.destination))
             for rule in set(self._required_rules(probe, port)) - self._policy_rules:
                 flow_routes.add_rule(*rule)
                 self._policy_rules.add(rule)

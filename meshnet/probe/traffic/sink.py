@@ -49,8 +49,10 @@ def probe_table(family: Family, body: str) -> Iterator[None]:
 def sink_rules(family: Family, senders: Iterable[tuple[int, int]]) -> str:
     """Return the body of a table for the packets from each (address, source port or ICMP id)."""
     ip, icmp = ("ip", "icmp") if family == 4 else ("ip6", "icmpv6")
-    elements = ", ".join(f"{format_address(family, address)} . {port}" for address, port in senders)
-    probes = (f"meta l4proto {{ tcp, udp }} {ip} saddr . th sport @probes", f"{ip} saddr . {icmp} id @pings")
+    pairs = [(format_address(family, address), str(port)) for address, port in senders]
+    addresses, ids = (", ".join(dict.fromkeys(column)) for column in zip(*pairs, strict=True))
+    ping = f"{ip} saddr {{ {addresses} }} {icmp} id @pings"  # nft 0.9.8 can't concatenate an id
+    probes = (f"meta l4proto {{ tcp, udp }} {ip} saddr . th sport @probes", ping)
     # These find a probe whose source was translated, and the reset or ICMP error that rejects one.
     related = [
         f"ct original protocol {protocol} ct original {ip} saddr . ct original proto-src @probes"
@@ -58,10 +60,10 @@ def sink_rules(family: Family, senders: Iterable[tuple[int, int]]) -> str:
     ]
     trace = "; ".join(f"{match} meta nftrace set 1" for match in probes)
     drop = "; ".join(f"{match} drop" for match in (*probes, *related))
-    content = f"flags timeout; timeout {LIFETIME_SECONDS}s; elements = {{ {elements} }};"
+    timeout, elements = f"flags timeout; timeout {LIFETIME_SECONDS}s", ", ".join(map(" . ".join, pairs))
     return f"""
-        set probes {{ type ipv{family}_addr . inet_service; {content} }}
-        set pings {{ typeof {ip} saddr . {icmp} id; {content} }}
+        set probes {{ type ipv{family}_addr . inet_service; {timeout}; elements = {{ {elements} }}; }}
+        set pings {{ typeof {icmp} id; {timeout}; elements = {{ {ids} }}; }}
         chain prerouting {{ type filter hook prerouting priority {TRACE_PRIORITY}; {trace}; }}
         chain output {{ type filter hook output priority {TRACE_PRIORITY}; {trace}; }}
         chain input {{ type filter hook input priority {AFTER_FILTERS}; {drop}; }}
