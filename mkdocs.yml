@@ -77,6 +77,7 @@ nav:
       - The probes of verify: reference/probes.md
       - Beside other programs: reference/other-programs.md
       - UDP flows: reference/udp-flows.md
+      - The policy of a namespace: reference/policy.md
       - Names and upstreams: reference/names.md
       - Lists of domains: reference/domain-lists.md
       - Client addresses from headers: reference/headers.md

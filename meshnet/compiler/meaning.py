@@ -12,6 +12,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import takewhile
+from operator import is_not
 from typing import Any
 
 from meshnet.model.captures import Capture, CaptureList, Destinations, Selector
@@ -60,9 +63,7 @@ def predict_intent(intent: Intent, flow: Flow) -> Prediction:
     lists = [spec for spec in intent.captures if flow.family in spec.families]
     if flow.state in WITHOUT_ENTRY:
         return _predict_without_entry(lists, flow) or (NOT_CAPTURED if lists else by_sidecar)
-    decisions = [
-        (spec.name, capture) for spec in lists if (capture := _first_match((*spec.proxy, *spec.captures), flow))
-    ]
+    decisions = _decisions(lists, flow)
     for name, capture in decisions:
         if capture.action == "reject":
             return Prediction("rejected", capture.origin, name)
@@ -79,6 +80,25 @@ def predict_intent(intent: Intent, flow: Flow) -> Prediction:
     if by_sidecar.disposition != "direct" or not intent.captures:
         return by_sidecar
     return next((Prediction("direct", capture.origin, name) for name, capture in decisions), NOT_CAPTURED)
+
+
+def _decisions(lists: list[CaptureList], flow: Flow) -> list[tuple[str, Capture]]:
+    """Return the capture that decides in each spec. Arriving traffic gets an exit only if no proxy takes it first."""
+    unrouted = [_first_match((*spec.proxy, *spec.captures), flow) for spec in lists]
+    proxy = next((capture for capture in unrouted if capture and capture.is_proxied), None)
+    decisions = []
+    for spec, capture in zip(lists, unrouted, strict=True):
+        earlier = takewhile(partial(is_not, capture), spec.captures) if capture and capture.action == "reject" else ()
+        exemptions = [one for one in earlier if one.selector.exits and selects(one.selector, flow)]
+        if not (proxy and proxy.is_own_proxy):  # which looks at the route itself
+            exemptions = [one for one in exemptions if not proxy and _has_exit(one.selector, flow)]
+        if capture:
+            decisions.append((spec.name, next(iter(exemptions), capture)))
+    return decisions
+
+
+def _has_exit(selector: Selector, flow: Flow) -> bool:
+    return flow.forwarded and any(_interface_matches(name, flow.exit) for name in selector.exits or ())
 
 
 def _predict_without_entry(lists: list[CaptureList], flow: Flow) -> Prediction | None:
@@ -105,7 +125,7 @@ def _takes_local_traffic(capture: Capture) -> bool:
 
 
 def _first_match(captures: Iterable[Capture], flow: Flow) -> Capture | None:
-    return next((capture for capture in captures if selects(capture.selector, flow)), None)
+    return next((one for one in captures if not one.selector.exits and selects(one.selector, flow)), None)
 
 
 def selects(selector: Selector, flow: Flow) -> bool:

@@ -123,6 +123,7 @@ class PacketSpace:
             "groups": self._numbered("groups", 1000, 0, MAX_ID),
             "cgroups": self._named("cgroups", ["", *self._values("cgroups")], _enclosing_cgroups),
             "marks": self._marks(),
+            "exits": self._named("exits", _interface_examples(self._values("exits")), _interface_patterns),
         }
         interfaces = self._named("interfaces", _interface_examples(self._values("interfaces")), _interface_patterns)
         loopback = self._named("interfaces", ["lo"], _interface_patterns)

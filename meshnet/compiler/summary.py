@@ -191,8 +191,9 @@ class _Writer:
     def _phrase(self, capture: Capture, everything: str = "all of it") -> str:
         selector = capture.selector
         if capture.is_bound:
-            anywhere = replace(capture, selector=replace(selector, interfaces=None), is_bound=False)
-            return f"{self._phrase(anywhere, 'traffic')} through {_join(selector.interfaces or ())}"
+            field = "interfaces" if selector.direction == "out" else "exits"
+            anywhere = replace(capture, selector=replace(selector, **{field: None}), is_bound=False)
+            return f"{self._phrase(anywhere, 'traffic')} through {_join(getattr(selector, field) or ())}"
         has_senders = replace(selector, transports=None, destinations=None, ports=None) != Selector(selector.direction)
         senders = f" from {self._senders(selector)}" if has_senders else ""
         subject = _transports(selector) if selector.transports else "traffic"

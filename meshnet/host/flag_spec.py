@@ -33,10 +33,13 @@ CLOSED_TOO = {"users": ["link"], "interfaces": [], "containers": ["link", "host"
 METADATA = "169.254.0.0/16"
 """The part of ``link`` that a host forwards to, as for a cloud's metadata service."""
 
+NO_SITE = Rule("", "*.invalid")
+"""These names never exist. Denying them keeps DNS with meshnet, in case the sender's resolver is a closed address."""
+
 
 @dataclass(frozen=True, slots=True)
 class Flags:
-    """``senders`` has the values of the options in ``OPTIONS``."""
+    """``senders`` has the values of the options in ``OPTIONS``. ``is_logged``: every connection must be seen."""
 
     senders: dict[str, tuple[str, ...]]
     allow: tuple[str, ...] = ()
@@ -45,6 +48,7 @@ class Flags:
     proxy: ProxyAddress | None = None
     password_file: str | None = None
     name: str | None = None
+    is_logged: bool = False
 
     @property
     def passwords(self) -> dict[str, str]:
@@ -70,14 +74,17 @@ def build_spec(flags: Flags) -> HostSpec:
         allow, deny = [*allow, *listed[0]], [*deny, *listed[1]]
     is_confined = bool(flags.allow) or flags.policy is not None
     action = {"action": "proxy", **({"via": UPSTREAM} if flags.proxy else {})}
+    only_denies = bool(deny) and not (is_confined or flags.proxy or flags.is_logged)
+    if only_denies and not any("domains" in to for to in _targets(deny)):
+        deny.append(NO_SITE)
     rules: list[dict[str, Any]] = []
     for key, values in senders.items():
         sender = {"from": {key: values}}
         rules += ({**sender, "to": to, "action": "reject"} for to in _targets(deny))
         rules += ({**sender, "to": to, **action} for to in _targets(allow))
-        if not is_confined:
+        if not (is_confined or only_denies):
             rules.append({**sender, **action})
-        elif not allow:  # a rule with domains makes the proxy answer DNS, so that no name gets out
+        elif is_confined and not allow:  # a rule with domains makes the proxy answer DNS, so that no name gets out
             rules.append({**sender, "to": {"domains": ["*"]}, "action": "reject"})
         if is_confined and "link" not in CLOSED_TOO[key]:
             rules.append({**sender, "to": {"cidrs": [METADATA]}, "action": "reject"})

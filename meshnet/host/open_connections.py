@@ -11,7 +11,7 @@ from typing import Literal
 
 from meshnet.compiler.meaning import predict_intent
 from meshnet.kernel import cgroups, links
-from meshnet.kernel.netlink import conntrack, conntrack_create, sockets
+from meshnet.kernel.netlink import conntrack, conntrack_create, sender_routes, sockets
 from meshnet.kernel.netlink.conntrack import TCP, UDP, Ends, Entry
 from meshnet.kernel.netlink.neighbours import sender_mac
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress, route_to
@@ -160,6 +160,8 @@ class OpenConnections:
         if is_local:
             return predict_intent(self._intent, self._with_owner(flow, (family, protocol, (source, destination))))
         mac = self._sender_mac(family, source[0]) if any(one.macs for one in self._selectors) else None
+        if any(one.exits for one in self._selectors):
+            flow = replace(flow, exit=sender_routes.forwarding_interface(flow))
         return predict_intent(self._intent, replace(flow, forwarded=not is_for_host, mac=mac))
 
     def _with_owner(self, flow: Flow, key: SocketKey) -> Flow:

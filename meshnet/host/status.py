@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from meshnet.compiler.intent.own_proxy import NAMES_ORIGIN
 from meshnet.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.compiler.pipeline import compile_specs
 from meshnet.compiler.summary import summarise
@@ -119,7 +120,8 @@ def _spec_status(
     groups: dict[tuple[str, str], list[Capture]] = {}
     problems: dict[tuple[int, str], str] = {}
     for capture in captures.captures:
-        if entry.is_host or capture.action != "direct":
+        is_listed = capture.origin != NAMES_ORIGIN if entry.is_host else capture.action != "direct"
+        if is_listed:
             groups.setdefault((capture.origin, capture.action), []).append(capture)
         for transport in (capture.selector.transports or ()) if capture.is_proxied else ():
             problem = proxy_problem(update.situation, captures, capture, transport)
@@ -148,7 +150,7 @@ def _spec_status(
 
 def _with_names(update: applied_specs.Update, spec: HostSpec, compiled: list[RuleStatus]) -> Iterator[RuleStatus]:
     """Yield the rules as they were written. Only the proxy knows which of them took a connection to a name."""
-    seen = read_names(update.session.namespace, spec.name)
+    seen = read_names(update.session.namespace, spec.name, update.situation.hosts)
     by_address = {one.origin: one for one in reversed(compiled)}  # for ``proxy``, the redirect comes first
     for index, rule in enumerate(spec.rules):
         origin = f"rules[{index}]"

@@ -32,6 +32,7 @@ class Flow:
     ``forwarded``: whether an incoming packet is addressed to another host.
     ``source_mac``: of an incoming packet, if it is known.
     ``mac``: the source address of an incoming packet's frame, or None if unknown.
+    ``exit``: the interface through which a forwarded packet would leave, or empty if unknown.
     """
 
     direction: Direction
@@ -52,6 +53,7 @@ class Flow:
     forwarded: bool = False
     source_mac: str | None = None
     mac: str | None = None
+    exit: str = ""
 
     def __str__(self) -> str:
         endpoints = (

@@ -7,6 +7,12 @@ it. A conntrack entry has room for labels only if some rule used labels when the
 ADMITTED, STAYS_ADMITTED = 37, 38
 """Its destination was an admitted address. The second label follows with the next packet that is judged."""
 
+DEFERRED = 34
+"""A spec rejects the arriving connection, unless it is forwarded through one of ``to.interfaces``."""
+
+CLIENT_BOUND, SERVER_BOUND = 35, 36
+"""In a forwarded connection, the side whose packets ``BOUND`` applies to."""
+
 BOUND = range(39, 47)
 """A rule let the connection pass because it left through the corresponding one of ``to.interfaces``."""
 

@@ -56,6 +56,12 @@ def qualified(name: str, spec: str) -> str:
     return f"{name} of {spec}" if name and spec else name
 
 
+def unqualified(label: str) -> tuple[str, str]:
+    """Return the arguments of ``qualified``."""
+    name, _, spec = label.partition(" of ")
+    return name, spec
+
+
 @value
 class NameRule:
     """A rule without its senders. None accepts every transport or port.
@@ -156,7 +162,7 @@ class Treatment(enum.Enum):
     UPSTREAM = enum.auto()
     """It gets a synthetic address, and only an upstream looks it up."""
     REJECT = enum.auto()
-    """It gets a synthetic address, to which every connection is refused. Nobody looks it up."""
+    """Nobody looks it up. It doesn't exist, except in a sandbox, whose results name each refused connection."""
 
 
 class NameDecision(NamedTuple):

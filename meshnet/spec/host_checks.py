@@ -106,13 +106,10 @@ def _check_forward(rule: HostRule, path: str) -> Iterator[Conflict]:
 def _check_exit_interfaces(rule: HostRule, path: str) -> Iterator[Conflict]:
     if not rule.to.interfaces:
         return
-    field, action, senders = f"{path}.to.interfaces", f"{path}.action", f"{path}.from"
+    field, action = f"{path}.to.interfaces", f"{path}.action"
     if rule.action != "direct":
         hint = "list the allowed interfaces in a rule with action: direct, and put this rule after it"
         yield Conflict(field, f"action {rule.action} can't select by interface", hint, (action,))
-    elif rule.senders.names_arriving or not rule.senders.names_local:
-        hint = 'select it with from.users, from.groups or from.cgroups, as in from: {users: ["*"]}'
-        yield Conflict(field, "only local traffic is routed before the rules see it", hint, (senders,))
 
 
 def _check_proxy(spec: HostSpec) -> Iterator[Conflict]:

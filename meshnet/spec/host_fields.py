@@ -167,7 +167,7 @@ TARGETS = (
     Field(
         "interfaces",
         ScalarList(EXIT_INTERFACE, len(labels.BOUND), min_items=1),
-        "For direct and local traffic: the interfaces that it is routed through. A trailing + matches any suffix.",
+        "For direct: the interfaces that the traffic is routed through. A trailing + matches any suffix.",
     ),
 )
 

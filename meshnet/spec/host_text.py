@@ -110,12 +110,15 @@ router advertisement decides how large the uplink's network is, so list CIDRs on
 Any other CIDR means exactly its addresses, even those of the host. So a `direct` rule for `private` also exempts
 the host's private addresses from a later rule for `host`, and one without `to` doesn't exempt `host` at all.
 
-`interfaces` narrows a `direct` rule to the local connections that are routed through one of them, as for
+`interfaces` narrows a `direct` rule to the connections that are routed through one of them, as for
 [a VPN](../guides/hosts.md#confine-a-user-to-a-vpn). Every connection on which the rule's senders send through such an
 interface stays bound to that entry of the list, even one that a peer opened. If the routes change, or the entry is
-replaced, its packets are dropped instead of leaving another way. The route counts as it is before any rule changes the
-packet's mark, so route a user with `ip rule add uidrange`, not with a mark. All specs together can list 8 entries, and
-a spec with `action: proxy` or domains can't have any.
+replaced, its packets are dropped instead of leaving another way. With a later `reject`, the rule also
+[confines meshnet's proxy](policy.md#interfaces). All specs together can list 8 entries.
+
+For local traffic, the route counts as it is before any rule changes the packet's mark, so route a user with
+`ip rule add uidrange`, not with a mark. Arriving traffic is routed only after `tproxy`, `redirect` and `forward`. So
+`interfaces` can't exempt it from those, and the later `reject` holds for what another spec or program redirects.
 
 A list file has addresses of either family, and each entry means the same as in `cidrs`. Keywords work only in `cidrs`.
 
@@ -147,7 +150,7 @@ ENDING = f"""\
 Specs with different names are active together, beside at most one `Interception`.
 
 - `direct` ends only its own spec.
-- A `reject` in any spec wins.
+- A `reject` in any spec wins, also over what [meshnet's proxy](policy.md) relays for another spec.
 - If two specs would both proxy or forward a packet, `apply` shows such a packet and both rules, and changes nothing.
   `host` overlaps with a CIDR only at loopback, or at an address that the host has at that time.
 

@@ -80,7 +80,7 @@ def up(
       meshnet up --from-container agent --allow 'github.com, pypi.org, *.pythonhosted.org'
       meshnet up office.yaml
     """
-    flags = _read_flags(files, options, prints=prints)
+    flags = _read_flags(files, options, prints=prints, is_logged=log_path is not None)
     if flags and prints:
         _print_spec(flags, output_format)
         return EXIT_OK
@@ -91,7 +91,9 @@ def up(
     return EXIT_OK
 
 
-def _read_flags(files: Sequence[str], options: dict[str, Any], *, prints: bool) -> flag_spec.Flags | None:
+def _read_flags(
+    files: Sequence[str], options: dict[str, Any], *, prints: bool, is_logged: bool
+) -> flag_spec.Flags | None:
     if options["proxy"] is not None:
         hide_credentials(options["proxy"])
     if files and (prints or any(value not in (None, ()) for value in options.values())):
@@ -102,7 +104,9 @@ def _read_flags(files: Sequence[str], options: dict[str, Any], *, prints: bool) 
     if not any(senders.values()):
         raise UsageError("no SPEC and no sender", hint="pass a spec, --from-user, --from-interface or --from-container")
     url = options.pop("proxy")
-    return flag_spec.Flags(senders, proxy=None if url is None else flag_spec.parse_proxy_flag(url), **options)
+    return flag_spec.Flags(
+        senders, is_logged=is_logged, proxy=None if url is None else flag_spec.parse_proxy_flag(url), **options
+    )
 
 
 def _print_spec(flags: flag_spec.Flags, output_format: str) -> None:

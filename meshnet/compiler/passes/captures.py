@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshnet.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
-from meshnet.compiler.passes import bound_interfaces, seal, tproxy, tunnels
+from meshnet.compiler.passes import bound_interfaces, forwarded_exits, seal, tproxy, tunnels
 from meshnet.compiler.passes.capture_chain import CaptureChain, capture_label, chain_name, generation
 from meshnet.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.compiler.passes.selectors import alternatives
@@ -52,6 +52,7 @@ def compile_captures(draft: Draft) -> None:
             for table in ACTIONS:
                 _Chains(draft.limited_to(spec.families), spec, table, direction).add(number)
     seal.add_seal(draft, draft.intent.captures)
+    forwarded_exits.add_entries(draft)
     tproxy.deliver(draft)
     _assign_proxy_zone(draft)
 
@@ -74,11 +75,15 @@ class _Chains:
             self._add(seal.JUDGE_CHAINS[self._direction], "enter", [], Jump(name), acting[0].origin)
         else:
             self._enter_for_new_connections(name, acting)
+        unrouted = [capture for capture in self._captures if not capture.selector.exits]
+        if self._is_judgement and len(unrouted) < len(self._captures):
+            forwarded_exits.judge(self._draft, self._spec, (self._table, name), self._target, self._exemption)
+            return
         chain = CaptureChain(self._draft, (self._table, name), self._target, decision_id, self._exemption)
         if self._direction == "out":
             # Skip every proxy's own traffic in nat, so that no spec redirects it.
             chain.exempt_proxies(self._draft.intent.captures if self._table == "nat" else (self._spec,))
-        chain.decide(self._captures, self._spec.name, f"{self._direction}.capture")
+        chain.decide(unrouted, self._spec.name, f"{self._direction}.capture")
 
     def _enter_for_new_connections(self, chain: str, acting: list[Capture]) -> None:
         origin = acting[0].origin

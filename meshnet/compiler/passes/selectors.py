@@ -45,6 +45,7 @@ def _conditions(selector: Selector, facts: Facts) -> Iterator[list[Alternative]]
     """Yield the alternatives for each field that narrows."""
     lists: list[tuple[object, Match]] = [
         (selector.interfaces, Interface(selector.direction, selector.interfaces or ())),
+        (selector.exits, Interface("out", selector.exits or ())),
         (selector.users, Owner("uid", selector.users or ())),
         (selector.groups, Owner("gid", selector.groups or ())),
         (selector.ports, Port("destination", selector.ports or ())),

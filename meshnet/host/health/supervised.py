@@ -7,7 +7,7 @@ import json
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any
@@ -23,6 +23,7 @@ from meshnet.kernel.abstract_sockets import abstract_names, connect_abstract
 from meshnet.kernel.netns import Namespace
 from meshnet.model.errors import MeshnetError, describe_error
 from meshnet.model.host_spec import HostSpec
+from meshnet.model.name_policy import unqualified
 from meshnet.model.observed.health import MAX_FAULTS, Fault, LimitedClient, ProxyHealth, State
 from meshnet.model.ports import Transport
 from meshnet.model.text import printable
@@ -66,17 +67,24 @@ def read_supervised_health(
                     )
 
 
-def read_names(namespace: Namespace, name: str) -> dict[str, RuleNames] | None:
-    """Return the names that a spec's proxy has seen, by rule. Return None if it can't be asked."""
+def read_names(namespace: Namespace, name: str, specs: Iterable[str] = ()) -> dict[str, RuleNames] | None:
+    """Return the names that a spec's rules have taken, also in the proxies of other ``specs``.
+
+    Return None if no proxy can be asked.
+    """
     rules: dict[str, RuleNames] = {}
     with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):
-        reports = _ask(namespace, name)
-        for origin, usage in (item for report in reports for item in report["rules"].items()):
+        reports = [(server, report) for server in {name, *specs} for report in _ask(namespace, server)]
+        counted = ((server, *item) for server, report in reports for item in report["rules"].items())
+        for server, label, usage in counted:
+            origin, owner = unqualified(label)
+            if (owner or server) != name:
+                continue
             total = rules.setdefault(origin, RuleNames())
             total.by_name += int(usage["by_name"])
             for counter, counts in ((total.allowed, usage["allowed"]), (total.refused, usage["refused"])):
                 counter.update({printable(host, MAX_NAME_LENGTH): int(count) for host, count in counts.items()})
-        return rules if reports else None
+        return rules if rules or name in dict(reports) else None
     return None
 
 

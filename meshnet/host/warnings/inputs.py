@@ -7,7 +7,7 @@ from functools import cached_property
 
 from meshnet.compiler.intent.interception import all_captures
 from meshnet.compiler.meaning import predict_intent
-from meshnet.compiler.pipeline import resolve, translate
+from meshnet.compiler.pipeline import compile_policy, resolve, translate
 from meshnet.kernel import links
 from meshnet.kernel.netlink.attached import read_attached
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
@@ -30,6 +30,7 @@ class Situation:
         self.session, self.namespace, self.new = session, session.namespace, new
         self.facts = session.facts_of(specs)
         self.intent = translate(specs, self.facts)
+        self.policy = compile_policy(specs, self.facts)
         self.hosts = {spec.name: spec for spec in specs if isinstance(spec, HostSpec)}
         self.interception: Spec | None = None
         self.families: tuple[Family, ...] = ()

@@ -37,10 +37,10 @@ def own_proxy_warnings(situation: Situation) -> Iterator[str]:
     for spec in situation.new:
         if not (isinstance(spec, HostSpec) and spec.uses_own_proxy):
             continue
-        groups = own_proxy(spec, situation.facts).groups()
+        groups = situation.policy.proxies[spec.name].groups()
         with_names = [group for group in groups if group.uses_names]
         yield from _password_files(spec)
-        yield from _hidden_domains(spec, groups)
+        yield from _hidden_domains(spec, own_proxy(spec, situation.facts).groups())
         if spec.upstreams and not all(group.is_local for group in groups):
             yield from _bridged_neighbours(situation, spec)
         for cidr in spec.names.cidrs if with_names else ():

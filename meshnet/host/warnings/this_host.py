@@ -11,6 +11,7 @@ from meshnet.host.warnings.hairpin import hairpin_warnings
 from meshnet.host.warnings.inputs import Situation
 from meshnet.host.warnings.lockout import lockout_warnings, missing_proxies, reply_warnings
 from meshnet.host.warnings.loops_and_leaks import leak_warnings, loop_warnings
+from meshnet.host.warnings.overruled import overruled_warnings
 from meshnet.host.warnings.own_proxy import own_proxy_warnings
 from meshnet.host.warnings.writable import writable_warnings
 from meshnet.kernel import links, tproxy_settings
@@ -194,6 +195,7 @@ CHECKS = {
     "for loops": loop_warnings,
     "for DNS leaks": leak_warnings,
     "meshnet's own proxy": own_proxy_warnings,
+    "the specs against each other": overruled_warnings,
     "br_netfilter": _bridges,
     "src_valid_mark": _source_validation,
     "the interfaces": _interfaces,

@@ -6,6 +6,7 @@ matches only the proxy's sockets with one mark that are bound to one interface, 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -13,9 +14,10 @@ import struct
 from typing import NamedTuple
 
 from meshnet.kernel.netlink import rtnetlink as rt
-from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, Netlink, attribute, text_attribute
+from meshnet.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, text_attribute
 from meshnet.kernel.netlink.routes import CREATE, EXCLUSIVE, NEW_RULE, apply_changes
 from meshnet.model.cidr import ADDRESS_BITS, Family
+from meshnet.model.flow import Flow
 from meshnet.model.names import MARK_MASK, ROUTE_PROTOCOL
 from meshnet.model.own_proxy import PROXY_ID
 from meshnet.model.routing import PolicyRule, Route, RoutingChange
@@ -54,6 +56,15 @@ def find_route(netlink: Netlink, origin: Origin, family: Family, address: int, p
         code = errno.ENETUNREACH if code == errno.EINVAL else code  # a blackhole
         raise OSError(code, os.strerror(code))
     return rt.parse_route(family, reply)
+
+
+def forwarding_interface(flow: Flow) -> str:
+    """Return the interface through which an arriving TCP or UDP flow would leave, or "" if it has no route."""
+    origin = Origin(0, flow.interface, flow.source, flow.mark)
+    protocol = socket.IPPROTO_TCP if flow.transport == "tcp" else socket.IPPROTO_UDP
+    with contextlib.suppress(OSError), Netlink(ROUTE, "routes") as netlink:
+        return find_route(netlink, origin, flow.family, flow.destination, protocol, flow.port).device
+    return ""
 
 
 def mark_for(family: Family, route: Route) -> int:

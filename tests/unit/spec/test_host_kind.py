@@ -95,8 +95,6 @@ MANY_PORTS = ", ".join(f"{{{LAN}, action: tproxy, port: {number}}}" for number i
         (HOST + "rules: [{from: {cidrs: [any]}, action: forward, address: [10.9.0.2, 10.9.0.3]}]", "of one family"),
         (HOST + "rules: [{from: {cidrs: [any]}, action: reject, address: 10.9.0.2}]", "reject has no address"),
         (HOST + "rules: [{from: {users: [1]}, to: {interfaces: [eth0]}, action: reject}]", "put this rule after it"),
-        (HOST + "rules: [{from: {cidrs: [any]}, to: {interfaces: [wg0]}, action: direct}]", "only local traffic"),
-        (HOST + "rules: [{to: {interfaces: [wg0]}, action: direct}]", "only local traffic"),
         (HOST + "rules: [{from: {users: [1]}, to: {interfaces: [lo]}, action: direct}]", "to.cidrs: [host]"),
         (HOST + "outbound: {}", "it belongs to kind: Interception"),
         (HOST.replace("Host", "host") + "rules: []", "unknown kind (host): use Host"),
