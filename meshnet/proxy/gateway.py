@@ -27,7 +27,7 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.policy.access import AccessRules
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.tcp.connector import NotAllowed
-from meshnet.proxy.tcp.hello_filter import HelloFilter
+from meshnet.proxy.tcp.hello_filter import HelloFilter, describe_site, is_short_form
 from meshnet.proxy.tcp.relay import close_with_reset
 from meshnet.proxy.upstream.connect import connect
 from meshnet.proxy.way_out import OWN_WAY
@@ -133,8 +133,13 @@ class Gateway(Site):
         return upstream
 
     async def _connect(self, host: str, port: int, addresses: tuple[str, ...]) -> socket.socket:
+        def may_name(name: str) -> bool:
+            return self._get_rules().check_host(name, port).verdict == "allowed"
+
         try:
-            return await connect(self._proxy, host, port, addresses, CONNECT_TIMEOUT_SECONDS, self._on_proxy_failure)
+            return await connect(
+                self._proxy, host, port, addresses, CONNECT_TIMEOUT_SECONDS, self._on_proxy_failure, may_name=may_name
+            )
         except OSError as error:
             if self._proxy is not None:
                 self._on_proxy_failure(error)
@@ -174,17 +179,17 @@ class Gateway(Site):
         return await self.direct.resolve(name)
 
     def _check_server_name(self, connection: Connection, name: str) -> None:
-        """Raise NotAllowed if the rules refuse the TLS server name (SNI).
+        """Raise NotAllowed if the rules refuse the TLS server name (SNI) or the host of an HTTP request.
 
         Without this check, a program could reach a forbidden site that shares an IP address with an allowed one.
         """
         rules = self._get_rules()
         port = connection.destination.port
         connection.server_name = name
-        if name == connection.host:
+        if name == connection.host or is_short_form(rules.sender, name, connection.host):
             return
         decision = rules.check_host(name, port)
         if decision.verdict == "needs lookup":
             decision = rules.check_addresses((connection.address or "",), port, name)  # CIDR rules need an IP address
         if decision.verdict == "refused":
-            raise NotAllowed(f"{decision.reason} (TLS server name {name})")
+            raise NotAllowed(f"{decision.reason} ({describe_site(name)})")

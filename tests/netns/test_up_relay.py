@@ -9,7 +9,7 @@ import pytest
 
 from tests.netns import egress
 from tests.netns.egress import OTHER, SOCKS, eventually
-from tests.netns.home import PHONE, RELAY, SERVER, TCP, UDP
+from tests.netns.home import ISP, PHONE, RELAY, SERVER, TCP, UDP
 from tests.netns.test_up import office as office
 from tests.prerequisites import needs
 
@@ -29,8 +29,9 @@ def relay_the_lan(office, is_direct):
     if is_direct:
         return office.up(office.spec(spec + "- {from: {interfaces: [br-lan]}, action: proxy}\n"))
     needs("danted")
+    office.write("ipv4", f"{SERVER[4]} a.test b.test\n{OTHER[4]} other.test\n")
     dante = ["danted", "-f", office.write("dante.conf", DANTE), "-p", office.folder / "dante.pid"]
-    office.start(office.relay, office.with_files(dante, hosts="hosts"), 1080)
+    office.start(office.relay, office.with_files(dante, hosts="ipv4"), 1080)
     spec += f'- {{from: {{interfaces: [br-lan]}}, action: proxy, via: out}}\nupstreams: {{out: {{url: "{SOCKS}"}}}}\n'
     return office.up(office.spec(spec))
 
@@ -68,6 +69,9 @@ def test_all_peers_see_one_port_and_no_stranger_gets_through(office, is_direct):
         client.sendto(b"to a closed port", (SERVER[family], 7008))
         assert exchange(client, SERVER[family], peers[0]) == outside
         assert not select.select([rejected], [], [], 0)[0]
+    client, other = office.socket(office.phone, SERVER[4], UDP), bound(office, OTHER[4], 7002)
+    first, second = (office.resolve(name, server=ISP[4]) for name in ("a.test", "other.test"))
+    assert exchange(client, first, *named) == exchange(client, second, other)
     # These names share their addresses, and each reply must still come from the address that was asked.
     client = office.socket(office.phone, SERVER[4], UDP)
     for address in 2 * [office.resolve("a.test"), office.resolve("b.test"), SERVER[4]]:
@@ -125,7 +129,7 @@ def test_a_later_request_for_another_site_never_arrives(office):
         client.sendall(other)
         with pytest.raises(ConnectionResetError):
             server.recv(100)
-    up.expect("server name b.test")
+    up.expect("rejects the HTTP host b.test")
 
 
 def test_passive_ftp_leads_back_to_the_synthetic_address(office):
@@ -147,3 +151,10 @@ def test_passive_ftp_leads_back_to_the_synthetic_address(office):
             source.sendall(f"{sent}\r\n".encode())
             assert sink.recv(100).decode() == f"{received}\r\n"
     up.expect("uses active FTP")
+
+
+def test_a_virtual_host_is_reached_by_address_through_squid(office):
+    office.squid("s3cret")
+    office.up("--from-interface", "br-lan", "--proxy", f"http://bob:s3cret@{RELAY[4]}:3128")
+    # Squid takes the Host from the URL. Nothing listens at this address, so only a URL with the name gets an answer.
+    assert office.curl(f"http://{ISP[4]}/", "-H", "Host: a.test").split()[0] in RELAY.values()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
+from meshnet.model.decision import Verdict
 from meshnet.model.errors import NotAllowed
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.dns.answerer import Answerer
@@ -130,7 +131,8 @@ class EgressRelay(QueueingRelay):
             else:
                 self.ports.connect_directly(flow, _first_with_route(route, addresses), route.way)
         except NotAllowed as refusal:
-            router.log_refusal(flow.client, f"{route} (UDP)", refusal.rule)
+            kind = "UDP through an upstream" if route.via else "refused"  # ordinary refusals must not hide that reason
+            router.log.warn(kind, f"refused {flow.client.host} -> {route} (UDP): {refusal.rule}")
             raise
 
     async def _connect_through_upstream(self, flow: Flow, route: Route) -> None:
@@ -139,13 +141,26 @@ class EgressRelay(QueueingRelay):
             if upstream is None or upstream.scheme != "socks5":
                 raise NotAllowed(f"{route.via} is an HTTP proxy, which can't carry UDP")
             await self.ports.connect_through(
-                flow, upstream, (route.host, route.destination.port), CONNECT_TIMEOUT_SECONDS, route.way
+                flow,
+                upstream,
+                (route.host, route.destination.port),
+                CONNECT_TIMEOUT_SECONDS,
+                route.way,
+                partial(self._find_address, route),
             )
         except OSError as error:
             if self._router.note_attempt(route.via, error):
                 raise
             raise NotAllowed(str(error)) from error
         self._router.note_attempt(route.via, None)
+
+    async def _find_address(self, route: Route) -> str:
+        """Return an allowed address of a name that goes through an upstream, or else the name."""
+        if route.host == route.name:
+            with contextlib.suppress(OSError, NotAllowed):
+                decision = route.decision._replace(verdict=Verdict.LOOK_UP)
+                route, _ = await self._router.resolve(route._replace(decision=decision))
+        return route.host
 
     def refuse(self, flow: Flow) -> Send:
         return self._unreachable.sender(flow.local, flow.sender)

@@ -39,6 +39,10 @@ CLIENT_SHARE = 8
 """Within ``HOLD_MINUTES``, one client may add at most one name in this many, so that it can't fill the table."""
 
 MAX_CLIENTS = 4096
+SYNTHETIC = (
+    "note: relayed names get synthetic addresses, which don't answer ping and don't count as public. "
+    "`--allow` keeps the real ones with `--real-addresses`, and `--deny` does without `--log`"
+)
 UNCHECKED = (
     "warning: no resolver can be asked through {}: {}. Its names aren't checked against rejected CIDRs, all of them "
     "seem to exist, and records such as MX and SRV are empty. Set names.resolver or --resolver to a server that the "
@@ -90,6 +94,7 @@ class Lookups(Site):
         return None if address is None else Upstream(address, self._router.plan.resolvers.get(via))
 
     def assign(self, asker: Asker, name: str) -> tuple[str, str]:
+        self.say_once("synthetic addresses", SYNTHETIC)
         if addresses := self.names.find_addresses(name):
             return addresses
         period = int(time.monotonic()) // 60 // HOLD_MINUTES

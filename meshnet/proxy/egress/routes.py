@@ -23,6 +23,7 @@ from meshnet.proxy.local_addresses import as_remote
 from meshnet.proxy.local_addresses import locate as locate
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender, SenderRouting
+from meshnet.proxy.tcp.hello_filter import describe_site, is_short_form
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 NO_RULE = "no rule sends it to the proxy"
@@ -181,6 +182,11 @@ class Router:
         destination = route.destination
         return decide(route.group, route.name, locate(host), destination.port, route.transport, destination.family)
 
+    def has_same_upstream(self, route: Route, name: str) -> bool:
+        """Return whether the client could reach a name through the route's upstream, whatever its address."""
+        decision = decide(route.group, name, None, route.destination.port, "tcp", route.destination.family)
+        return decision.verdict is Verdict.RELAY and decision.via == route.via
+
     def checks_server_names(self, group: SenderGroup) -> bool:
         return group.port in self._rejects_names
 
@@ -191,19 +197,9 @@ class Router:
         destination = route.destination
         address = None if route.name else locate(destination.host)
         rule = decide(route.group, name, address, destination.port, "tcp", destination.family, is_claimed=True).rule
-        if rule and rule.action == "reject" and not _is_short_form(route, name):
+        if rule and rule.action == "reject" and not is_short_form(route.group, name, route.name):
             self.usage.count(rule.label, name, is_name=False, is_refused=True)
-            raise NotAllowed(f"{rule.label} rejects the TLS server name {name}")
-
-
-def _is_short_form(route: Route, name: str) -> bool:
-    """Return whether a client's search list may have made the route's name of one that no rule lists.
-
-    Under a wildcard, only a single label counts. A client could put any site's name before the allowed domain.
-    """
-    if route.name is None or not route.name.startswith(f"{name}.") or route.group.listing(name):
-        return False
-    return "." not in name or (route.rule is not None and route.rule.lists([route.name]))
+            raise NotAllowed(f"{rule.label} rejects the {describe_site(name)}")
 
 
 def _proxies_listed_addresses(rule: NameRule) -> bool:

@@ -114,9 +114,10 @@ class EgressProxy(Proxy):
             upstream = router.upstream(route.via)
             if not self._pool.resize(connection, 1 + sockets_needed(upstream, port, addresses)):
                 raise NotAllowed(LIMIT_REACHED)
+            may_name = partial(router.has_same_upstream, route)
             on_failure = partial(router.note_attempt, route.via)
             connection.upstream = await connect(
-                upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure, route.way
+                upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure, route.way, may_name
             )
         except NotAllowed as refusal:
             router.log_refusal(connection.client, route, refusal.rule)

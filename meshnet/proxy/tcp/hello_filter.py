@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 
 from meshnet.model.errors import AmbiguousHello, IncompleteHello, NotAllowed
+from meshnet.model.name_policy import SenderGroup
 from meshnet.proxy.tcp.stream_filter import StreamFilter
 from meshnet.proxy.wire.request_hosts import HttpHost, RequestHosts
 from meshnet.proxy.wire.tls import HANDSHAKE, parse_server_name
@@ -20,10 +21,14 @@ HTTP_OR_SOCKS = re.compile(rb"[A-Z]+ \S+ HTTP/|[\x04\x05]")
 """In these protocols, a ClientHello is payload, and doesn't select a site on this server."""
 
 
-def is_same_site(name: str, destination: str | None) -> bool:
-    """Return whether a client names the host that it connected to. It may have found "wiki" in a search domain."""
-    is_short_form = isinstance(name, HttpHost) and destination is not None and destination.partition(".")[0] == name
-    return name == destination or is_short_form
+def is_short_form(sender: SenderGroup, name: str, destination: str | None) -> bool:
+    """Return whether a client's search list may have made ``destination`` of a name that no rule lists.
+
+    Under a wildcard, only a single label counts. A client could put any site's name before the allowed domain.
+    """
+    if destination is None or not destination.startswith(f"{name}.") or sender.listing(name):
+        return False
+    return "." not in name or any(rule.lists([destination]) for rule in sender.listing(destination))
 
 
 def describe_site(name: str) -> str:

@@ -86,6 +86,11 @@ async def connect_to_any(addresses: Sequence[str], port: int, way: WayOut = OWN_
 
     Raises ConnectionError, listing the distinct reasons, if they all fail, or NotAllowed if ``way`` refuses all.
     """
+    if len(addresses) == 1:  # the tasks would cost more than the rest of the connection
+        try:
+            return await _connect_to(addresses[0], port, way)
+        except OSError as failure:
+            raise ConnectionError(_describe_error(failure)) from None
     untried = _alternate_families(addresses)
     attempts: set[asyncio.Task[socket.socket]] = set()
     reasons: dict[str, None] = {}  # ordered set

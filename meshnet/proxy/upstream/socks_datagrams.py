@@ -16,33 +16,6 @@ from meshnet.proxy.wire import socks
 NO_UDP = socks.NO_UDP
 
 
-class Association:
-    """``datagrams`` leads to the proxy's relay, which serves it for as long as ``control`` is open."""
-
-    def __init__(self, control: socket.socket, datagrams: socket.socket, host: str, port: int) -> None:
-        self.control, self.datagrams = control, datagrams
-        self._header = socks.datagram_header(host, port)
-
-    def send(self, data: memoryview) -> int:
-        self.datagrams.sendmsg((self._header, data))
-        return len(data)
-
-    def receive(self, buffer: memoryview) -> int:
-        """Read one reply without its header. Raises BlockingIOError if there is none."""
-        size = self.datagrams.recv_into(buffer)
-        start = socks.datagram_header_size(buffer[:size])
-        if start is None:
-            raise BlockingIOError
-        buffer[: size - start] = buffer[start:size]
-        return size - start
-
-
-async def associate(proxy: ProxyAddress, host: str, port: int, timeout: float, way: WayOut = OWN_WAY) -> Association:
-    """Return an association for one destination. Raises like ``open_relay``."""
-    datagrams, control = await open_relay(proxy, timeout, way)
-    return Association(control, datagrams, host, port)
-
-
 async def open_relay(proxy: ProxyAddress, timeout: float, way: WayOut = OWN_WAY) -> tuple[socket.socket, socket.socket]:
     """Ask the proxy for a relay, and return the socket that leads to it and the control connection.
 

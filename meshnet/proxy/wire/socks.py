@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Generator
 from functools import lru_cache
 
@@ -103,7 +102,7 @@ def datagram_source(header: bytes) -> tuple[str, int]:
     if header[3] == DOMAIN_NAME:
         return address[1:].decode("latin-1").lower(), port
     address = address.removeprefix(IPV4_MAPPED)
-    return socket.inet_ntop(socket.AF_INET if len(address) == 4 else socket.AF_INET6, address), port
+    return format_address(4 if len(address) == 4 else 6, int.from_bytes(address)), port
 
 
 def is_name(host: str) -> bool:
