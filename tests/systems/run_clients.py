@@ -3,7 +3,7 @@
 
 Each client fetches a greeting from two hosts, once per mode. All but two modes allow only the first host. ``main``
 installs everything in a copy of each system, as fresh.py does. It then runs this script there with ``--inside``, in a
-network namespace with the servers.
+network namespace with the servers, and everyday_clients.py, which tries `meshnet up`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import threading
 import time
 from pathlib import Path
 
+import everyday_clients
 import fresh
 
 HOME = Path("/home/ada")
@@ -29,17 +30,19 @@ PACKAGES = """
 nftables iproute2 openssl python3-venv python3-requests curl wget git openssh-client nodejs golang-go
 default-jdk-headless openssh-server tinyproxy-bin microsocks mariadb-server-core mariadb-client-core python3-aiosmtpd
 """
+ALL_PACKAGES = " ".join(sorted({*PACKAGES.split(), *everyday_clients.PACKAGES.split()}))
 AS_USER = f"HOME={HOME} runuser -u ada --"
 COMMANDS = (
     # Stop packages from starting their servers, which would listen on the host's ports.
     r"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d",
     "apt-get update -qq",
-    f"DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends {' '.join(PACKAGES.split())}",
+    f"DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends {ALL_PACKAGES}",
     f"{AS_USER} python3 -m venv {HOME}/venv",
     f"{AS_USER} {HOME}/venv/bin/pip install --quiet .",
     # On Python 3.11, mitmproxy pins an older h11 than meshnet accepts.
     f"{AS_USER} python3 -m venv {HOME}/mitmproxy",
     f"{AS_USER} {HOME}/mitmproxy/bin/pip install --quiet mitmproxy",
+    f"PATH=$PATH:{HOME}/venv/bin python3 tests/systems/everyday_clients.py",
     "unshare --net python3 tests/systems/run_clients.py --inside",
 )
 
@@ -132,8 +135,8 @@ def main() -> int:
             fresh.build_base(system)
             steps = fresh.run_in_copy(system, f"{HOME}/meshnet", list(COMMANDS), f"debian{system}-run.log")
             failed |= any(step.code for step in steps)
-            tables += re.findall(r"^\| (.*)", steps[-1].output, re.MULTILINE)
-    print("\n".join(dict.fromkeys(tables)))  # drop the repeated header row
+            tables += re.findall(r"^\| (.*)", "\n".join(step.output for step in steps[-2:]), re.MULTILINE)
+    print("\n".join(tables))
     return int(failed)
 
 
