@@ -70,6 +70,9 @@ class HelloFilter(StreamFilter):
         self.finished = self._is_past_hello and self._requests is None
         return data
 
+    def payload_bytes(self) -> int:
+        return self._requests.body_bytes if self._requests else 0
+
     def _follow_hello(self, data: bytes) -> bytes:
         if not data:
             if self._forwarded < len(self._data):

@@ -32,6 +32,9 @@ MAX_CHUNKS_PER_CALL = 4
 
 CHUNKS_OF_CALL = tuple(range(MAX_CHUNKS_PER_CALL))
 
+PARSED_BYTES = 16 * 1024
+"""How much a read takes beyond the payload that a filter expects."""
+
 BULK_BYTES = 32 * 1024
 """After a read of this size, the stream is spliced. Smaller reads are cheaper to copy."""
 
@@ -205,10 +208,10 @@ class Relay:
                     return
             for _ in CHUNKS_OF_CALL:
                 current_side = source
-                if source.is_filtered and not self._review_filter(source):
-                    return
                 if source.bytes_read >= source.resize_at:
                     self._resize_buffers(source)
+                if source.is_filtered and not self._review_filter(source):
+                    return
                 if source.is_bulk and not source.has_urgent_data and (size := self._pipe.fill(source.fd, CHUNK_BYTES)):
                     current_side = sink
                     source.bytes_read += size
@@ -289,6 +292,10 @@ class Relay:
         """Act on the state of the connection's filter, and return whether ``source`` may be read."""
         connection = source.connection
         assert connection.filter is not None
+        if source.buffer is not self._first_buffer and not connection.filter.watches_server:
+            # Parsing a full buffer of short lines would keep the other clients waiting.
+            size = CHUNK_BYTES if connection.filter.finished else PARSED_BYTES + connection.filter.payload_bytes()
+            source.buffer = self._buffer[:size]
         if connection.filter.finished:
             connection.filter = None
             source.is_filtered = source.other.is_filtered = False

@@ -26,6 +26,10 @@ class StreamFilter(ABC):
     def from_server(self, data: bytes) -> None:  # noqa: B027
         """Observe the server's data, or its EOF."""
 
+    def payload_bytes(self) -> int:
+        """Return how many of the client's next bytes need no parsing."""
+        return 0
+
     def resume(self) -> bytes:
         """Return the bytes to forward when relaying starts, or starts again."""
         return b""

@@ -40,6 +40,7 @@ class RequestHosts:
 
     ``finished`` is set when the client turns out to speak another protocol, from the start or after an upgrade. That
     doesn't depend on the response: a server that declined the upgrade ends the connection at what isn't a request.
+    ``body_bytes`` is how much is left of the current body or chunk.
     """
 
     finished = False
@@ -47,7 +48,7 @@ class RequestHosts:
     _line = b""
     _is_cut = _is_chunked = _is_tunnel = _allows_chunks = False
     _length: int | None = None
-    _body_bytes = 0
+    body_bytes = 0
     _authority: bytes | None = None
 
     def __init__(self, on_name: Callable[[str], None]) -> None:
@@ -57,7 +58,7 @@ class RequestHosts:
 
     def feed(self, data: bytes) -> None:
         """Follow the client's data, or its EOF. Raises ValueError if servers could disagree about a request."""
-        is_between_requests = self._read is RequestHosts._read_request_line and not (self._line or self._body_bytes)
+        is_between_requests = self._read is RequestHosts._read_request_line and not (self._line or self.body_bytes)
         if is_between_requests and (request := SIMPLE_REQUEST.fullmatch(data)):
             self._may_switch = False
             self._report(request[1])
@@ -69,9 +70,9 @@ class RequestHosts:
     def _read_lines(self, data: bytes) -> None:
         position = 0
         while position < len(data) and not self.finished:
-            if self._body_bytes:
-                size = min(self._body_bytes, len(data) - position)
-                self._body_bytes -= size
+            if self.body_bytes:
+                size = min(self.body_bytes, len(data) - position)
+                self.body_bytes -= size
                 position += size
             elif (end := data.find(b"\n", position)) < 0:
                 self._keep(data[position:])
@@ -129,14 +130,14 @@ class RequestHosts:
     def _start_body(self) -> None:
         if self._is_chunked and self._length is not None:
             raise ValueError("it has both Content-Length and Transfer-Encoding")
-        self._body_bytes = self._length or 0
+        self.body_bytes = self._length or 0
         self._read = RequestHosts._read_chunk_size if self._is_chunked else RequestHosts._read_request_line
 
     def _read_chunk_size(self, line: bytes) -> None:
         if not (size := CHUNK_SIZE.fullmatch(line)):
             raise ValueError("invalid chunk")
-        self._body_bytes = int(size[1], 16)
-        self._read = RequestHosts._read_chunk_end if self._body_bytes else RequestHosts._read_trailer
+        self.body_bytes = int(size[1], 16)
+        self._read = RequestHosts._read_chunk_end if self.body_bytes else RequestHosts._read_trailer
 
     def _read_chunk_end(self, line: bytes) -> None:
         if line != b"\r":
