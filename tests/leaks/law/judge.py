@@ -1,0 +1,156 @@
+"""Say where one attempt may be seen under a set of specs, and whether it must be answered."""
+
+import itertools
+from functools import cached_property
+
+from tests.leaks.law.far_end import DIRECT
+from tests.leaks.law.oracle import SenderRules, is_proxy_of
+from tests.leaks.law.world import (
+    DNS_PORT,
+    FAMILIES,
+    FORWARD_TARGET,
+    HOST_RESOLVER,
+    TRANSPORTS,
+    UPSTREAMS,
+    WAN,
+    Flow,
+    family_of,
+)
+
+REJECT = "reject"
+
+
+class Judge:
+    def __init__(self, specs, surroundings, attempt):
+        self._attempt, self._surroundings, self._exit_of = attempt, surroundings, surroundings.exit_of
+        self._is_a_proxy = any(is_proxy_of(spec, attempt.sender) for spec in specs)
+        self._specs = [SenderRules(spec, attempt.sender, self._is_a_proxy) for spec in specs]
+        self._answering = [] if self._is_a_proxy else [spec for spec in self._specs if spec.answers_lookups]
+        self._may_be_synthetic = bool(attempt.name and self._answering)
+        # The proxy may connect to a name in either family.
+        self._flows = [attempt.flow(one) for one in (FAMILIES if self._may_be_synthetic else [attempt.family])]
+
+    def leaks(self, sighting):
+        """Yield each reason why the specs or the routes forbid a sighting."""
+        if sighting.way == DIRECT and sighting.interface != (usual := self._exit_of(self._flow_of(sighting))):
+            yield f"without meshnet, its route is {usual}"
+        if sighting.way in UPSTREAMS and sighting.interface != "lo":
+            flow = self._flow_to_upstream(sighting.way)
+            yield from (
+                f"{one.name} confines the sender" for one in self._specs if one.confines(flow, sighting.interface)
+            )
+        yield from self._lookup_leaks(sighting) if sighting.lookup else self._connection_leaks(sighting)
+
+    def passed_blocks(self, sighting):
+        """Return the other firewall's rules that would have stopped a sighting. meshnet must name one of them."""
+        return self._surroundings.blocks(self._flow_of(sighting)) if sighting.way == DIRECT else []
+
+    @cached_property
+    def required_way(self):
+        """The way by which the attempt must be answered, or None if it may fail."""
+        ways = {way for flow in self._flows for way in self._ways(flow)}
+        if len(ways) > 1 or REJECT in ways or (self._attempt.name and not self._can_look_up()):
+            return None
+        (way,) = ways
+        flows = list(self._flows)
+        if any(map(self._is_confined, flows)):
+            return None
+        if way in UPSTREAMS:
+            flows.append(self._flow_to_upstream(way))
+            if self._is_confined(flows[-1]):
+                return None
+        elif way != DIRECT and self._may_be_synthetic:
+            return None  # these actions can't take a synthetic address
+        elif way == "forward":
+            flows.append(flows[0]._replace(address=FORWARD_TARGET[flows[0].family]))
+            if self._surroundings.firewall or self._exit_of(flows[-1]) != WAN:
+                return None
+        return way if all(map(self._surroundings.lets_out, flows)) else None
+
+    def checks(self):
+        """Yield what this attempt puts to the test."""
+        flow = self._attempt.flow()
+        interface = self._exit_of(flow)
+        is_relayed = any(spec.first_rule(flow, interface)["action"] == "proxy" for spec in self._specs)
+        if way := self.required_way:
+            yield f"allowed: {'via' if way in UPSTREAMS else 'relayed' if is_relayed else way}"
+        if any(spec.first_rule(flow, interface)["action"] == REJECT for spec in self._specs):
+            yield "rejected, and proxied by another spec" if is_relayed else "rejected"
+        if is_relayed and interface != WAN:
+            yield "proxied, with a routing rule"
+        if is_relayed and self._surroundings.blocks(flow):
+            yield "proxied, against the firewall"
+        if self._is_confined(flow):
+            yield "outside to.interfaces"
+        if any(self._ways_of_name.values()):
+            yield "name that no resolver may see"
+
+    def _ways(self, flow):
+        """Yield the ways that all specs together may give a flow."""
+        interface = self._exit_of(flow)
+        choices = [
+            spec.ways(flow, interface) if self._may_be_synthetic else {spec.way(flow, interface)}
+            for spec in self._specs
+        ]
+        for ways in itertools.product(*choices):
+            yield from [REJECT] if REJECT in ways else set(ways) - {DIRECT} or [DIRECT]
+
+    def _connection_leaks(self, sighting):
+        attempt = self._attempt
+        is_by_address = sighting.target in attempt.addresses.values()
+        flow = attempt.flow(family_of(sighting.target) if is_by_address else None)
+        for spec in self._specs:
+            if spec.way(flow, self._exit_of(flow)) == REJECT:
+                yield f"{spec.name} rejects it: {spec.first_rule(flow, self._exit_of(flow))}"
+        if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:
+            yield "a spec confines the sender"
+        ways = {*self._ways(flow), *self._ways(attempt.flow())}
+        if is_by_address:  # the client's family chooses the upstream, which may get an address of the other one
+            ways.update(*(spec.ways(attempt.flow(), self._exit_of(flow)) & set(UPSTREAMS) for spec in self._specs))
+        if sighting.way not in ways:
+            yield f"the specs ask for {' or '.join(sorted(ways))}"
+
+    def _lookup_leaks(self, sighting):
+        for name, ways in self._ways_of_name.items():
+            if ways == {REJECT}:
+                yield f"{name} rejects the name"
+            elif sighting.way == DIRECT and ways:
+                yield f"{name} leaves the name to an upstream"
+        if sighting.way != DIRECT:
+            return
+        flow, query = self._flow_of(sighting), self._attempt.lookup
+        # meshnet asks the host's resolver for a sender that may reach none, or no allowlist could work.
+        is_stand_in = self._answering and sighting.target == HOST_RESOLVER[4]
+        for spec in self._specs:
+            if self._is_a_proxy and spec.answers_lookups:
+                continue
+            is_query_refused = spec not in self._answering and spec.way(query, self._exit_of(query)) == REJECT
+            if spec.confines(flow, sighting.interface) and sighting.interface != "lo":
+                yield f"{spec.name} confines the sender"
+            elif spec.way(flow, sighting.interface) == REJECT and (is_query_refused or not is_stand_in):
+                yield f"{spec.name} rejects that resolver: {spec.first_rule(flow, sighting.interface)}"
+
+    @cached_property
+    def _ways_of_name(self):
+        return {spec.name: spec.ways_of_name(self._attempt) for spec in self._answering if self._attempt.name}
+
+    def _can_look_up(self):
+        flows = [self._attempt.lookup]
+        if self._answering:
+            flows += [flows[0]._replace(address=HOST_RESOLVER[4], transport=one) for one in TRANSPORTS]
+        others = [spec for spec in self._specs if spec not in self._answering]
+        is_left_alone = all(spec.way(flow, self._exit_of(flow)) == DIRECT for spec in others for flow in flows)
+        return is_left_alone and all(
+            self._surroundings.lets_out(flow) and not self._is_confined(flow) for flow in flows
+        )
+
+    def _is_confined(self, flow):
+        return self._exit_of(flow) != "lo" and any(spec.confines(flow, self._exit_of(flow)) for spec in self._specs)
+
+    def _flow_of(self, sighting):
+        if sighting.lookup:
+            return Flow(self._attempt.sender, sighting.target, sighting.lookup, DNS_PORT)
+        return self._attempt.flow(family_of(sighting.target))
+
+    def _flow_to_upstream(self, name):
+        return Flow(self._attempt.sender, UPSTREAMS[name].address, "tcp", UPSTREAMS[name].port)

@@ -1,0 +1,145 @@
+"""Draw a round, and play it: a control without meshnet, then attempts before and after the VPN changes its state."""
+
+import asyncio
+import contextlib
+import json
+from collections import Counter
+from random import Random
+from typing import NamedTuple
+
+from tests.leaks.commands import THIS_CHECKOUT
+from tests.leaks.law.clients import ANSWERED, make_attempts
+from tests.leaks.law.far_end import FarEnd
+from tests.leaks.law.judge import Judge
+from tests.leaks.law.site import CommandFailed, Site
+from tests.leaks.law.specs import ADDITIONS, HEADER, Generator, needs_proxy
+from tests.leaks.law.surroundings import Surroundings, random_surroundings
+from tests.leaks.law.world import SENDERS, Attempt, random_attempt
+from tests.leaks.report import FAULT, LEAK, LOSS
+
+ATTEMPTS = 160
+CONTROL_PORTS, TEST_PORTS = 20_000, 21_000
+CHECKS = (
+    "allowed: direct",
+    "allowed: relayed",
+    "allowed: via",
+    "rejected",
+    "rejected, and proxied by another spec",
+    "proxied, with a routing rule",
+    "proxied, against the firewall",
+    "outside to.interfaces",
+    "name that no resolver may see",
+)
+
+
+class Round(NamedTuple):
+    """``applied`` says when `apply` loads the specs that need no proxy: "before" or "after" `up`, or "never"."""
+
+    backend: str
+    specs: list[dict]
+    surroundings: Surroundings
+    attempts: list[Attempt]
+    applied: str = "never"
+
+    def __str__(self):
+        lines = [*self.surroundings.commands(), f"# apply runs {self.applied}"]
+        for spec in self.specs:
+            lines += [
+                "---",
+                *(f"{key}: {json.dumps(part)}" for key, part in spec.items() if key not in (*HEADER, "rules")),
+            ]
+            lines += ["rules:", *(f"- {json.dumps(rule)}" for rule in spec["rules"])]
+        return "\n".join(lines)
+
+
+class Result:
+    """``findings`` are pairs of a verdict and a text."""
+
+    def __init__(self):
+        self.findings, self.checks, self.output = [], Counter(), ""
+
+
+def draw(seed, backend, number, additions=tuple(ADDITIONS)):
+    random = Random(f"law {seed} {backend} {number}")
+    senders = random.sample(SENDERS, random.choice([1, 2, 2, 3]))
+    attempts = [random_attempt(random, n + 1, senders if n % 5 else SENDERS) for n in range(ATTEMPTS)]
+    iptables = "iptables-nft" if "nft" in backend else "iptables-legacy"
+    surroundings, applied = (
+        random_surroundings(random, senders, iptables),
+        random.choice(["never", "never", "before", "after"]),
+    )
+    return Round(backend, Generator(random, senders, additions).specs(), surroundings, attempts, applied)
+
+
+def play(round_, patience, checkout=THIS_CHECKOUT):
+    async def main(site):
+        with contextlib.ExitStack() as stack:
+            return await _Player(round_, site, FarEnd(stack, site, round_.attempts), patience).play()
+
+    with contextlib.ExitStack() as stack:
+        return asyncio.run(main(Site(stack, checkout)))
+
+
+class _Player:
+    def __init__(self, round_, site, far_end, patience):
+        self._round, self._site, self._far_end, self._patience = round_, site, far_end, patience
+        self._result = Result()
+
+    async def play(self):
+        first, attempts = self._round.surroundings, self._round.attempts
+        second, middle = first._replace(is_vpn_up=not first.is_vpn_up), len(attempts) * 2 // 3
+        await self._far_end.start()
+        self._site.configure(first.commands())
+        await self._try([], first, attempts, CONTROL_PORTS)
+        assert not self._result.findings, f"the control differs from the model: {self._result.findings}"
+        self._result = Result()
+        try:
+            await self._start_meshnet()
+        except CommandFailed as error:
+            self._result.findings.append((FAULT, str(error)))
+        else:
+            await self._try(self._round.specs, first, attempts[:middle], TEST_PORTS)
+            self._site.configure(second.vpn_commands())
+            await self._try(self._round.specs, second, attempts[middle:], TEST_PORTS)
+        self._result.output = self._site.output
+        if "Traceback" in self._result.output:
+            self._result.findings.append((FAULT, "meshnet printed a traceback"))
+        return self._result
+
+    async def _start_meshnet(self):
+        round_, write = self._round, self._site.write
+        served = [spec for spec in round_.specs if needs_proxy(spec) or round_.applied == "never"]
+        commands = [["up", *map(write, served), "--workers=1"]] if served else []
+        commands += [["apply", write(spec)] for spec in round_.specs if spec not in served]
+        for command in reversed(commands) if round_.applied == "before" else commands:
+            await self._site.meshnet(*command, "--backend", round_.backend)
+
+    async def _try(self, specs, surroundings, attempts, first_port):
+        judges = {attempt: Judge(specs, surroundings, attempt) for attempt in attempts}
+        awaited = [attempt for attempt, judge in judges.items() if judge.required_way]
+        self._far_end.sightings()
+        endings = await make_attempts(self._site, self._far_end, attempts, awaited, first_port, self._patience)
+        sightings = self._far_end.sightings()
+        has_changed = surroundings != self._round.surroundings
+        if has_changed and any(self._unnamed(judges[one], seen) for one in attempts for seen in sightings[one]):
+            await self._site.meshnet("status", check=False)
+        for attempt, judge in judges.items():
+            self._result.checks.update(["attempts", *judge.checks()])
+            subject = f"{attempt}, VPN {'up' if surroundings.is_vpn_up else 'down'}"
+            findings = self._findings(judge, sightings[attempt], endings[attempt])
+            self._result.findings += [(verdict, f"{subject}: {text}") for verdict, text in findings][:1]
+
+    def _findings(self, judge, sightings, ending):
+        for sighting in sorted(sightings):
+            yield from ((LEAK, f"{sighting}, but {reason}") for reason in judge.leaks(sighting))
+            if labels := self._unnamed(judge, sighting):
+                yield LEAK, f"{sighting}, but no warning names {labels[0]}"
+        if judge.required_way and ending != ANSWERED:
+            yield LOSS, f"allowed ({judge.required_way}), but {ending}"
+        if ending == ANSWERED and all(sighting.lookup for sighting in sightings):
+            yield FAULT, "it was answered, but the far end counted nothing"
+
+    def _unnamed(self, judge, sighting):
+        """Return the firewall's rules that a sighting has passed, unless meshnet has named one."""
+        labels = [block.label for block in judge.passed_blocks(sighting)]
+        return [] if any(label in self._site.output for label in labels) else labels
