@@ -186,6 +186,9 @@ These get a warning:
   traffic, or its sources and destinations share no family.
 - A CIDR, port or interface in a rule that an earlier rule with another result hides. Keywords and list files are not
   checked, and neither is anything after the first 100 entries that overlap with earlier rules.
+- A domain that an earlier rule with another result hides, whose port is not in `to.ports`, or that stands beside `any`.
+- `names` or `proxy.ports` without a rule that uses them, `proxy.originalSource` with only meshnet's own proxy, and
+  several `workers` for UDP alone.
 - A `direct` rule that exempts nothing because it comes too late.
 - A list file without entries, which matches nothing, unless it has the line `# meshnet: empty`. If the applied list
   has entries, `apply` refuses such a file as [a failed download](../guides/keep-applied.md#a-failed-download).

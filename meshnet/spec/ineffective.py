@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from meshnet.model.host_spec import HostRule, HostSpec
-from meshnet.model.ports import PortRange
-from meshnet.model.ranges import merge_ranges
+from meshnet.model.domains import with_ports
+from meshnet.model.host_spec import HostRule, HostSpec, Targets
+from meshnet.model.own_proxy import Names
+from meshnet.model.ports import PortRange, parse_port_range
+from meshnet.model.ranges import Ranges, merge_ranges
 from meshnet.model.spec import ALL, Spec
 from meshnet.spec.fields import FIELDS
 from meshnet.spec.host import list_files
@@ -93,6 +95,7 @@ def _excluded_ports(section: str, ports: tuple[PortRange, ...], excluded: tuple[
 def in_host(spec: HostSpec) -> Iterator[Note]:
     for index, rule in enumerate(spec.rules):
         yield from _in_rule(rule, f"rules[{index}]")
+        yield from _in_domains(rule, f"rules[{index}]")
     for path, entry in list_files(spec):
         if entry.looks_failed:
             yield path, f"{entry.path} has no entries, so it matches nothing; fill it, or remove it from the rule"
@@ -110,6 +113,52 @@ def in_host(spec: HostSpec) -> Iterator[Note]:
             yield f"upstreams.{upstream.name}", text
     if spec.proxy.original_port and all(rule.action != "tproxy" for rule in spec.rules):
         yield "proxy.originalPort", "has no effect, because no rule has action: tproxy; use tproxy, or remove the field"
+    yield from _for_own_proxy(spec)
+    for index, unwrap in enumerate(spec.unwrap):
+        if (unwrap.workers or 1) > 1 and "tcp" not in unwrap.transports:
+            yield f"unwrap[{index}].workers", "has no effect, because one process relays all UDP; remove the field"
+
+
+def _for_own_proxy(spec: HostSpec) -> Iterator[Note]:
+    actions = {rule.action for rule in spec.rules}
+    if spec.proxy.original_source and spec.uses_own_proxy and actions.isdisjoint(("tproxy", "redirect")):
+        text = "has no effect on meshnet's own proxy, which connects from this host's address"
+        yield "proxy.originalSource", f"{text}; remove the field, or set routing.returnPath for another proxy"
+    if spec.proxy.ports and not spec.uses_own_proxy:
+        text = "has no effect, because no rule has action: proxy or domains"
+        yield "proxy.ports", f"{text}; remove the field, and give another proxy's port in each rule"
+    takes_names = any(rule.to.has_domains or (rule.action == "proxy" and _is_for_any(rule.to)) for rule in spec.rules)
+    if spec.names != Names() and not takes_names:
+        text = "has no effect, because no rule has domains, or action: proxy for any address"
+        yield "names", f"{text}; move it to the spec with those rules, or remove it"
+    elif spec.names.has_real_addresses and not any(one.action == "direct" and one.to.has_domains for one in spec.rules):
+        text = "has no effect, because only the domains of a rule with action: direct keep their real addresses"
+        yield "names.addresses", f"{text}; use that action, or remove the field"
+
+
+def _is_for_any(to: Targets) -> bool:
+    """Return whether a rule without domains takes every address of a family."""
+    lists_all = any(cidr == "any" if isinstance(cidr, str) else cidr.covers_all for cidr in to.cidrs)
+    return lists_all or any(file.any_families for file in to.files) or not (to.cidrs or to.files)
+
+
+def _in_domains(rule: HostRule, path: str) -> Iterator[Note]:
+    to = rule.to
+    if to.has_domains and "any" in to.cidrs and rule.action != "reject":  # a reject's domains also stop the lookups
+        text = "domains add to cidrs, so with any the rule takes every name"
+        yield f"{path}.to.cidrs", f"{text}; remove any to take only the listed ones"
+    entries = [(f"domains[{index}]", (domain,)) for index, domain in enumerate(to.domains)]
+    files = [(f"domainFiles[{index}]", file.domains or ()) for index, file in enumerate(to.domain_files)]
+    ports = merge_ranges((entry.first, entry.last) for entry in to.ports)
+    for field, domains in (*entries, *files) if ports else ():
+        if domain := next((one for one in with_ports(domains) if not _has_port_in(one, ports)), None):
+            text = f"{domain} can never match, because to.ports doesn't have its port"
+            yield f"{path}.to.{field}", f"{text}; add the port there, or give the name a rule of its own"
+
+
+def _has_port_in(domain: str, ports: Ranges) -> bool:
+    named = parse_port_range(domain.partition(":")[2])
+    return any(first <= named.last and named.first <= last for first, last in ports)
 
 
 def _in_rule(rule: HostRule, path: str) -> Iterator[Note]:

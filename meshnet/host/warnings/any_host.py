@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from meshnet.compiler.hidden_domains import hidden_domains
 from meshnet.compiler.hidden_entries import hidden_entries
 from meshnet.compiler.intent.host import written_captures
 from meshnet.compiler.overlap import NO_ADDRESSES, unmatchable_rules
@@ -22,3 +23,4 @@ def spec_warnings(spec: AnySpec, facts: Facts, own: Addresses = NO_ADDRESSES) ->
         unknown = {f"rules[{index}]" for index, rule in enumerate(spec.rules) if rule.names_attached}
         yield from unmatchable_rules(written_captures(spec, facts), spec.source, own, () if facts.attached else unknown)
         yield from hidden_entries(spec, facts, own)
+        yield from hidden_domains(spec)
