@@ -1,21 +1,25 @@
-"""Warn about other programs' rules that intercept traffic beside a ``Host`` spec, or that undo its marks."""
+"""Warn about other programs' rules that intercept beside a ``Host`` spec, undo its marks, or miss its proxy."""
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 
+from meshnet.compiler.intent.policy import Policy
 from meshnet.kernel.netfilter import nft
 from meshnet.kernel.netfilter.nft_outline import read_outlines
 from meshnet.kernel.process.tasks import run_task
 from meshnet.model.errors import MeshnetError, describe_error
+from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.model.names import COMMENT_PREFIX
+from meshnet.model.observed.passed_rules import unchecked
 from meshnet.model.text import printable
 from meshnet.reconciler.session import Session
 
 INTERCEPTS = re.compile(r"tproxy|redirect", re.IGNORECASE)
+RESTRICTS = re.compile(r"drop|reject|mark|queue|tproxy", re.IGNORECASE)
 MAX_WARNINGS = 5
 
 
@@ -28,6 +32,22 @@ def other_rule_warnings(session: Session, proxy_ports: Collection[int], *, check
         return _warnings(session, proxy_ports, checks_marks=checks_marks)
     except (MeshnetError, OSError) as error:
         return [f"cannot check other programs' rules: {describe_error(error)}"]
+
+
+def relay_warnings(session: Session, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
+    """Return a warning for each rule that meshnet's proxy passes. ``specs`` are all of the namespace's."""
+    if not any(isinstance(spec, HostSpec) and spec.uses_own_proxy for spec in specs):
+        return []
+    try:
+        if not any(map(RESTRICTS.search, _foreign_text(session))):
+            return []
+        from meshnet.observe.namespace import read_namespace
+        from meshnet.observe.passed_rules import read_passed_rules
+
+        loaded, _ = read_namespace(session.namespace)
+        return list(map(str, read_passed_rules(session.namespace, loaded, policy())))
+    except (MeshnetError, OSError) as error:
+        return [str(unchecked(describe_error(error)))]
 
 
 def _foreign_text(session: Session) -> Iterator[str]:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from meshnet.api.inputs import as_namespace_ref, with_container
+from meshnet.api.other_rules import relay_warnings
 from meshnet.host.status import read_status
 from meshnet.host.status_report import Status
 from meshnet.host.store import read_store
+from meshnet.host.supervisor.stored_facts import stored_policy
 from meshnet.host.user_files import File, with_absolute_lists
 from meshnet.host.watch.emptied_lists import list_problems
 from meshnet.kernel.netns import open_namespace, require_capabilities
@@ -24,7 +28,14 @@ def status(*, netns: File | None = None, pid: int | None = None, container: str 
     """
     pid = with_container(netns, pid, container)
     with Session(as_namespace_ref(netns, pid)) as session:
-        return read_status(session, list_problems)
+        result = read_status(session, list_problems)
+        if result.unknown or not result.proxy_ports():
+            return result
+        entries = read_store(session.namespace).specs
+        passed = relay_warnings(
+            session, [one.spec for one in entries], lambda: stored_policy(session.namespace, entries)
+        )
+        return dataclasses.replace(result, warnings=(*result.warnings, *passed))
 
 
 def stored_spec(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from meshnet.compiler.pipeline import compile_policy
 from meshnet.host.applied_specs import Update
 from meshnet.host.warnings.this_host import host_warnings
 from meshnet.model.host_spec import HostSpec
@@ -32,7 +33,7 @@ def _about_other_rules(update: Update, *, is_loaded: bool) -> Iterator[str]:
     hosts = [spec for spec in update.changed if isinstance(spec, HostSpec)]
     if not hosts:
         return
-    from meshnet.api.other_rules import other_rule_warnings
+    from meshnet.api.other_rules import other_rule_warnings, relay_warnings
 
     if is_loaded and any(spec.has_tunnel for spec in hosts):
         from meshnet.api.tunnels import tunnel_warnings
@@ -40,3 +41,4 @@ def _about_other_rules(update: Update, *, is_loaded: bool) -> Iterator[str]:
         yield from tunnel_warnings(update.session.namespace)
     ports = {capture.port for _, capture in update.situation.captures(only_new=True) if capture.is_proxied}
     yield from other_rule_warnings(update.session, ports, checks_marks=is_loaded)
+    yield from relay_warnings(update.session, update.specs, lambda: compile_policy(update.specs, update.facts))

@@ -13,6 +13,7 @@ from meshnet.model.cidr import Cidr, Family
 from meshnet.model.observed.health import MissingSender, ProxyHealth
 from meshnet.model.observed.inbound_listener import InboundListener
 from meshnet.model.observed.network import NetworkConfig
+from meshnet.model.observed.passed_rules import PassedRule
 from meshnet.model.observed.recording import Recording
 from meshnet.model.observed.sockets import Connection, ListeningSocket, Process
 from meshnet.model.observed.symptom import Symptom
@@ -70,6 +71,7 @@ class Snapshot:
     proxy_health: tuple[ProxyHealth, ...] = ()
     missing_senders: tuple[MissingSender, ...] = ()
     recording: Recording | None = None
+    passed_rules: tuple[PassedRule, ...] = ()
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

@@ -17,10 +17,12 @@ from meshnet.host.store_format import Stored
 from meshnet.host.user_files import File
 from meshnet.kernel.links import read_sysctl
 from meshnet.kernel.netns import Namespace, NamespaceRef
-from meshnet.model.errors import MeshnetError, UnsupportedError
+from meshnet.model.errors import MeshnetError, UnsupportedError, describe_error
+from meshnet.model.host_spec import HostSpec
 from meshnet.model.observed.health import MissingSender, ProxyHealth
 from meshnet.model.observed.inbound_listener import InboundListener
 from meshnet.model.observed.network import NetworkConfig
+from meshnet.model.observed.passed_rules import PassedRule, unchecked
 from meshnet.model.observed.recording import Recording
 from meshnet.observe.active_rules import ActiveRules, RuleDumps, parse_rule_dumps, read_active_rules, read_rule_dumps
 from meshnet.observe.cgroups import read_cgroups
@@ -85,6 +87,7 @@ class Observation:
     proxy_health: tuple[ProxyHealth, ...] = ()
     missing_senders: tuple[MissingSender, ...] = ()
     recording: Recording | None = None
+    passed_rules: tuple[PassedRule, ...] = ()
 
 
 def observe_namespace(
@@ -107,7 +110,7 @@ def observe_namespace(
     wireguard, stored_listeners = read_wireguard(namespace), open_listeners(stored, programs.sockets)
     with namespace.entered():
         missing_senders = read_missing_senders(stored)
-    return Observation(
+    observation = Observation(
         namespace.ref,
         dumps,
         network,
@@ -123,6 +126,22 @@ def observe_namespace(
         read_health(namespace, stored),
         missing_senders,
     )
+    return replace(observation, passed_rules=_passed_rules(namespace, stored, observation))
+
+
+def _passed_rules(namespace: Namespace, stored: Stored, observation: Observation) -> tuple[PassedRule, ...]:
+    """These are found now, because that takes the specs, which a snapshot doesn't have."""
+    if not any(isinstance(entry.spec, HostSpec) and entry.spec.uses_own_proxy for entry in stored.specs):
+        return ()
+    from meshnet.host.supervisor.stored_facts import stored_policy
+    from meshnet.observe.passed_rules import read_passed_rules
+
+    try:
+        return read_passed_rules(
+            namespace, to_snapshot(observation).loaded_rules, stored_policy(namespace, stored.specs)
+        )
+    except (MeshnetError, OSError) as error:
+        return (unchecked(describe_error(error)),)
 
 
 def _read_store(namespace: Namespace) -> Stored:
@@ -158,6 +177,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
         proxy_health=observation.proxy_health,
         missing_senders=observation.missing_senders,
         recording=observation.recording,
+        passed_rules=observation.passed_rules,
         tunnels=tuple(device.name for device in observation.dumps.interfaces if device.kind in TUNNEL_KINDS),
         is_loopback_down=any(device.name == "lo" and not device.is_up for device in observation.dumps.interfaces),
     )

@@ -15,6 +15,7 @@ from meshnet.diagnosis.doctor.checks.health import check_health, check_senders
 from meshnet.diagnosis.doctor.checks.leftover_rules import check_leftovers
 from meshnet.diagnosis.doctor.checks.lost_rules import with_lost_rules
 from meshnet.diagnosis.doctor.checks.marks import check_marks
+from meshnet.diagnosis.doctor.checks.passed_rules import check_passed_rules
 from meshnet.diagnosis.doctor.checks.seal import check_seal
 from meshnet.diagnosis.doctor.checks.stale_cgroup import check_cgroups
 from meshnet.diagnosis.doctor.checks.two_backends import check_backends
@@ -81,6 +82,7 @@ def diagnose_snapshot(
     leftovers = [finding for verdict in verdicts for finding in check_leftovers(verdict.system)]
     findings += [*leftovers, *(one for one in check_backends(counts) if all(one.family != f.family for f in leftovers))]
     if not snapshot.symptom:
+        findings += check_passed_rules(snapshot)
         findings += check_docker_dns(snapshot.container_host.containers, [verdict.system for verdict in verdicts])
     if snapshot.lost_rules and not snapshot.symptom:
         findings = with_lost_rules(findings, snapshot.lost_rules)

@@ -1,0 +1,191 @@
+"""Write the rules of a spec, or the routing rules, that do to relayed traffic what another program's rules do."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, product
+from typing import NamedTuple
+
+from meshnet.diagnosis.relaying.senders import Keys, format_ranges
+from meshnet.diagnosis.relaying.surveys import Culprit, Survey
+from meshnet.model.captures import Addresses
+from meshnet.model.cidr import ADDRESS_BITS, Family, enclosing_cidr, parse_cidr
+from meshnet.model.observed.passed_rules import MAX_TEXT
+from meshnet.model.ports import MAX_PORT
+from meshnet.model.ranges import Ranges, merge_ranges, subtract_ranges
+from meshnet.simulate.classes import FlowClass, coalesce, divide
+
+ALL_PORTS = ((1, MAX_PORT),)
+EVERYWHERE = ("0.0.0.0/0", "::/0")
+PLAIN_WORD = re.compile(r"[\w./+-]+", re.ASCII)
+
+
+class _Box(NamedTuple):
+    """Some flows in the words of a spec. An empty part means all."""
+
+    sources: tuple[str, ...]
+    cidrs: tuple[str, ...]
+    ports: tuple[str, ...]
+    transports: tuple[str, ...]
+
+
+def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
+    """Return the rules as YAML. A sender gets its own only if it is treated unlike the senders that include it."""
+    by_sender: dict[Keys, list[Survey]] = {}
+    for survey in surveys:
+        by_sender.setdefault(survey.sender.keys, []).append(survey)
+    stopped = {keys: set(_single_cidrs(_stopped(culprit, own))) for keys, own in by_sender.items()}
+    rules: list[str] = []
+    for keys in sorted(by_sender, key=len, reverse=True):
+        inherited = {box for wider, boxes in stopped.items() if wider < keys for box in boxes}
+        if stopped[keys] != inherited:
+            rules += _sender_rules(culprit, keys, by_sender[keys])
+            rules += [_rule(keys, _Box((), ("any", "host"), (), ()), "direct")] if inherited else []
+    return list(dict.fromkeys(rules))
+
+
+def routing_commands(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
+    """Return no commands if the mark depends on something that `ip rule` can't test, such as a group."""
+    marked = [one for one in surveys if one.affected(culprit) and not one.lost_link]
+    keys = {one.sender.keys for one in marked}
+    widest = [one for one in marked if not any(other < one.sender.keys for other in keys)]
+    has_exceptions = any(one.sender.keys not in keys for one in surveys)
+    if has_exceptions or any(key not in ("users", "interfaces") for one in widest for key, _ in one.sender.keys):
+        return []
+    return list(dict.fromkeys(command for one in widest for command in _routing_commands(one, culprit)))
+
+
+def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
+    """A kill switch lets the sender out through a VPN, which may be up or down now."""
+    now, later = [one for one in surveys if not one.lost_link], [one for one in surveys if one.lost_link]
+    if set(_single_cidrs(_stopped(culprit, later))) - set(_single_cidrs(_stopped(culprit, now))):
+        yield from _denylist(culprit, keys, now)
+        exits, now = {one.lost_link for one in later}, later
+    else:
+        exits = {link for one in now for link in one.firewall.idle_exits(one.affected(culprit))}
+    if exits:
+        yield f"{{from: {_from(keys)}, to: {_mapping({'interfaces': tuple(sorted(exits))})}, action: direct}}"
+    candidates = [list(_denylist(culprit, keys, now))]
+    if {one.place(flows) for one in now for flows in one.affected(culprit)} == {"remote"}:
+        candidates.append(list(_allowlist(culprit, keys, now)))
+    yield from min(candidates, key=lambda rules: sum(map(len, rules)))
+
+
+def _stopped(culprit: Culprit, surveys: Sequence[Survey]) -> list[_Box]:
+    return [box for one in surveys for box in _boxes(one, one.affected(culprit), one.allowed())]
+
+
+def _single_cidrs(boxes: Iterable[_Box]) -> Iterator[_Box]:
+    return (box._replace(cidrs=(cidr,)) for box in boxes for cidr in box.cidrs)
+
+
+def _denylist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
+    boxes = _stopped(culprit, surveys)
+    remote = [box for box in boxes if box.cidrs != ("host",)]
+    yield from (_rule(keys, box, "reject") for box in _join(box for box in boxes if box not in remote))
+    # A CIDR in a spec may also have this host and the sender's neighbours, which the other rules don't close.
+    listed = [parse_cidr(cidr) for box in remote for cidr in box.cidrs if cidr not in EVERYWHERE]
+    subnets = (subnet for one in surveys for subnet in one.firewall.subnets(one.sender.flow.interface))
+    neighbours = dict.fromkeys(str(subnet) for subnet in subnets if any(cidr.covers(subnet) for cidr in listed))
+    if any(divide(one.firewall.own, Addresses.of(listed).ranges(one.firewall.family))[0] for one in surveys):
+        yield _rule(keys, _Box((), ("host", *neighbours), (), ()), "direct")
+    yield from (_rule(keys, box, "reject") for box in _join(remote))
+
+
+def _allowlist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
+    """Yield rules that reject all but what is open, which is shorter for a firewall that allows little."""
+    allowed = (box for one in surveys for box in _boxes(one, one.allowed(), one.affected(culprit)))
+    yield from (_rule(keys, box, "direct") for box in _join(box for box in allowed if box.cidrs != ("host",)))
+    rest = (_Box(_sources(one, one.sender.sources), (EVERYWHERE[one.firewall.family == 6],), (), ()) for one in surveys)
+    yield from (_rule(keys, box, "reject") for box in _join(rest))
+
+
+def _boxes(survey: Survey, classes: Sequence[FlowClass], others: Sequence[FlowClass]) -> Iterator[_Box]:
+    """Yield short descriptions that include ``classes``, and none of ``others``."""
+    firewall = survey.firewall
+    for transport, place in product(("tcp", "udp"), ("remote", "link", "own")):
+        alike = (one for one in classes if one.flow.transport == transport)
+        for flows in coalesce(one for one in alike if survey.place(one) == place):
+            rivals = (one for one in others if _meet(one, flows) and survey.place(one) == place)
+            excluded = merge_ranges(pair for one in rivals for pair in one.destination)
+            cidrs = ("host",) if place == "own" else _cover(firewall.family, flows.destination, excluded)
+            ports = () if flows.port == ALL_PORTS else format_ranges(flows.port)
+            yield _Box(_sources(survey, flows.source), cidrs, ports, (transport,))
+
+
+def _meet(one: FlowClass, other: FlowClass) -> bool:
+    shares_ranges = divide(one.source, other.source)[0] and divide(one.port, other.port)[0]
+    return bool(shares_ranges) and one.flow.transport == other.flow.transport
+
+
+def _sources(survey: Survey, sources: Ranges) -> tuple[str, ...]:
+    others = subtract_ranges(survey.firewall.clients.get(survey.sender.flow.interface, ()), sources)
+    return _cover(survey.firewall.family, sources, others) if others else ()
+
+
+def _cover(family: Family, ranges: Ranges, excluded: Ranges) -> tuple[str, ...]:
+    """Return few and small CIDRs that have ``ranges``, and nothing of ``excluded``. A long list is cut short."""
+    pending = [ranges]
+    cidrs: list[str] = []
+    while pending and len(cidrs) < MAX_TEXT // len("::1, "):
+        part = pending.pop()
+        first, last = part[0][0], part[-1][1]
+        cidr = enclosing_cidr(family, first, ADDRESS_BITS[family] - (first ^ last).bit_length())
+        position = bisect_left(excluded, cidr.network, key=lambda pair: pair[1])
+        if position == len(excluded) or excluded[position][0] > cidr.last or cidr.is_single:
+            cidrs.append(cidr.address if cidr.is_single else str(cidr))
+        else:
+            pending += reversed(divide(part, ((cidr.network, (cidr.network + cidr.last) // 2),)))
+    return tuple(cidrs)
+
+
+def _join(boxes: Iterable[_Box]) -> list[_Box]:
+    """Join the boxes that differ only in their transport, and then those that differ only in their destinations."""
+    for field in ("transports", "cidrs"):
+        index = _Box._fields.index(field)
+        parts: dict[tuple[tuple[str, ...], ...], list[str]] = {}
+        for box in boxes:
+            parts.setdefault((*box[:index], *box[index + 1 :]), []).extend(box[index])
+        boxes = [_Box._make((*rest[:index], tuple(dict.fromkeys(part)), *rest[index:])) for rest, part in parts.items()]
+    return list(boxes)
+
+
+def _rule(keys: Keys, box: _Box, action: str) -> str:
+    to = {"cidrs": () if box.cidrs == EVERYWHERE else box.cidrs, "ports": box.ports}
+    parts = [f"from: {_from(keys, box.sources)}"]
+    parts += [f"to: {_mapping(to)}"] if any(to.values()) else []
+    parts += [f"transport: {box.transports[0]}"] if len(box.transports) == 1 else []
+    return f"{{{', '.join(parts)}, action: {action}}}"
+
+
+def _from(keys: Keys, sources: tuple[str, ...] = ()) -> str:
+    return _mapping({**(dict(sorted(keys)) or {"users": ("*",)}), "cidrs": sources})
+
+
+def _mapping(lists: dict[str, tuple[str, ...]]) -> str:
+    quoted = {
+        key: [one if PLAIN_WORD.fullmatch(one) else json.dumps(one) for one in words] for key, words in lists.items()
+    }
+    return "{" + ", ".join(f"{key}: [{', '.join(words)}]" for key, words in quoted.items() if words) + "}"
+
+
+def _routing_commands(survey: Survey, culprit: Culprit) -> Iterator[str]:
+    keys, command = dict(survey.sender.keys), "ip -6 rule add" if survey.firewall.family == 6 else "ip rule add"
+    users = [f"uidrange {ids if '-' in ids else f'{ids}-{ids}'}" for ids in keys.get("users", ())]
+    senders = users or [f"iif {shlex.quote(survey.sender.flow.interface or 'lo')}"]
+    links = survey.firewall.links_of(culprit.table)
+    others = [flows for flows, one in survey.classes if one.link and not one.effect and one.link not in links]
+    for box in _join(_boxes(survey, survey.affected(culprit), others)):
+        selectors = (
+            [f"from {cidr}" for cidr in box.sources],
+            [f"to {cidr}" for cidr in box.cidrs if cidr not in EVERYWHERE],
+            [f"ipproto {one}" for one in box.transports if len(box.transports) == 1],
+            # The kernel can't route by the last port.
+            [f"dport {ports}".replace(str(MAX_PORT), str(MAX_PORT - 1)) for ports in box.ports],
+        )
+        for words in islice(product(senders, *filter(None, selectors)), MAX_TEXT):
+            yield f"{command} {' '.join(words)} table {culprit.table}"

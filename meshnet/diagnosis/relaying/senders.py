@@ -1,0 +1,114 @@
+"""List the proxy's senders, one for each kind that other programs' rules and the routes tell apart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
+from typing import NamedTuple
+
+from meshnet.compiler.intent.policy import Policy
+from meshnet.compiler.meaning import selects
+from meshnet.diagnosis.conversations.capture_rules import of_kind
+from meshnet.diagnosis.conversations.system import APPLICATION_ID
+from meshnet.diagnosis.relaying.firewall import Firewall, ranges_of
+from meshnet.model.captures import Selector
+from meshnet.model.flow import Flow
+from meshnet.model.name_policy import SenderGroup
+from meshnet.model.names import is_mac
+from meshnet.model.own_proxy import PROXY_ID
+from meshnet.model.ranges import Ranges, merge_ranges, subtract_ranges
+from meshnet.model.spec import MAX_ID
+from meshnet.model.value import replace
+from meshnet.rules.extensions.cgroup import InCgroup
+from meshnet.rules.extensions.mac import FromMac
+from meshnet.rules.extensions.owner import Owner
+from meshnet.simulate.classes import contains, divide
+
+IDS = ((0, PROXY_ID - 1), (PROXY_ID + 1, MAX_ID))
+OTHER_MAC = "02:6d:65:73:68:00"
+SAMPLE_PORT = 443
+
+Keys = frozenset[tuple[str, tuple[str, ...]]]
+"""The ``from`` of a rule."""
+
+
+class Sender(NamedTuple):
+    """``keys`` has only what the other rules test, so it also selects the senders that have more keys.
+
+    ``sources`` are an arriving sender's addresses. ``groups`` has its group in each proxy, with that spec's name.
+    """
+
+    flow: Flow
+    keys: Keys
+    sources: Ranges
+    groups: tuple[tuple[str, SenderGroup], ...] = ()
+
+
+def find_senders(policy: Policy, firewall: Firewall) -> Iterator[Sender]:
+    """Yield the senders whose traffic can reach a proxy. Raises TooManyRules."""
+    regions = {name: list(proxy.regions()) for name, proxy in policy.proxies.items()}
+    served = {group for proxy in policy.proxies.values() for group in proxy.groups()}
+    exempt = [capture.selector for spec in policy.capture_lists() for capture in spec.proxy]
+    selectors = [*exempt, *(selector for pairs in regions.values() for selector, _ in pairs)]
+    distinct = set()
+    for candidates in (_arriving(firewall, selectors), _local(firewall, selectors)):
+        for sender in candidates:
+            firewall.spend(len(selectors))
+            firsts = ((name, _first_group(pairs, sender.flow)) for name, pairs in regions.items())
+            groups = tuple((name, group) for name, group in firsts if group and group in served)
+            identity = sender.keys, sender.sources, groups
+            if groups and identity not in distinct and not any(selects(one, sender.flow) for one in exempt):
+                distinct.add(identity)
+                yield sender._replace(groups=groups)
+
+
+def format_ranges(ranges: Ranges) -> tuple[str, ...]:
+    return tuple(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+
+
+def _first_group(regions: Iterable[tuple[Selector, SenderGroup]], flow: Flow) -> SenderGroup | None:
+    return next((group for selector, group in regions if selects(selector, flow)), None)
+
+
+def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
+    owners = [one for one in of_kind(firewall.matches, Owner) if subtract_ranges(IDS, merge_ranges(one.ranges))]
+    users = [one.ranges for one in owners if one.field == "uid"]
+    users += [(rule.uids,) for rule in firewall.policy_rules if rule.uids]
+    groups = [one.ranges for one in owners if one.field == "gid"]
+    cgroups = [one.path for one in of_kind(firewall.matches, InCgroup)]
+    for uids, gids, cgroup in product(
+        _partition(IDS, [*users, *(one.users or () for one in selectors)]),
+        _partition(IDS, [*groups, *(one.groups or () for one in selectors)]),
+        dict.fromkeys(["", *cgroups, *(path for one in selectors for path in one.cgroups or ())]),
+    ):
+        uid, gid = (APPLICATION_ID if contains(ids, APPLICATION_ID) else ids[0][0] for ids in (uids, gids))
+        keys = {
+            "users": format_ranges(uids) if any(contains(one, uid) for one in users) else (),
+            "groups": format_ranges(gids) if any(contains(one, gid) for one in groups) else (),
+            "cgroups": (cgroup,) if any(f"{cgroup}/".startswith(f"{path}/") for path in cgroups) else (),
+        }
+        flow = Flow("out", firewall.family, "tcp", 0, firewall.remote, SAMPLE_PORT, "", uid, gid, cgroup=cgroup)
+        yield Sender(replace(flow, groups=(gid,)), _keys(keys), ((0, 0),))
+
+
+def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
+    family, named = firewall.family, {one.address for one in of_kind(firewall.matches, FromMac)}
+    lists = [set(filter(is_mac, one.macs)) for one in selectors if one.macs]
+    by_lists = {tuple(mac in macs for macs in lists): mac for mac in sorted(set().union(*lists) - named)}
+    divisions = [one.sources.ranges(family) for one in selectors if one.sources]
+    divisions += [ranges_of([rule.source]) for rule in firewall.policy_rules if rule.source]
+    for link, clients in firewall.clients.items():
+        for sources, mac in product(_partition(clients, divisions), [OTHER_MAC, *sorted(named), *by_lists.values()]):
+            flow = Flow("in", family, "tcp", sources[0][0], firewall.remote, SAMPLE_PORT, link, forwarded=True, mac=mac)
+            yield Sender(flow, _keys({"interfaces": (link,), "macs": (mac,) if mac in named else ()}), sources)
+
+
+def _keys(keys: dict[str, tuple[str, ...]]) -> Keys:
+    return frozenset((key, entries) for key, entries in keys.items() if entries)
+
+
+def _partition(whole: Ranges, divisions: Iterable[Ranges]) -> list[Ranges]:
+    parts = [whole]
+    for division in dict.fromkeys(divisions):
+        parts = [half for part in parts for half in divide(part, division) if half]
+    return parts
