@@ -214,6 +214,8 @@ def test_another_proxy_does_not_take_a_lan_out_of_its_vpn(office):
 
 def test_overruled_rules_get_a_warning(office):
     assert "precedes routing" in apply(office, spec(office, "a", LAN, THROUGH_VPN, "action: redirect, port: 3128"))
+    apply(office, spec(office, "a", LOCAL, "action: redirect, port: 3128"))
+    assert "Confine its user too" in apply(office, spec(office, "b", LOCAL, THROUGH_VPN, "action: reject"))
     assert "both list" not in apply(office, spec(office, "a", LAN, f"{NAMES}, via: far"))
     assert "a takes a name that both list" in apply(office, spec(office, "b", LAN, f"{NAMES}, via: far"))
 

@@ -14,29 +14,33 @@ from meshnet.model.name_policy import FAMILIES, SenderGroup
 
 def overruled_warnings(situation: Situation) -> Iterator[str]:
     with suppress(TooComplex):
-        yield from _taken_before_routing(situation)
+        yield from _taken_from_interface(situation)
     for name, proxy in situation.policy.proxies.items():
         for group in proxy.groups():
             yield from _rival_upstreams(name, group) if group.uses_names else ()
 
 
-def _taken_before_routing(situation: Situation) -> Iterator[str]:
-    """Arriving traffic that is redirected never gets the route by which ``to.interfaces`` would judge it."""
+def _taken_from_interface(situation: Situation) -> Iterator[str]:
+    """Another program's proxy keeps to no interface, and takes arriving traffic before that has a route."""
     captures = [(index, spec, one) for index, (spec, one) in enumerate(situation.captures())]
-    bound = [entry for entry in captures if entry[2].selector.exits]
+    bound = [entry for entry in captures if entry[2].is_bound]
     diverting = [entry for entry in captures if entry[2].diverts and not entry[2].is_own_proxy]
     for (position, spec, exemption), (later, other, taker) in product(bound, diverting):
         if not _meet(situation, exemption, taker):
             continue
         rule, action = f"{exemption.origin} of {spec.name}", f"{taker.action} in {taker.origin} of {other.name}"
-        rest = (one for _, owner, one in captures[position:] if owner is spec)
-        if other is spec and later > position:
-            yield f"{rule} doesn't exempt arriving traffic from {action}, which precedes routing. Use to.cidrs instead"
-        elif other is not spec and taker.is_proxied and any(one.action == "reject" for one in rest):
+        confines = any(one.action == "reject" for _, owner, one in captures[position:] if owner is spec)
+        has_foreign_proxy = confines and other is not spec and taker.is_proxied
+        if exemption.selector.direction == "out":
+            if has_foreign_proxy:
+                yield f"the interfaces of {rule} don't confine the proxy for {action}. Confine its user too"
+        elif has_foreign_proxy:
             yield (
                 f"{spec.name} may reject the traffic for {action}, because that proxy wouldn't keep to the interfaces "
                 f"of {exemption.origin}. To allow it anyway, add a rule with action: direct for it to {spec.name}"
             )
+        elif other is spec and later > position:
+            yield f"{rule} doesn't exempt arriving traffic from {action}, which precedes routing. Use to.cidrs instead"
 
 
 def _meet(situation: Situation, first: Capture, second: Capture) -> bool:
