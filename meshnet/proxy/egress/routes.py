@@ -26,6 +26,8 @@ from meshnet.proxy.sender_routing import Sender, SenderRouting
 from meshnet.proxy.tcp.hello_filter import describe_site, is_short_form
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 
+REJECT, LOOK_UP = Verdict.REJECT, Verdict.LOOK_UP  # in Python 3.11, reading an enum's member is slow
+
 NO_RULE = "no rule sends it to the proxy"
 RESOLVER_LOOP = (
     "this host's resolver answered with a synthetic address, because the rules select it too; add its user to "
@@ -56,11 +58,11 @@ class Route(NamedTuple):
     @property
     def refusal(self) -> str:
         """The reason, or empty if it isn't refused."""
-        return self.decision.refusal if self.decision.verdict is Verdict.REJECT else ""
+        return self.decision.refusal if self.decision.verdict is REJECT else ""
 
     @property
     def needs_lookup(self) -> bool:
-        return self.name is not None and (self.decision.verdict is Verdict.LOOK_UP or not self.decision.via)
+        return self.name is not None and (self.decision.verdict is LOOK_UP or not self.decision.via)
 
     def __str__(self) -> str:
         return join_host_port(self.name or self.host, self.destination.port)
@@ -100,7 +102,7 @@ class Router:
             host, decision = name, decide(group, name, None, port, transport, destination.family)
         else:
             decision = Decision(Verdict.REJECT, refusal=UNASSIGNED_ADDRESS)
-        is_refused = decision.verdict is Verdict.REJECT
+        is_refused = decision.verdict is REJECT
         if decision.rule is not None:
             self.usage.count(decision.rule.label, host, is_name=name is not None, is_refused=is_refused)
         if is_refused:
@@ -111,7 +113,7 @@ class Router:
                 if has_interface(decision.direct_through, self._routing.exit(sender, destination, transport).device):
                     decision = decision._replace(via="")
         way = self.way(group, sender, name, is_indirect=bool(decision.via))
-        return Route(group, client, destination, transport, name, host, decision, way)
+        return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way))  # for speed
 
     def way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
         if sender is None and not group.specs_with_interfaces:

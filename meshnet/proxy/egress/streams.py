@@ -76,11 +76,12 @@ class EgressProxy(Proxy):
 
     def _connect_without_task(self, connection: Connection, route: Route) -> bool:
         """Start the connection if it needs no lookup and no more than a SOCKS handshake. A task costs as much again."""
-        upstream = self._router.plan.upstreams.get(route.via)
+        via = route.decision.via
+        upstream = self._router.plan.upstreams.get(via)
         target: Endpoint | None
         if route.needs_lookup or route.way.confinement:
             return False
-        if not route.via:
+        if not via:
             target, steps = route.destination, None
         elif upstream is None or isinstance(upstream, str) or upstream.scheme != "socks5":
             return False
@@ -99,8 +100,8 @@ class EgressProxy(Proxy):
             self._note_failure(connection, route, failure)
             self._fail(connection, failure)
             return
-        if route.via:
-            self._router.note_attempt(route.via, None)
+        if via := route.decision.via:
+            self._router.usage.note_attempt(via, None)
         try:
             self._relay.add(connection)
         except OSError as failure:

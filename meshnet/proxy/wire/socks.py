@@ -18,6 +18,7 @@ AUTH_NONE, AUTH_PASSWORD = 0, 2
 IPV4, DOMAIN_NAME, IPV6 = 1, 3, 4
 COMMAND_NOT_SUPPORTED = 7
 IPV4_MAPPED = bytes(10) + b"\xff\xff"
+GREETING, GREETING_WITH_PASSWORD = bytes((VERSION, 1, AUTH_NONE)), bytes((VERSION, 2, AUTH_NONE, AUTH_PASSWORD))
 
 NO_UDP = "the proxy doesn't carry UDP"
 
@@ -43,8 +44,7 @@ def handshake(
 
     For UDP_ASSOCIATE, return the relay's address and port. The address is empty if the proxy gave a name.
     """
-    methods = bytes((AUTH_NONE, AUTH_PASSWORD) if user else (AUTH_NONE,))
-    version, method = yield bytes((VERSION, len(methods))) + methods, 2
+    version, method = yield GREETING_WITH_PASSWORD if user else GREETING, 2
     if version != VERSION:
         raise ConnectionError(f"the proxy's reply is not SOCKS5 (check the scheme and port in {hints.url})")
     if method == AUTH_PASSWORD and user:
@@ -56,8 +56,7 @@ def handshake(
         if user:
             raise ConnectionRefusedError("the proxy does not support password authentication")
         raise ConnectionRefusedError(f"the proxy requires authentication: {hints.login}")
-    request = bytes((VERSION, command, RESERVED)) + _encode_address(host) + port.to_bytes(PORT_BYTES, "big")
-    version, reply, _, address_type = yield request, 4
+    version, reply, _, address_type = yield _request(command, host, port), 4
     if version != VERSION or (reply == SUCCESS and address_type not in (IPV4, DOMAIN_NAME, IPV6)):
         raise ConnectionError("the proxy's reply to CONNECT is not SOCKS5")  # its end would be unknown
     if reply != SUCCESS:
@@ -72,6 +71,11 @@ def handshake(
     address = int.from_bytes(bound[:address_size])
     relay = "" if address_type == DOMAIN_NAME else format_address(6 if address_type == IPV6 else 4, address)
     return relay, int.from_bytes(bound[address_size:])
+
+
+@lru_cache(maxsize=1024)
+def _request(command: int, host: str, port: int) -> bytes:
+    return bytes((VERSION, command, RESERVED)) + _encode_address(host) + port.to_bytes(PORT_BYTES)
 
 
 def _describe_refusal(command: int, reply: int, host: str, port: int) -> str:
