@@ -25,10 +25,15 @@ from meshnet.kernel.netlink.client import (
     nfgenmsg,
     parse_errno,
 )
-from meshnet.model.cidr import Family
 from meshnet.proxy.original_destination import Endpoint
 
 MAX_REPLY_BYTES = 8192
+
+SOURCE_PORT, DESTINATION_PORT = slice(-12, -10), slice(-4, -2)
+"""A request ends with the attributes for the two ports."""
+
+ORIGINAL_TUPLE = [struct.Struct(f"!{NFGENMSG_SIZE}x 12x{size}s 4x{size}s 16xH 6xH") for size in (4, 16)]
+"""The addresses and ports with which a reply starts (see ctnetlink_fill_info). Walking the attributes is far slower."""
 
 
 class Timeouts(NamedTuple):
@@ -66,9 +71,9 @@ class Conntrack:
         body = self._request(ct.GET, source, destination, zone)
         if not body:
             return None
-        layout, scope = _LAYOUTS[":" in source.host], source.scope or destination.scope
-        client, server, client_port, server_port = layout.original.unpack_from(body)
-        return Original(_endpoint(client, client_port, scope), _endpoint(server, server_port, scope))
+        client, server, client_port, server_port = ORIGINAL_TUPLE[":" in source.host].unpack_from(body)
+        scope = source.scope or destination.scope
+        return tuple.__new__(Original, (_endpoint(client, client_port, scope), _endpoint(server, server_port, scope)))
 
     def zone_of(self, source: Endpoint, destination: Endpoint, zones: Iterable[int]) -> int | None:
         """Return the first of ``zones`` that tracks a flow with these addresses."""
@@ -78,12 +83,8 @@ class Conntrack:
         self._request(ct.DELETE, source, destination, zone)
 
     def _request(self, message_type: int, source: Endpoint, destination: Endpoint, zone: int) -> bytes:
-        layout = _LAYOUTS[":" in source.host]
-        request = bytearray(_blank_request(message_type, layout.family, zone))
-        request[layout.source] = socket.inet_pton(layout.address_family, source.host)
-        request[layout.destination] = socket.inet_pton(layout.address_family, destination.host)
-        request[layout.source_port] = source.port.to_bytes(2)
-        request[layout.destination_port] = destination.port.to_bytes(2)
+        request = bytearray(_request_without_ports(message_type, source.host, destination.host, zone))
+        request[SOURCE_PORT], request[DESTINATION_PORT] = source.port.to_bytes(2), destination.port.to_bytes(2)
         # This runs for every new flow. ``Netlink.request`` would make six system calls instead of two.
         self._socket.send(request)
         reply = self._socket.recv(MAX_REPLY_BYTES)  # the kernel has answered before send returns
@@ -94,39 +95,24 @@ class Conntrack:
         return b""
 
 
-class _Layout:
-    """The places of a flow's addresses and ports in a message. Walking the attributes costs more than a DNS answer.
-
-    A reply starts with the original direction, in the form of ``_blank_request`` (see ctnetlink_fill_info).
-    """
-
-    def __init__(self, family: Family) -> None:
-        self.family = family
-        self.address_family, size = (socket.AF_INET, 4) if family == 4 else (socket.AF_INET6, 16)
-        self.original = struct.Struct(f"!{NFGENMSG_SIZE}x 12x{size}s 4x{size}s 16xH 6xH")
-        start = HEADER_SIZE + NFGENMSG_SIZE + 12
-        self.source = slice(start, start + size)
-        self.destination = slice(self.source.stop + 4, self.source.stop + 4 + size)
-        self.source_port = slice(self.destination.stop + 16, self.destination.stop + 18)
-        self.destination_port = slice(self.source_port.stop + 6, self.source_port.stop + 8)
-
-
-_LAYOUTS = (_Layout(4), _Layout(6))
-
-
-@functools.cache
-def _blank_request(message_type: int, family: Family, zone: int) -> bytes:
-    address, port = bytes(4 if family == 4 else 16), bytes(2)
-    hosts = attribute(ct.IP_SOURCE[family], address) + attribute(ct.IP_DESTINATION[family], address)
+@functools.lru_cache(maxsize=1024)
+def _request_without_ports(message_type: int, source_host: str, destination_host: str, zone: int) -> bytes:
+    source, destination = Endpoint(source_host, 0), Endpoint(destination_host, 0)
+    hosts = attribute(ct.IP_SOURCE[source.family], source.packed)
+    hosts += attribute(ct.IP_DESTINATION[source.family], destination.packed)
     ports = attribute(ct.PROTO_NUMBER, bytes((ct.UDP,)))
-    ports += attribute(ct.PROTO_SOURCE, port) + attribute(ct.PROTO_DESTINATION, port)
+    ports += attribute(ct.PROTO_SOURCE, bytes(2)) + attribute(ct.PROTO_DESTINATION, bytes(2))
     flow = attribute(ct.TUPLE_IP | NESTED, hosts) + attribute(ct.TUPLE_PROTO | NESTED, ports)
-    query = nfgenmsg(socket.AF_INET if family == 4 else socket.AF_INET6) + attribute(ct.TUPLE_ORIG | NESTED, flow)
-    if zone:
-        query += attribute(ct.ZONE, struct.pack("!H", zone))
+    query = nfgenmsg(source.address_family) + (attribute(ct.ZONE, struct.pack("!H", zone)) if zone else b"")
+    query += attribute(ct.TUPLE_ORIG | NESTED, flow)
     return message(message_type, REQUEST | (ACK if message_type == ct.DELETE else 0), body=query)
 
 
 def _endpoint(address: bytes, port: int, scope: int) -> Endpoint:
-    host = socket.inet_ntoa(address) if len(address) == 4 else socket.inet_ntop(socket.AF_INET6, address)
+    host = _host(address)
     return tuple.__new__(Endpoint, (host, port, scope if scope and host.startswith("fe80:") else 0))
+
+
+@functools.lru_cache(maxsize=1024)
+def _host(address: bytes) -> str:
+    return socket.inet_ntop(socket.AF_INET if len(address) == 4 else socket.AF_INET6, address)
