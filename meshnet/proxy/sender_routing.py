@@ -56,6 +56,7 @@ class SenderRouting:
         self._changes, self._poll = subscribe_to_routing(), select.poll()
         self._poll.register(self._changes.fd, select.POLLIN)
         self._rules: Sequence[PolicyRule] | None = None
+        self._version = 0
         self._exits: dict[tuple[Sender | None, Endpoint, Transport], Exit] = {}
 
     def identify(self, group: SenderGroup, client: Endpoint, original: Endpoint, transport: Transport) -> Sender | None:
@@ -81,11 +82,16 @@ class SenderRouting:
                 self._exits[key] = self._find_exit(*key)
         return self._exits[key]
 
+    def version(self) -> int:
+        """Return a number that changes with the routes and the policy rules."""
+        self._selective_rules()
+        return self._version
+
     def _selective_rules(self) -> Sequence[PolicyRule]:
         """Return the rules that depend on the sender. The event loop could report a change after the next client."""
         if self._poll.poll(0):
             self._changes.discard()
-            self._rules = None
+            self._rules, self._version = None, self._version + 1
             self._exits.clear()
         if self._rules is None:
             with _as_os_error():

@@ -60,7 +60,7 @@ class Resolver:
         self._sources: weakref.WeakValueDictionary[object, Source] = weakref.WeakValueDictionary()
         self._cache: Cache[tuple[Source, bytes], Reply] = Cache(CACHE_BYTES)
         self._exchanges: dict[tuple[Source, bytes], _Exchange] = {}
-        self._channels: dict[tuple[Source, Endpoint, str], list[Channel]] = {}
+        self._channels: dict[tuple[Source, Endpoint, str, int], list[Channel]] = {}
         self._waiting: dict[str, int] = {}
         self._room = MAX_WAITING
         self._timer: asyncio.TimerHandle | None = None
@@ -117,12 +117,14 @@ class Resolver:
 
     def channel(self, source: Source, server: Endpoint, client: str, now: float) -> Channel:
         """Return the channel for a query. Raises OSError or NotAllowed."""
+        routes = source.way.routing.version() if source.way.routing else 0  # an open socket keeps its old route
         if source.transport == "udp":
-            channels = self._channels.setdefault((source, server, ""), [])
+            channels = self._channels.setdefault((source, server, "", routes), [])
             if not channels or channels[-1].is_spent(now):
                 channels.append(DatagramChannel(server, source.way, self._poller, now))
             return channels[-1]
-        channels = self._channels.setdefault((source, server, client), [])  # its slow names must not delay others
+        # Each client has its own connections, so that its slow names delay no other.
+        channels = self._channels.setdefault((source, server, client, routes), [])
         streams = [one for one in channels if isinstance(one, StreamChannel) and not one.is_spent(now)]
         if flowing := next((one for one in streams if not one.is_stalled(now)), None):
             return flowing
@@ -215,7 +217,8 @@ class _Exchange:
             self.ask_next_server(now)
         elif isinstance(latest, StreamChannel):
             waits_for_another = latest.is_stalled(now) and next(iter(latest.pending)) != latest_id
-            if waits_for_another:
+            may_be_broken = is_due and latest.has_answered and len(self.attempts) == 1
+            if waits_for_another or may_be_broken:
                 self._send(latest.server, now)
         elif is_due:
             self.sent_at = now
