@@ -47,7 +47,10 @@ async def test_replies_are_cached_within_their_ttl(name, counts, skip_time):
 
 class OtherWay:
     def __init__(self, is_closed=False):
-        self.is_closed = is_closed
+        self.is_closed, self.routing, self.changes = is_closed, self, 0
+
+    def version(self):
+        return self.changes
 
     def socket(self, kind, destination):
         if self.is_closed:
@@ -162,6 +165,15 @@ async def test_connections_are_reused_until_the_server_closes_them():
         replies = await asyncio.gather(*(ask(f"{number}.test", server, transport="tcp") for number in range(9)))
         assert [reply.rcode for reply in replies] == [dns.rcode.NXDOMAIN] * 9
         assert server.connections < 9
+
+
+@in_loop
+async def test_a_connection_is_not_reused_after_a_change_of_routes():
+    async with NameServer() as server:
+        way = OtherWay()
+        for way.changes in range(3):
+            await ask("zero.test", server, transport="tcp", way=way)
+        assert server.connections == 3
 
 
 @in_loop
