@@ -6,6 +6,8 @@ on the machine has little effect.
 
 The last table has the embedded proxy's memory use over 100,000 UDP flows. `--udp` skips TCP, and `--tcp` skips UDP.
 
+With `--dns`, compare the DNS answers of `meshnet up` with dnsmasq. This also runs without an option.
+
 With `--unwrap`, compare `meshnet unwrap` with go-mmproxy instead, which may use every core.
 
 With `--upstream`, compare `meshnet up` with redsocks and v2ray, all through the same SOCKS server. Then report what
@@ -48,7 +50,7 @@ from meshnet.spec.load import load_text  # noqa: E402
 from meshnet.testbed.network import Network  # noqa: E402
 from meshnet.testbed.process import start  # noqa: E402
 from meshnet.testbed.servers import ADMIN_SOCKET, ProxyKind, start_proxy  # noqa: E402
-from scripts.benchmarks import _upstream  # noqa: E402
+from scripts.benchmarks import _dns, _upstream  # noqa: E402
 from scripts.benchmarks._peers import FRONT_PROXY_SPEC, start_peer, start_unwrappers  # noqa: E402
 
 if TYPE_CHECKING:
@@ -91,11 +93,14 @@ FLOW_SOURCES, FLOWS_PER_SOURCE = [f"10.111.0.{number}" for number in range(11, 1
 
 
 def main() -> None:
-    if sys.argv[1:] not in ([], ["--tcp"], ["--udp"], ["--unwrap"], ["--upstream"], ["--stalled"], ["--endurance"]):
-        sys.exit("usage: bench_proxy.py [--tcp | --udp | --unwrap | --upstream | --stalled | --endurance]")
+    options = ("--tcp", "--udp", "--dns", "--unwrap", "--upstream", "--stalled", "--endurance")
+    if sys.argv[1:] not in ([], *([option] for option in options)):
+        sys.exit(f"usage: bench_proxy.py [{' | '.join(options)}]")
     with tempfile.TemporaryDirectory() as directory:
         if "--stalled" in sys.argv:
             report_stalled()
+        elif "--dns" in sys.argv:
+            report_dns()
         elif "--unwrap" in sys.argv:
             os.environ["PROXY_HEADER"] = "1"
             report_tcp(build("load", directory), UNWRAPPERS, (PARALLEL, *METRICS))
@@ -112,6 +117,7 @@ def main() -> None:
                     print(format_table(measure_udp(load_binary, client, pod)), end="\n\n")
                     report_udp_memory(load_binary, client, pod)
             if not sys.argv[1:]:
+                report_dns()
                 report_upstream(build("load", directory))
 
 
@@ -217,6 +223,10 @@ def proxied_pod(load_binary: str, kind: str) -> Iterator[tuple[Namespace, list[i
         return
     with served_pod(load_binary, ECHO_PORT, SINK_PORT) as (client, pod), tcp_proxy(kind, pod) as (pids, offset):
         yield client, pids, POD, offset
+
+
+def report_dns() -> None:
+    print(_dns.describe(cpu_seconds, set_realtime_priority), end="\n\n")
 
 
 def report_upstream(load_binary: str) -> None:

@@ -1,0 +1,141 @@
+"""The CPU time of a DNS query on a router, with ``meshnet up`` and with dnsmasq. dnsperf sends the queries.
+
+Each proxy has a network of its own. They take turns, so that other load on the machine affects both.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import re
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from meshnet.kernel.netns import Namespace
+from meshnet.proxy.runtime.launch import module_command
+from meshnet.proxy.wire import dns_message
+from meshnet.testbed import servers
+from meshnet.testbed.network import Network
+from meshnet.testbed.process import start
+
+CLIENT, LAN, WAN, RESOLVER = "10.111.0.2", "10.111.0.1", "198.51.100.2", "198.51.100.1"
+RATE, SECONDS, ROUNDS, NAMES, PORTS = 5000, 1, 5, 1000, 50
+ZONES = {"Cached": "cached.test", "Synthetic": "synthetic.test", "Denied": "denied.test", "Forwarded": "new.test"}
+KINDS = ("meshnet", "dnsmasq")
+
+DNSMASQ = ["/usr/sbin/dnsmasq", "-k", "-C", "/dev/null", "-R", "-h", "--pid-file=", "-u", "root"]
+RESOLVER_OPTIONS = ["-A", "/new.test/203.0.113.9"] + [
+    f"--host-record=h{number}.cached.test,h{number}.synthetic.test,203.0.113.9,3600" for number in range(NAMES)
+]
+"""Forwarded names have a TTL of 0. dnsmasq would otherwise spend most of its time on a full cache."""
+
+PEER_OPTIONS = ["-S", RESOLVER, "-c", "10000", "-A", "/denied.test/", "-A", "/synthetic.test/198.18.1.1"]
+SPEC = """apiVersion: meshnet/v1
+kind: Host
+rules:
+- {from: {interfaces: [lan0]}, to: {domains: ["*.denied.test"]}, action: reject}
+- {from: {interfaces: [lan0]}, to: {domains: ["*.synthetic.test"]}, action: proxy}
+"""
+
+
+def describe(cpu_seconds: Callable[[int], float], prioritise: Callable[[int], None]) -> str:
+    """Return a table of the median CPU time for each kind of name, and of the queries that got no valid answer."""
+    costs, losses, serial = collections.defaultdict(list), collections.Counter(), itertools.count()
+    with contextlib.ExitStack() as stack:
+        routers = {kind: stack.enter_context(_router(kind, prioritise)) for kind in KINDS}
+        for (ports, load), (label, zone) in itertools.product(LOADS.items(), ZONES.items()):
+            print(f"DNS: {label}, {ports}", file=sys.stderr)
+            for turn, kind in itertools.product(range(ROUNDS + 1), KINDS):
+                client, address, pids = routers[kind]
+                numbers = serial if label == "Forwarded" else itertools.cycle(range(NAMES))
+                names = [f"h{number}.{zone}" for number in itertools.islice(numbers, RATE * SECONDS)]
+                before = sum(map(cpu_seconds, pids))
+                with client.entered():
+                    answered = load(address, names, "NXDOMAIN" if label == "Denied" else "NOERROR")
+                losses[label, ports, kind] += len(names) - answered
+                if turn:  # the first one fills the caches
+                    costs[label, ports, kind].append((sum(map(cpu_seconds, pids)) - before) / answered * 1e6)
+    lines = ["| Names | Client ports | meshnet, µs | dnsmasq, µs | Lost by each |", "|---|---|---:|---:|---:|"]
+    for ports, label in itertools.product(LOADS, ZONES):
+        own, peer = (statistics.median(costs[label, ports, kind]) for kind in KINDS)
+        lost = ", ".join(str(losses[label, ports, kind]) for kind in KINDS)
+        lines.append(f"| {label} | {ports} | {own:.0f} | {peer:.0f} ({own / peer:.2f}) | {lost} |")
+    return "\n".join(lines)
+
+
+@contextlib.contextmanager
+def _router(kind: str, prioritise: Callable[[int], None]) -> Iterator[tuple[Namespace, str, list[int]]]:
+    """Yield the client's namespace, the address that it asks, and the processes that answer."""
+    with Network((4,)) as network, contextlib.ExitStack() as stack:
+        client, router, internet = (network.add_host() for _ in range(3))
+        network.connect("lan0", (client, {4: CLIENT}), (router, {4: LAN}))
+        network.connect("wan0", (internet, {4: RESOLVER}), (router, {4: WAN}))
+        network.route(client, via={4: LAN})
+        network.route(router, via={4: RESOLVER})
+        resolver = stack.enter_context(_dnsmasq(internet, RESOLVER_OPTIONS))
+        if kind == "dnsmasq":
+            address, pids = LAN, [stack.enter_context(_dnsmasq(router, PEER_OPTIONS))]
+        else:
+            address, pids = RESOLVER, stack.enter_context(_up(router))
+        for pid in (resolver, *pids):
+            prioritise(pid)
+        yield client, address, pids
+
+
+@contextlib.contextmanager
+def _dnsmasq(host: Namespace, options: list[str]) -> Iterator[int]:
+    with servers.launch_server(
+        "dnsmasq", DNSMASQ + options, host, files={}, ready=lambda child: servers.is_listening(child.pid, 53, ("tcp",))
+    ) as child:
+        yield child.pid
+
+
+@contextlib.contextmanager
+def _up(router: Namespace) -> Iterator[list[int]]:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "spec.yaml").write_text(SPEC)
+        Path(folder, "resolv.conf").write_text(f"nameserver {RESOLVER}\n")
+        mount = (
+            "/usr/bin/unshare",
+            "-m",
+            "sh",
+            "-ec",
+            'mount --bind "$0"/resolv.conf /etc/resolv.conf; exec "$@"',
+            folder,
+        )
+        with start("up", (*mount, *module_command("meshnet", "up", f"{folder}/spec.yaml")), router) as child:
+            yield [child.pid, *map(int, Path(f"/proc/{child.pid}/task/{child.pid}/children").read_text().split())]
+
+
+def _from_few_ports(address: str, names: list[str], rcode: str) -> int:
+    """Send the queries, and return how many got the rcode."""
+    argv = ("dnsperf", "-s", address, "-Q", str(RATE), "-c", str(PORTS), "-q", str(RATE))
+    queries = "".join(f"{name} A\n" for name in names)
+    report = subprocess.run(argv, input=queries, capture_output=True, text=True, check=True, timeout=60).stdout
+    return sum(map(int, re.findall(rf"{rcode} (\d+)", report)))
+
+
+def _from_new_ports(address: str, names: list[str], rcode: str) -> int:
+    """Like ``_from_few_ports``, but with a socket for each query, as libc does it. dnsperf can't."""
+    waiting: collections.deque[socket.socket] = collections.deque()
+    expected = dns_message.NO_SUCH_NAME if rcode == "NXDOMAIN" else dns_message.NO_ERROR
+    answered, started = 0, time.monotonic()
+    for number, name in enumerate(names, 1):
+        time.sleep(max(0, started + number / RATE - time.monotonic()))
+        waiting.append(socket.socket(type=socket.SOCK_DGRAM))
+        waiting[-1].sendto(dns_message.build_query(name, dns_message.A), (address, 53))
+        while len(waiting) > (PORTS if number < len(names) else 0):
+            with waiting.popleft() as sock, contextlib.suppress(TimeoutError):
+                sock.settimeout(5)
+                answered += sock.recv(512)[3] & dns_message.RCODE_MASK == expected
+    return answered
+
+
+LOADS = {str(PORTS): _from_few_ports, "One for each query": _from_new_ports}
