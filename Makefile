@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup setup-demo setup-lab setup-systems setup-containers setup-kernels demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-load test-leaks test-fresh test-run test-cluster test-hosts test-containers test-kernels lint docs site bench bench-datapath bench-lists bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean setup-pack test-package binary deb
+.PHONY: setup setup-demo setup-lab setup-systems setup-containers setup-kernels demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-load test-leaks test-fresh test-run test-cluster test-hosts test-containers test-kernels lint docs site bench bench-datapath bench-lists bench-names bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean setup-pack test-package binary deb
 
 # Install the test dependencies. setup-demo and setup-lab install less, the others more.
 setup:
@@ -110,6 +110,9 @@ bench-datapath: setup
 
 bench-lists: setup
 	$(PYTHON) scripts/bench_lists.py
+
+bench-names: setup
+	$(PYTHON) scripts/bench_names.py
 
 bench-record: setup
 	$(PYTHON) scripts/bench_record.py

@@ -80,6 +80,7 @@ nav:
       - The policy of a namespace: reference/policy.md
       - Names and upstreams: reference/names.md
       - Lists of domains: reference/domain-lists.md
+      - Real addresses: reference/real-addresses.md
       - Client addresses from headers: reference/headers.md
       - Docker, podman and Tailscale: reference/containers.md
       - What inject adds: reference/inject.md

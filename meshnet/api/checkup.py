@@ -6,9 +6,10 @@ import shlex
 from collections.abc import Callable
 from dataclasses import replace
 
-from meshnet.api.destination_names import applied_specs, specs_of, with_address, with_verdict
+from meshnet.api.destination_names import admission_for, applied_specs, specs_of, with_address, with_verdict
 from meshnet.api.inputs import BACKENDS, as_callback, with_container
 from meshnet.api.inspection import open_for_inspection, require_no_namespace, require_no_overrides
+from meshnet.diagnosis.assumed_admission import Admission
 from meshnet.diagnosis.doctor.checks.health import without_server_view
 from meshnet.diagnosis.doctor.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.doctor.map.container_ports import with_host_side
@@ -79,13 +80,15 @@ def doctor(
         arguments.as_path("envoy_config", envoy_config)
     save_path = _check_save(save, rules)
     question = _question(source, to, udp, netns=netns, container=container, pid=None if container else pid)
-    name, verdict = destination_name(to), None
+    name, verdict, admission = destination_name(to), None, Admission()
     if rules is not None:
         require_no_namespace(netns, pid)
         return _examine_saved(load_source(rules, backend=backend), symptom, name, pod, envoy_config, thorough, question)
     with open_for_inspection("doctor", netns, pid, pod) as namespace:
         if name and (known := with_source_mac(symptom, namespace)):
-            symptom, verdict = with_address(known, name, applied_specs(namespace), namespace, assigns=attempt)
+            specs = applied_specs(namespace)
+            symptom, verdict = with_address(known, name, specs, namespace, assigns=attempt)
+            admission = admission_for(symptom, name, specs, namespace, admits=attempt)
             symptom = replace(symptom, source_mac=None)
         recording = None
         if symptom and (watch or attempt):
@@ -100,7 +103,8 @@ def doctor(
         from meshnet.observe.saved.file import write_snapshot
 
         write_snapshot(observation, save_path)
-    diagnosis = replace(_examine(to_snapshot(observation), symptom, pod, thorough), question=question)
+    snapshot = to_snapshot(observation) if recording else admission.assumed_in(to_snapshot(observation))
+    diagnosis = replace(_examine(snapshot, symptom, pod, thorough), question=question)
     if symptom or not is_container(namespace.ref):
         return with_verdict(diagnosis, verdict)
     with open_namespace() as host:
@@ -119,6 +123,7 @@ def _examine_saved(
     verdict = None
     if symptom and name:
         symptom, verdict = with_address(symptom, name, specs_of(saved, name), None)
+        saved = admission_for(symptom, name, specs_of(saved, name), None).assumed_in(saved)
     if not isinstance(saved, Snapshot):
         if envoy_config is not None:
             raise UsageError("--envoy-config needs a live namespace or a snapshot", hint="omit it, or the file")

@@ -6,26 +6,32 @@ import dataclasses
 import socket
 from collections.abc import Callable, Sequence
 
+from meshnet.diagnosis.assumed_admission import Admission
 from meshnet.diagnosis.by_name import NameRoute, NameVerdict, route_name
 from meshnet.diagnosis.doctor.report import Diagnosis, Finding
 from meshnet.diagnosis.explain.explanation import Explanation
 from meshnet.diagnosis.packet import DEFAULT_SERVER, Packet
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.diagnosis.subject import LoadedRules
+from meshnet.host.admitted import change_admitted
 from meshnet.host.store import read_store
 from meshnet.host.supervisor.name_tables import open_table, table_key
 from meshnet.host.supervisor.stored_facts import stored_facts
 from meshnet.kernel.netlink.rtnetlink import route_to
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import Family, format_address, parse_address
+from meshnet.model.decision import decide_answer
 from meshnet.model.errors import UsageError
 from meshnet.model.facts import Facts
 from meshnet.model.flow import Flow
 from meshnet.model.host_spec import AnySpec
+from meshnet.model.name_policy import Address
 from meshnet.model.observed.symptom import Symptom
 from meshnet.model.value import replace
 from meshnet.observe.facts import local_facts
+from meshnet.proxy.dns.admissions import Element, elements_for
 from meshnet.proxy.dns.synthetic_addresses import NameTable
+from meshnet.proxy.local_addresses import locate
 
 Specs = Sequence[tuple[AnySpec, Facts]]
 NAME_REJECTED = "name-rejected"
@@ -42,11 +48,18 @@ def specs_of(source: LoadedRules | Snapshot, name: str) -> Specs:
     return [(source.spec, local_facts(source.spec))]
 
 
-def explain_name(packet: Packet, specs: Specs, explain: Callable[[Packet], Explanation]) -> Explanation:
-    """Explain the packet that the sender would send after its lookup. No name is looked up."""
+def explain_name(packet: Packet, specs: Specs, explain: Callable[..., Explanation]) -> Explanation:
+    """Explain the packet that the sender would send after its lookup. No name is looked up.
+
+    ``explain`` takes a packet, and optionally an Admission.
+    """
     name, family = packet.name, packet.family
     explanation = explain(replace(packet, name="", dst=DEFAULT_SERVER[family]))
     route = route_name(specs, explanation.flow, name)
+    if route.admitting is not None:
+        example = Address(*parse_address(DEFAULT_SERVER[family]))
+        admission = _admission(elements_for(decide_answer(route.admitting, name, example), example), example)
+        explanation = explain(replace(packet, name="", dst=DEFAULT_SERVER[family]), admission)
     if route.synthetic is None:
         note = f"{name} is not looked up, and is assumed to have the address {DEFAULT_SERVER[family]}"
         return dataclasses.replace(explanation, by_name=route.verdict, notes=(*explanation.notes, note))
@@ -67,6 +80,27 @@ def with_address(
     route = route_name(specs, _flow(symptom, namespace), name)
     address = _address(route, symptom.family, namespace, assigns=assigns)
     return dataclasses.replace(symptom, destination=parse_address(address)[1]), route.verdict
+
+
+def admission_for(
+    symptom: Symptom, name: str, specs: Specs, namespace: Namespace | None, *, admits: bool = False
+) -> Admission:
+    """Return what the client's lookup would admit, given the result of ``with_address``. With ``admits``, do so."""
+    group = route_name(specs, _flow(symptom, namespace), name).admitting
+    if group is None:
+        return Admission()
+    address = Address(symptom.family, symptom.destination)
+    if namespace is not None:
+        with namespace.entered():
+            address = locate(format_address(address.family, address.number))
+    elements = elements_for(decide_answer(group, name, address), address)
+    if admits and namespace is not None:
+        change_admitted(namespace, lambda admissions: admissions.admit(name, elements, 0))
+    return _admission(elements, address)
+
+
+def _admission(elements: Sequence[Element], address: Address) -> Admission:
+    return Admission(frozenset(element.set_name for element in elements), address.number)
 
 
 def _flow(symptom: Symptom, namespace: Namespace | None) -> Flow:

@@ -94,7 +94,9 @@ def explain(
     return explain_name(
         packet,
         specs_of(source, packet.name) if specs is None else specs,
-        lambda one: _explain(source, one, pod, conversation),
+        lambda one, admission=None: _explain(
+            admission.assumed_in(source) if admission else source, one, pod, conversation
+        ),
     )
 
 

@@ -9,9 +9,10 @@ from typing import Literal, NamedTuple
 from meshnet.compiler.intent.policy import Policy
 from meshnet.compiler.meaning import selects
 from meshnet.compiler.pipeline import compile_policy
-from meshnet.model.cidr import Cidr
+from meshnet.diagnosis.packet import DEFAULT_SERVER
+from meshnet.model.cidr import Cidr, parse_address
 from meshnet.model.confinement import confinement
-from meshnet.model.decision import Decision, Verdict, decide, decide_query
+from meshnet.model.decision import Decision, Verdict, decide, decide_answer, decide_query
 from meshnet.model.facts import Facts, joined_facts
 from meshnet.model.flow import Flow
 from meshnet.model.host_spec import AnySpec, HostSpec
@@ -37,10 +38,14 @@ class NameVerdict:
 
 
 class NameRoute(NamedTuple):
-    """``synthetic`` has the ranges in which the name gets an address, or is None if it gets its real ones."""
+    """``synthetic`` has the ranges in which the name gets an address, or is None if it gets its real ones.
+
+    ``admitting`` is the sender, if the proxy admits those.
+    """
 
     verdict: NameVerdict
     synthetic: tuple[Cidr, Cidr] | None = None
+    admitting: SenderGroup | None = None
 
 
 def route_name(specs: Iterable[tuple[AnySpec, Facts]], flow: Flow, name: str) -> NameRoute:
@@ -72,11 +77,20 @@ def _route_in_group(policy: Policy, spec: HostSpec, group: SenderGroup, flow: Fl
     origin, owner = (rule.origin, rule.spec or spec.name) if rule else ("", spec.name)
     upstream = policy.upstreams(spec.name)[decision.via][1] if decision.via else None
     result, summary = _describe(decision, query.treatment, upstream, flow, name)
+    if query.treatment is Treatment.FORWARD_IF_DIRECT and _gets_real_address(group, name, flow):
+        summary = f"rejects {name}" if result == "rejected" else f"admits the real addresses of {name} at its lookup"
+        summary = f"{origin} of {owner} {summary}" if rule else f"no rule of {owner} takes {name} on this port"
+        return NameRoute(NameVerdict(name, result, summary, owner, origin), admitting=group)
     summary = f"{origin or 'no rule'} of {owner} {summary}"
     if result != "rejected":
         summary += "".join(_conditions(group, decision, flow, name, spec.name))
     verdict = NameVerdict(name, result, summary, owner, origin, upstream.name if upstream else "")
     return NameRoute(verdict, spec.names.cidrs)
+
+
+def _gets_real_address(group: SenderGroup, name: str, flow: Flow) -> bool:
+    example = Address(*parse_address(DEFAULT_SERVER[flow.family]))
+    return group.admits and decide_answer(group, name, example).verdict is not Verdict.RELAY
 
 
 def _describe(

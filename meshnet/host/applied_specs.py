@@ -63,6 +63,7 @@ SAVED_IPSET = (
     "a long list is in an ipset, so a file from `iptables-save` won't load at boot. "
     "Use --backend nftables, or save with `iptables-save | grep -v MESHNET_`"
 )
+SAVED_ADMITTED = SAVED_IPSET.replace("a long list is", "the admitted addresses are")
 
 
 class Update(Transaction):
@@ -103,12 +104,20 @@ class Update(Transaction):
 
     def apply(self) -> ChangeSet:
         changes = self.session.apply(self.specs, transaction=self).changes
+        self.revise_admitted()
         store.forget_dead_namespaces(self.session.namespace)
         if use_own_proxy(entry.spec for entry in self.before.specs) and not use_own_proxy(self.specs):
             sender_routes.clear()
         if (changes.steps or self.changed) and requirements.has_hosts(self.specs):
             self._judge_unanswered_flows_again()
         return changes
+
+    def revise_admitted(self) -> None:
+        """Make the sets of admitted addresses follow ``specs``, whose rules must be loaded."""
+        if any(isinstance(spec, HostSpec) and spec.names.has_real_addresses for spec in self.specs):
+            from meshnet.host.admitted import revise_admitted
+
+            revise_admitted(self.session, self.specs, self.facts)
 
     def open_connections(self) -> OpenConnections:
         """Read the connections, to compare them with ``specs``. Call ``apply`` or ``preview`` first."""
@@ -221,14 +230,17 @@ class Update(Transaction):
     def _avoid_ipsets(self) -> None:
         """A firewall that is saved with a rule for meshnet's ipset doesn't load at boot, when that set is missing."""
         session = self.session
-        if session.backend == "nftables" or not has_long_lists(compile_specs(self.specs, self.facts)):
+        if session.backend == "nftables":
+            return
+        program = compile_specs(self.specs, self.facts)
+        if not (has_long_lists(program) or program.admitted_sets()):
             return
         is_istio = any(spec.profile == "istio" for spec in requirements.interceptions(self.specs))
         backend = session.backend
         if not (is_istio or session.has_iptables_rules) and _can_use_nftables():
             session.prefer_backend("nftables", "iptables would need an ipset for a long list")
         if session.backend == backend and ipsets.is_installed():
-            session.notices.append(WarningNotice(SAVED_IPSET))
+            session.notices.append(WarningNotice(SAVED_IPSET if has_long_lists(program) else SAVED_ADMITTED))
 
 
 def active(session: Session) -> Update:

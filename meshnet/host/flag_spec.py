@@ -49,6 +49,7 @@ class Flags:
     password_file: str | None = None
     name: str | None = None
     is_logged: bool = False
+    real_addresses: bool | None = None
 
     @property
     def passwords(self) -> dict[str, str]:
@@ -74,6 +75,7 @@ def build_spec(flags: Flags) -> HostSpec:
         allow, deny = [*allow, *listed[0]], [*deny, *listed[1]]
     is_confined = bool(flags.allow) or flags.policy is not None
     action = {"action": "proxy", **({"via": UPSTREAM} if flags.proxy else {})}
+    allowed = {"action": "direct"} if flags.real_addresses and not flags.proxy else action
     only_denies = bool(deny) and not (is_confined or flags.proxy or flags.is_logged)
     if only_denies and not any("domains" in to for to in _targets(deny)):
         deny.append(NO_SITE)
@@ -81,7 +83,7 @@ def build_spec(flags: Flags) -> HostSpec:
     for key, values in senders.items():
         sender = {"from": {key: values}}
         rules += ({**sender, "to": to, "action": "reject"} for to in _targets(deny))
-        rules += ({**sender, "to": to, **action} for to in _targets(allow))
+        rules += ({**sender, "to": to, **allowed} for to in _targets(allow))
         if not (is_confined or only_denies):
             rules.append({**sender, **action})
         elif is_confined and not allow:  # a rule with domains makes the proxy answer DNS, so that no name gets out
@@ -90,7 +92,14 @@ def build_spec(flags: Flags) -> HostSpec:
             rules.append({**sender, "to": {"cidrs": [METADATA]}, "action": "reject"})
         if closed := ["any"] * is_confined + CLOSED_TOO[key]:
             rules.append({**sender, "to": {"cidrs": closed}, "action": "reject"})
-    document = {**HOST_HEADER, "name": flags.name or _default_name(senders), "rules": rules, **_upstreams(flags)}
+    document: dict[str, Any] = {
+        **HOST_HEADER,
+        "name": flags.name or _default_name(senders),
+        "rules": rules,
+        **_upstreams(flags),
+    }
+    if flags.real_addresses:
+        document.setdefault("names", {})["addresses"] = "real"
     root = to_node(document)
     assert isinstance(root, Mapping)
     try:

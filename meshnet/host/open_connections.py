@@ -11,12 +11,13 @@ from typing import Literal
 
 from meshnet.compiler.meaning import predict_intent
 from meshnet.kernel import cgroups, links
+from meshnet.kernel.netfilter.admitted_sets import read_admitted
 from meshnet.kernel.netlink import conntrack, conntrack_create, sender_routes, sockets
 from meshnet.kernel.netlink.conntrack import TCP, UDP, Ends, Entry
 from meshnet.kernel.netlink.neighbours import sender_mac
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress, route_to
 from meshnet.model import labels
-from meshnet.model.cidr import LOOPBACK, Family
+from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family
 from meshnet.model.flow import Flow, Prediction
 from meshnet.model.intent import Intent
 from meshnet.model.observed.sockets import Connection, ListeningSocket, Process
@@ -105,7 +106,7 @@ class OpenConnections:
         for entry in entries:
             is_open = entry.open if entry.protocol == TCP else bool(entry.status & SEEN_REPLY)
             has_ended = entry.translated and entry.reply_port == conntrack_create.CLOSED_PORT != entry.port
-            if not is_open or has_ended or _is_admitted(entry):
+            if not is_open or has_ended or self._is_still_admitted(entry):
                 continue
             key = _key(entry)
             client, server = self._sockets.get(key), self._sockets.get((entry.family, entry.protocol, entry.reply))
@@ -135,6 +136,14 @@ class OpenConnections:
                 verdict = self._predict(family, protocol, (peer, own))
                 if verdict.disposition not in PROXIES:
                     yield Straggler("proxied", verdict, None, (inode, other[0]) if other else (inode,))
+
+    def _is_still_admitted(self, entry: Entry) -> bool:
+        _, (server, _) = entry.original
+        return _is_admitted(entry) and server.to_bytes(ADDRESS_BITS[entry.family] // 8) in self._admitted
+
+    @cached_property
+    def _admitted(self) -> set[bytes]:
+        return read_admitted()
 
     def _is_proxied(self, entry: Entry, server: Connection | None) -> bool:
         if entry.has_label(labels.TPROXY) or self._is_redirected(entry):

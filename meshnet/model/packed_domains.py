@@ -13,6 +13,8 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
+from pickle import PickleBuffer
+from typing import SupportsIndex
 
 EXACT, CHILDREN, BELOW, WHOLE = "100", "010", "011", "111"
 LISTED, EXCEPTED, IMPORTANT, IMPORTANT_EXCEPTION = "1234"
@@ -48,8 +50,9 @@ class PackedDomains:
             return self
         return self.from_text(self.text, self.digest, subdomains=subdomains)
 
-    def __getstate__(self) -> tuple[bytes, str, bool]:
-        return bytes(self.text), self.digest, self.subdomains
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[type, tuple[()], object]:
+        text = PickleBuffer(self.text) if int(protocol) >= 5 else bytes(self.text)  # a buffer needn't be copied
+        return PackedDomains, (), (text, self.digest, self.subdomains)
 
     def __setstate__(self, state: tuple[bytes | memoryview, str, bool]) -> None:
         self.text, digest, self.subdomains = state

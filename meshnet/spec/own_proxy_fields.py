@@ -82,7 +82,14 @@ UPSTREAM = (
     Field("passwordFile", SingleValue(FILE), "A file whose first line is the password. Relative to the spec."),
 )
 
+ADDRESS_MODE = ScalarType("addressMode", "synthetic or real", "real", scalars.choice("synthetic", "real"))
 NAMES = (
+    Field(
+        "addresses",
+        SingleValue(ADDRESS_MODE),
+        'With "real", a name in a direct rule gets its real addresses, which the kernel then lets pass. '
+        'The default is "synthetic".',
+    ),
     Field("ipv4", SingleValue(RANGE4), "The IPv4 range. The default is 198.18.0.0/15."),
     Field("ipv6", SingleValue(RANGE6), "The IPv6 range. The default is 2001:2::/48."),
     Field(

@@ -153,6 +153,7 @@ HOST_SCALAR_SCHEMAS: dict[str, dict[str, Any]] = {
         containers.NAME.pattern, title="container name", description="A container's name or id, or a Compose service."
     ),
     "file": {"title": "path", "type": "string", "minLength": 1, "maxLength": 1024},
+    "addressMode": {"title": "kind of addresses", "enum": ["synthetic", "real"]},
     "action": {"title": "action", "enum": [*PROXY_ACTIONS, "reject", "direct", "forward", "proxy"]},
     "domain": _string_schema(r"[^\s/@]{1,300}", title="domain", description="A name, `*.` and a name, or `*`."),
     "url": _string_schema(r"(https?|socks5h?)://[^@\s]+", title="URL"),

@@ -38,6 +38,12 @@ WATCHER_EVENTS = ("watching", "waiting")
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
 @click.option("--password-file", metavar="FILE", help="Read the password for the user in --proxy from FILE.")
 @access_options
+@click.option(
+    "--real-addresses",
+    is_flag=True,
+    default=None,
+    help="Without --proxy: let the real addresses of allowed names pass in the kernel, with any other site on them.",
+)
 @click.option("--name", metavar="NAME", help="Name of the spec that the flags make.  [default: from the senders]")
 @click.option("--print", "prints", is_flag=True, help="Print the spec that the flags make, and exit.")
 @click.option(

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
+import hashlib
 import os
 import socket
 from collections.abc import Callable
 
+from meshnet.host.admitted import open_journal
 from meshnet.host.supervisor.egress_plans import PackedPlan, Port
 from meshnet.host.supervisor.name_tables import open_table, table_key
 from meshnet.host.supervisor.services import Service
@@ -42,14 +45,17 @@ class EgressService(Service):
         super().__init__(log, is_patient=True)
         self._namespace, self._name, self._writer = namespace, name, writer
         self._count = worker_count or default_worker_count()
-        self._plan, self._is_sent = plan, False
+        self._plan, self._plan_fd, self._is_sent = _outline(plan), _plan_file(plan), False
+        self._journal_fds: list[int] = []
         self._listeners: dict[Port, list[socket.socket]] = {}
         self._tables: dict[tuple[Cidr, Cidr], int] = {}
 
     def use(self, plan: PackedPlan) -> None:
         """Let the workers decide by another plan, from the next ``step`` on."""
-        if plan != self._plan:
-            self._plan, self._is_sent = plan, False
+        if (outline := _outline(plan)) != self._plan:
+            old_fd = self._plan_fd
+            self._plan, self._plan_fd, self._is_sent = outline, _plan_file(plan), False
+            os.close(old_fd)
 
     def start(self) -> Workers:
         claim_resources()
@@ -71,7 +77,7 @@ class EgressService(Service):
 
     def release(self) -> None:
         self.close_listeners()
-        for fd in self._tables.values():
+        for fd in (self._plan_fd, *self._tables.values(), *self._journal_fds):
             os.close(fd)
 
     def _close_port(self, port: Port) -> None:
@@ -105,13 +111,25 @@ class EgressService(Service):
         if self._plan.synthetic not in self._tables:
             self._tables[self._plan.synthetic] = open_table(self._namespace, self._plan.synthetic)
         fds = [listener.fileno() for listeners in self._listeners.values() for listener in listeners]
-        with open(libc.memfd_create("plan"), "wb") as file:
-            file.write(self._plan.data)
-            file.flush()
-            for start in range(0, len(fds), MAX_FDS_PER_MESSAGE):
-                self.workers.send(ADD_LISTENERS, fds[start : start + MAX_FDS_PER_MESSAGE], controls)
-            self.workers.send(USE_PLAN, (file.fileno(), self._tables[self._plan.synthetic]), controls)
+        if self._plan.admits and not self._journal_fds:
+            self._journal_fds.append(open_journal(self._namespace))
+        for start in range(0, len(fds), MAX_FDS_PER_MESSAGE):
+            self.workers.send(ADD_LISTENERS, fds[start : start + MAX_FDS_PER_MESSAGE], controls)
+        self.workers.send(USE_PLAN, (self._plan_fd, self._tables[self._plan.synthetic], *self._journal_fds), controls)
         self._is_sent = was_sent
+
+
+def _outline(plan: PackedPlan) -> PackedPlan:
+    """Return the plan with a digest in place of its data, so that the file is the only copy of long lists."""
+    return dataclasses.replace(plan, data=hashlib.sha256(plan.data).digest())
+
+
+def _plan_file(plan: PackedPlan) -> int:
+    """Return a read-only descriptor, so that no worker can change what the others have mapped."""
+    with open(libc.memfd_create("plan"), "wb") as file:
+        file.write(plan.data)
+        os.fchmod(file.fileno(), 0o400)
+        return os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY)
 
 
 def _listen(port: Port) -> list[socket.socket]:

@@ -6,7 +6,6 @@ import dataclasses
 import hashlib
 import json
 import os
-import pickle
 import stat
 from collections.abc import Mapping
 from pathlib import Path
@@ -41,6 +40,7 @@ class PackedPlan:
     ports: tuple[Port, ...]
     synthetic: tuple[Cidr, Cidr]
     problems: tuple[str, ...]
+    admits: bool = False
 
 
 def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwords: Passwords) -> PackedPlan:
@@ -68,10 +68,11 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
         _resolvers(policy, name),
     )
     return PackedPlan(
-        pickle.dumps(plan),
+        plan.pack(),
         tuple(Port(group.port, group.is_local) for group in groups),
         spec.names.cidrs,
         tuple(problem for problem in upstreams.values() if isinstance(problem, str)),
+        any(group.admits for group in groups),
     )
 
 

@@ -14,6 +14,7 @@ from meshnet.kernel.netfilter import ipsets, nft_table
 from meshnet.kernel.netlink.client import (
     ACK,
     NESTED,
+    NETFILTER,
     NFGENMSG_SIZE,
     REQUEST,
     Netlink,
@@ -59,6 +60,12 @@ def find_sets(netlink: Netlink) -> dict[str, AdmittedSet]:
             if admitted_family(name := decode_string(parse_attributes(body, NFGENMSG_SIZE)[SET])):
                 sets[name] = _NftSet(netlink, table, name)
     return sets
+
+
+def read_admitted() -> set[bytes]:
+    """Return the addresses in all sets of the current namespace."""
+    with Netlink(NETFILTER, "admitted addresses") as netlink:
+        return {address for one in find_sets(netlink).values() for address in one.addresses()}
 
 
 class _NftSet:

@@ -20,6 +20,9 @@ from typing import NamedTuple
 
 from meshnet.kernel.netfilter.admitted_sets import AdmittedSet, find_sets
 from meshnet.kernel.netlink.client import NETFILTER, Netlink
+from meshnet.model.cidr import ADDRESS_BITS, Family
+from meshnet.model.decision import Decision, decide_answer
+from meshnet.model.name_policy import Address, SenderGroup
 from meshnet.model.names import MAX_ADMITTED, admitted_set_name
 
 MARGIN_SECONDS = 300
@@ -29,6 +32,7 @@ MAX_TTL = 7 * 86400
 MAX_NAMES = 64
 """For one address. A wildcard can give it any number of names."""
 
+LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5000, 0.001
 HEADER_BYTES, MIN_STALE_LINES, CLEAN_UP_SECONDS = 17, 4096, 10
 LINE = re.compile(r"^(\d{1,12}) (\w{1,16}) ([0-9a-f]{8}|[0-9a-f]{32}) ([!-~]{1,253})\n", re.MULTILINE | re.ASCII)
 REVOKED = "revoked"
@@ -42,8 +46,12 @@ class Element(NamedTuple):
     address: bytes
 
     @property
+    def family(self) -> Family:
+        return 4 if len(self.address) == 4 else 6
+
+    @property
     def set_name(self) -> str:
-        return admitted_set_name(self.key, 4 if len(self.address) == 4 else 6)
+        return admitted_set_name(self.key, self.family)
 
 
 Entry = tuple[Element, str, int]
@@ -70,8 +78,8 @@ class Admissions:
             missing = [one for one in elements if not self._lasts(one, name, needed)]
             if missing:
                 self._make_room(sum(name not in self._expiries.get(one, ()) for one in missing), now)
-                entries = [self._put(one, name, needed, now) for one in missing]
-                self._append(entries)
+            for element in missing:
+                self._append([self._put(element, name, needed, now)])
             return missing
 
     def revise(self, judge: Judge) -> None:
@@ -180,6 +188,16 @@ class Admissions:
         if len(names) > MAX_NAMES:
             del names[min(names, key=names.__getitem__)]
             self._count -= 1
+
+
+def elements_for(decision: Decision, address: Address) -> list[Element]:
+    return [Element(key, address.number.to_bytes(ADDRESS_BITS[address.family] // 8)) for key in decision.sets]
+
+
+def allowed_keys(groups: Iterable[SenderGroup], element: Element, name: str) -> set[str]:
+    """Return the keys of the sets in which these senders' rules admit an element's address for a name."""
+    address = Address(element.family, int.from_bytes(element.address))
+    return {key for group in groups if group.admits for key in decide_answer(group, name, address).sets}
 
 
 def _judged(entry: Entry, judge: Judge) -> list[Entry]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
@@ -42,6 +43,7 @@ FAMILY_OF_TYPE = {wire.A: 4, wire.AAAA: 6}
 SHORT_TTL_SECONDS = 2
 """For an answer that a change of the rules or of a file would end."""
 
+FIRST_PAUSE_SECONDS = 0.001
 MAX_QUERY_BYTES, MEMORY_BYTES = 4096, 8 << 20
 UNKNOWN_NAME = (
     "{} doesn't exist for the public resolver that was asked through {}. "
@@ -127,6 +129,8 @@ class _Question:
             self.send(wire.build_reply(self.query, rcode=rcode))
 
     def start(self, port: int) -> None:
+        if self.site.real_answers and self.query.record_type in FAMILY_OF_TYPE:
+            self.name = self.site.real_answers.original_name(self.asker.group, self.name)
         name = self.name
         reverse = wire.parse_reverse_name(name) if name.endswith(".arpa") else None
         self.decision = decide_query(self.asker.group, name) if self.query.name else self._decide_unusual_name()
@@ -205,7 +209,7 @@ class _Question:
         elif query.record_type in HINT_TYPES or (only_by_address and not is_for_address):
             self._reply_without_records(wire.NO_ERROR, TTL_SECONDS)
         elif decision.treatment is Treatment.FORWARD_IF_DIRECT:
-            self._forward(self._pass_on_if_direct)
+            self._forward(self._admit if self.asker.group.admits else self._pass_on_if_direct)
         elif decision.treatment is Treatment.UPSTREAM or self.asker.group.is_sandbox:
             self._ask_through_upstream(is_for_address=is_for_address)
         else:
@@ -221,7 +225,7 @@ class _Question:
         request = self.message if is_verbatim else shared_request(query, with_options=is_untouched)
         self.answerer.resolver.ask(source, request, len(query.question), asker.client, partial(self.attempt, step))
 
-    def _pass_on(self, result: Result) -> None:
+    def _pass_on(self, result: Result, *, may_repeat: bool = True) -> None:
         if isinstance(result, LookupFailed):
             raise result
         query, now = self.query, time.monotonic()
@@ -230,7 +234,7 @@ class _Question:
             reply = wire.truncated_reply(query)
         elif reply[5] and not reply.startswith(query.question, wire.HEADER.size):  # clients check their own capitals
             reply = reply[: wire.HEADER.size] + query.question + reply[wire.HEADER.size + len(query.question) :]
-        elif result.expires > now:
+        elif may_repeat and result.expires > now:
             size = len(reply) + RECORD_BYTES * len(result.records)
             self._remember((min(result.expires, now + TTL_SECONDS), result, None), size)
         self.send(self.message[:2] + reply[2:])
@@ -239,9 +243,40 @@ class _Question:
         addresses = () if isinstance(result, LookupFailed) else wire.record_addresses(result.message, result.answers)
         if all(leaves_to_kernel(self.asker.group, locate(one)) for one in addresses):
             self._pass_on(result)
+        else:
+            self._relay_instead(result)
+
+    def _admit(self, result: Result, *, pause: float = FIRST_PAUSE_SECONDS) -> None:
+        """Pass a reply on once the kernel has its addresses. A resolver that the client chose could claim any."""
+        if isinstance(result, LookupFailed):
+            raise result
+        answers, asker, name = self.site.real_answers, self.asker, self.name
+        assert answers is not None
+        is_trusted = not asker.chose_resolver(self.site.configured_resolver)
+        elements = answers.needed_elements(asker.group, name, result)
+        if elements and not is_trusted:
+            self.asker = dataclasses.replace(asker, resolver=None)
+            self._forward(self._admit)
             return
+        try:
+            is_direct = elements is not None and (not elements or answers.admit(name, elements, result))
+        except BlockingIOError:
+            if pause > TIMEOUT_SECONDS:
+                raise
+            again = partial(self._admit, pause=2 * pause)
+            asyncio.get_running_loop().call_later(pause, self.attempt, again, result)
+            return
+        if is_trusted:
+            answers.note_aliases(asker.group, name, result)
+        if is_direct:
+            self._pass_on(result, may_repeat=False)
+        else:
+            self._relay_instead(result)
+
+    def _relay_instead(self, result: Result) -> None:
         self._note_own_way(self.site.way(self.asker, self.name))
-        self._reply_with_synthetic(read_addresses(result).expires - time.monotonic())
+        seconds = read_addresses(result).expires - time.monotonic()
+        self._reply_with_synthetic(0 if self.asker.group.admits else seconds)  # the next lookup may be admitted
 
     def _ask_directly(self, *, is_for_address: bool) -> None:
         if not is_for_address:
@@ -337,7 +372,7 @@ class _Question:
         if query.name is None or family not in self.decision.families:
             self._reply_without_records(wire.NO_ERROR, min(seconds, SHORT_TTL_SECONDS))
         else:
-            address = self.site.assign(self.asker, query.name)[family == 6]
+            address = self.site.assign(self.asker, self.name)[family == 6]
             self._reply(wire.build_reply(query, (Endpoint(address, 0).packed,)), seconds)
 
     def _reply_with(self, addresses: Sequence[str], seconds: float) -> None:

@@ -20,6 +20,7 @@ from meshnet.proxy.way_out import OWN_WAY, WayOut
 
 Servers = tuple[Endpoint, ...]
 
+MAX_ADJACENT_RESOLVERS = 3
 ONLY_LOCAL_RESOLVERS = (
     "this host's resolver would not use the sender's route; let the sender reach a resolver, or set names.resolver"
 )
@@ -48,6 +49,15 @@ class Asker:
     def proxied_resolver(self) -> Endpoint | None:
         """Return the resolver if the rules send it through an upstream."""
         return self.resolver if self._decide("tcp").via else None
+
+    def chose_resolver(self, configured: Endpoint | None) -> bool:
+        """Return whether the client reaches a resolver that neither this host nor a rule names. It may be its own."""
+        resolver = self.direct_resolver()
+        if resolver is None or resolver in (configured, *host_files().servers) or is_on_this_host(resolver.host):
+            return False
+        rule, (family, number, _) = self._decide(self.transport).rule, locate(resolver.host)
+        ranges = rule.destinations.listed.ranges(family) if rule else ()
+        return not any(first <= number <= last < first + MAX_ADJACENT_RESOLVERS for first, last in ranges)
 
     def _decide(self, transport: Transport) -> Decision:
         if self.resolver is None or (self.resolver.may_reach_loopback and not self.group.is_local):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from meshnet.model.name_policy import NameDecision
 from meshnet.proxy.dns.choice import Asker
@@ -12,6 +13,9 @@ from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.dns.through_upstream import Upstream, UpstreamLookups
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.way_out import OWN_WAY, WayOut
+
+if TYPE_CHECKING:
+    from meshnet.proxy.dns.real_answers import RealAnswers
 
 ReportRefusal = Callable[[int], None]
 """Takes the client's port."""
@@ -22,6 +26,7 @@ class Site(abc.ABC):
 
     names: NameTable
     configured_resolver: Endpoint | None = None
+    real_answers: RealAnswers | None = None
     upstream_names: frozenset[str] = frozenset()
 
     def __init__(self, *, search: bool) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import mmap
+import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 
 from meshnet.model.cidr import Cidr
 from meshnet.model.name_policy import SenderGroup
@@ -26,3 +29,20 @@ class Plan:
     revision: str = ""
     selects_by_source: bool = False
     resolvers: Mapping[str, Endpoint] = field(default_factory=dict)
+
+    def pack(self) -> bytes:
+        """Return the content of a file for ``map``: the sizes of its parts, the plan, and then each list of domains."""
+        lists: list[pickle.PickleBuffer] = []
+        data = pickle.dumps(self, protocol=5, buffer_callback=lists.append)
+        parts = [memoryview(data), *(one.raw() for one in lists)]
+        return b"".join((" ".join(str(len(part)) for part in parts).encode(), b"\n", *parts))
+
+    @staticmethod
+    def map(fd: int) -> Plan:
+        """Return the plan in a file. Its lists stay there, so all workers share them."""
+        file = mmap.mmap(fd, 0, prot=mmap.PROT_READ)
+        sizes = file.readline()
+        offsets = accumulate(map(int, sizes.split()), initial=len(sizes))
+        data, *lists = (memoryview(file)[start:end] for start, end in pairwise(offsets))
+        plan: Plan = pickle.loads(data, buffers=lists)  # noqa: S301 (the supervisor's)
+        return plan

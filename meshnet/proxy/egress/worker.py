@@ -10,14 +10,15 @@ import asyncio
 import importlib
 import json
 import os
-import pickle
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshnet.model.own_proxy import PROXY_ID
 from meshnet.proxy.connection_log import RecordWriter
+from meshnet.proxy.dns.admissions import Admissions
 from meshnet.proxy.dns.answerer import Answerer
+from meshnet.proxy.dns.real_answers import RealAnswers
 from meshnet.proxy.dns.resolver import running_resolver
 from meshnet.proxy.dns.synthetic_addresses import HOLD_MINUTES, NameTable
 from meshnet.proxy.egress.datagrams import EgressRelay
@@ -34,7 +35,8 @@ from meshnet.proxy.settings import Settings
 from meshnet.proxy.udp.unreachable import Unreachable
 
 ADD_LISTENERS, USE_PLAN = b"l", b"p"
-"""Commands that come with descriptors. A plan follows its listeners, and comes with its file and the table of names."""
+"""Commands that come with descriptors. A plan follows its listeners, and comes with its file, the table of names
+and any journal of admitted addresses."""
 
 SETTINGS = Settings(inbound_mode="none", outbound_udp_port=1, guests=True)
 """Only its limits are used."""
@@ -68,16 +70,24 @@ class Worker:
         if first is None:
             return
         router = Router(*first, log)
+        del first  # its lists can be long
         answerer = Answerer(router.lookups)
         router.lookups.report = report
         answerer.resolver.on_share_reached = lambda client: router.usage.note_limit(client, "lookups")
         proxy = EgressProxy(settings, router, answerer, report)
         relay = EgressRelay(settings.max_flows, router, answerer, unreachable, report) if unreachable else None
 
+        def follow_admissions() -> None:
+            lookups = router.lookups
+            if updates.admissions is not None:
+                lookups.real_answers = lookups.real_answers or RealAnswers(updates.admissions, log)
+                lookups.real_answers.follow(router.plan.groups)
+
         def use_plan(fds: Sequence[int]) -> None:
             earlier = updates.sockets
             plan, router.names = updates.use_plan(fds)
             router.use(plan)
+            follow_admissions()
             proxy.listen_on(updates.streams())
             if relay is not None:
                 relay.listen_on(updates.datagrams())
@@ -91,6 +101,7 @@ class Worker:
         def build_report() -> bytes:
             return json.dumps({"version": REPORT_VERSION, **router.usage.report()}).encode()
 
+        follow_admissions()
         PrivateReports(self.health_socket, build_report).start()
         commands: Commands = {ADD_LISTENERS: updates.add_listeners, USE_PLAN: use_plan}
         await obey(control, serve_all(), log, proxy.ledger, proxy.drain, commands)
@@ -101,6 +112,7 @@ class _Updates:
 
     def __init__(self, key: bytes) -> None:
         self._key = key
+        self.admissions: Admissions | None = None
         self.sockets: dict[int, socket.socket] = {}
         self._next: dict[int, socket.socket] = {}
 
@@ -123,8 +135,13 @@ class _Updates:
                 self._next[inode].setblocking(False)
 
     def use_plan(self, fds: Sequence[int]) -> tuple[Plan, NameTable]:
-        plan_fd, names_fd = fds
-        plan: Plan = pickle.loads(os.pread(plan_fd, os.fstat(plan_fd).st_size, 0))  # noqa: S301 (the supervisor's)
+        plan_fd, names_fd, *journal_fds = fds
+        for fd in journal_fds:
+            if self.admissions is None:
+                self.admissions = Admissions(fd)
+            else:
+                os.close(fd)
+        plan = Plan.map(plan_fd)
         os.close(plan_fd)
         self.sockets, self._next = self._next, {}
         return plan, NameTable(cidrs=plan.synthetic, fd=names_fd, key=self._key, hold_minutes=HOLD_MINUTES)

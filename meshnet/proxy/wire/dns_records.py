@@ -75,21 +75,26 @@ class Reply:
         """Return the addresses of the name that was asked for, or of the one that it is an alias for."""
         for record in self.answers:
             if not self.message.startswith(QUESTION_NAME, record[0]):
-                return wire.record_addresses(self.message, self._canonical_records())
+                return wire.record_addresses(self.message, self._follow_aliases()[1])
         return wire.record_addresses(self.message, self.answers)
 
-    def _canonical_records(self) -> list[Record]:
+    def aliases(self) -> list[str]:
+        """Return the names that the CNAME records lead to from the one that was asked for."""
+        if all(record[1] != wire.CNAME for record in self.answers):
+            return []
+        return [name.to_text(omit_final_dot=True).lower() for name in self._follow_aliases()[0]]
+
+    def _follow_aliases(self) -> tuple[list[dns.name.Name], list[Record]]:
+        """Return the targets of the chain of CNAME records, and the records at its end."""
         try:
-            name = _name_at(self.message, HEADER.size)
+            names = [_name_at(self.message, HEADER.size)]
             owned = [(_name_at(self.message, record[0]), record) for record in self.answers]
             aliases = {owner: start for owner, (_, kind, _, start, _) in owned if kind == wire.CNAME}
-            for _ in range(MAX_ALIASES):
-                if name not in aliases:
-                    break
-                name = _name_at(self.message, aliases[name])
+            while names[-1] in aliases and len(names) <= MAX_ALIASES:
+                names.append(_name_at(self.message, aliases[names[-1]]))
         except dns.exception.DNSException:
-            return []
-        return [record for owner, record in owned if owner == name]
+            return [], []
+        return names[1:], [record for owner, record in owned if owner == names[-1]]
 
 
 def _name_at(message: bytes, offset: int) -> dns.name.Name:

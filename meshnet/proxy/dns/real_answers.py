@@ -1,0 +1,95 @@
+"""Admit the addresses in a resolver's reply before the client gets it, for ``names: {addresses: real}``."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Mapping
+
+from meshnet.model.decision import Verdict, decide_answer, decide_query
+from meshnet.model.errors import MeshnetError
+from meshnet.model.name_policy import SenderGroup, Treatment
+from meshnet.proxy.dns.admissions import (
+    LOCK_PAUSE_SECONDS,
+    MARGIN_SECONDS,
+    Admissions,
+    Element,
+    allowed_keys,
+    elements_for,
+)
+from meshnet.proxy.dns.cache import Cache
+from meshnet.proxy.limited_log import LimitedLog
+from meshnet.proxy.local_addresses import locate
+from meshnet.proxy.wire.dns_records import Reply
+
+ALIAS_BYTES, MAX_RECENT = 4 << 20, 4096
+
+
+class RealAnswers:
+    def __init__(self, admissions: Admissions, log: LimitedLog) -> None:
+        self._admissions, self._log = admissions, log
+        self._groups: Mapping[int, SenderGroup] = {}
+        self._aliases: Cache[tuple[int, str], tuple[str, float]] = Cache(ALIAS_BYTES)
+        self._recent: deque[tuple[Element, str]] = deque(maxlen=MAX_RECENT)
+
+    def follow(self, groups: Mapping[int, SenderGroup]) -> None:
+        """Use new rules. ``apply`` has revised the sets, but this worker may have added to them since."""
+        self._groups = groups
+        self._revise_recent()
+
+    def original_name(self, group: SenderGroup, name: str) -> str:
+        """Return the allowed name that has a CNAME to an unlisted one, or else ``name``. Caches ask for those."""
+        original, expiry = self._aliases.get((group.port, name)) or (name, 0)
+        if time.monotonic() >= expiry or group.listing(name):
+            return name
+        return original if decide_query(group, original).treatment is Treatment.FORWARD_IF_DIRECT else name
+
+    def needed_elements(self, group: SenderGroup, name: str, reply: Reply) -> list[Element] | None:
+        """Return what the kernel needs for a reply, or None if only a relay can keep the rules. Raises OSError."""
+        if (current := self._groups.get(group.port)) is None:  # the rules can change during a lookup
+            return None
+        elements: list[Element] = []
+        for address in map(locate, dict.fromkeys(reply.addresses())):
+            decision = decide_answer(current, name, address)
+            if decision.verdict is Verdict.RELAY:
+                return None
+            if decision.verdict is Verdict.REJECT:
+                self._log.warn("not admitted", f"an address of {name} is not admitted: {decision.refusal}")
+            elements += elements_for(decision, address)
+        return elements
+
+    def admit(self, name: str, elements: list[Element], reply: Reply) -> bool:
+        """Return whether the kernel has the elements now. Raises BlockingIOError if it is too early to say."""
+        try:
+            self._recent += ((one, name) for one in self._admissions.admit(name, elements, _ttl(reply)))
+        except BlockingIOError:
+            raise
+        except (OSError, MeshnetError) as error:
+            self._log.warn("admission", f"{name} is relayed, because its addresses can't be admitted: {_reason(error)}")
+            return False
+        return True
+
+    def note_aliases(self, group: SenderGroup, name: str, reply: Reply) -> None:
+        for alias in reply.aliases():
+            self._aliases.put((group.port, alias), (name, time.monotonic() + _ttl(reply) + MARGIN_SECONDS))
+
+    def _revise_recent(self) -> None:
+        groups = self._groups.values()
+        stale = {one: keys for one in self._recent if one[0].key not in (keys := allowed_keys(groups, *one))}
+        try:
+            if stale:
+                self._admissions.revise(lambda element, name: stale.get((element, name), (element.key,)))
+            self._recent.clear()
+        except BlockingIOError:
+            asyncio.get_running_loop().call_later(100 * LOCK_PAUSE_SECONDS, self._revise_recent)
+        except (OSError, MeshnetError) as error:
+            self._log.warn("admission", f"cannot update the admitted addresses: {_reason(error)}")
+
+
+def _ttl(reply: Reply) -> int:
+    return max(ttl for _, _, ttl, _, _ in reply.answers)
+
+
+def _reason(error: OSError | MeshnetError) -> str:
+    return error.message if isinstance(error, MeshnetError) else error.strerror or str(error)
