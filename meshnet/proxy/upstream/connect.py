@@ -160,7 +160,8 @@ async def _connect_through_proxy(
 
 async def connect_to_proxy(proxy: ProxyAddress, way: WayOut = OWN_WAY) -> socket.socket:
     """Return a plain socket connected to the proxy. For an https proxy, TLS is handled in the background."""
-    sock = await connect_to_any(await _PROXY_ADDRESSES.resolve(proxy.host), proxy.port, way)
+    addresses = await _PROXY_ADDRESSES.resolve(proxy.host, way if way.confinement else OWN_WAY)
+    sock = await connect_to_any(addresses, proxy.port, way)
     if proxy.scheme != "https":
         return sock
     try:
