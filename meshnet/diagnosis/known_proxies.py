@@ -52,5 +52,17 @@ KNOWN_PROXIES = {
 }
 
 
+WEB_SERVERS = ("nginx", "openresty")
+"""Only their configuration tells whether they are the application."""
+
+OTHER_RELAYS = ("haproxy", "socat", "docker-proxy", "rinetd", "ssh", "stunnel", "stunnel4", "traefik", "go-mmproxy")
+
+
+def is_relay(process: Process | None) -> bool:
+    """Return whether a program passes connections on, so that the address which it sees isn't the application's."""
+    name = process.name if process else ""
+    return name in (*KNOWN_PROXIES, *OTHER_RELAYS) and name not in WEB_SERVERS and not traits_of(process).is_resolver
+
+
 def traits_of(process: Process | None) -> Traits:
     return KNOWN_PROXIES.get(process.name if process else "", Traits())

@@ -1,7 +1,7 @@
-"""Capture the headers of one connection on every interface, and the handshakes that may belong to it.
+"""Capture the start of TCP and UDP packets on every interface.
 
-NAT changes addresses and a proxy opens new connections, so every SYN, RST and ICMP error passes the filter. The kernel
-discards all other traffic before copying it.
+NAT changes addresses and a proxy opens new connections, so every SYN, RST and ICMP error passes the filter. The caller
+chooses how much else does. The kernel discards the rest before copying it.
 """
 
 from __future__ import annotations
@@ -9,25 +9,26 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from meshnet.kernel.netfilter.tracing import SO_RCVBUFFORCE
-from meshnet.kernel.packet_headers import ERROR_TYPES, FRAGMENT_OFFSET, ICMP, TCP, UDP, parse_headers
+from meshnet.kernel.packet_headers import ERROR_TYPES, FRAGMENT_OFFSET, ICMP, TCP, UDP, parse_headers, payload_of
+from meshnet.kernel.packet_ring import SOL_PACKET, PacketRing
 from meshnet.model.cidr import ADDRESS_BITS, Family
-from meshnet.model.observed.recording import RST, SYN, Sighting
+from meshnet.model.observed.recording import CLASSIFIED_BYTES, FIN, RST, SYN, Content, PortPair, Sighting
 from meshnet.model.observed.symptom import Symptom
 
-ALL_PROTOCOLS, ATTACH_FILTER, SOL_PACKET, PACKET_STATISTICS = 3, 26, 263, 6
-HEADER_BYTES, BUFFER_BYTES, PACKETS_PER_READ = 128, 2 << 20, 500
+ALL_PROTOCOLS, ATTACH_FILTER, PACKET_STATISTICS = 3, 26, 6
+HEADER_BYTES, BUFFER_BYTES, CONTAINER_BUFFER_BYTES = 128, 2 << 20, 1 << 20
 
-WORD, HALF, BYTE, TRANSPORT_HALF, TRANSPORT_BYTE = 0x20, 0x28, 0x30, 0x48, 0x50
-EQUALS, HAS_BITS, RETURN, IPV4_HEADER_SIZE, CONSTANT_HEADER_SIZE = 0x15, 0x45, 0x06, 0xB1, 0x01
+WORD, HALF, BYTE, TRANSPORT_WORD, TRANSPORT_HALF, TRANSPORT_BYTE = 0x20, 0x28, 0x30, 0x40, 0x48, 0x50
+JUMP, EQUALS, HAS_BITS, RETURN, IPV4_HEADER_SIZE, CONSTANT_HEADER_SIZE = 0x05, 0x15, 0x45, 0x06, 0xB1, 0x01
 """Opcodes of classic BPF."""
 
-ETHERTYPE = 0xFFFFF000  # SKF_AD_PROTOCOL
+ETHERTYPE, PACKET_TYPE, INTERFACE = 0xFFFFF000, 0xFFFFF004, 0xFFFFF008  # SKF_AD_PROTOCOL and the next two
+LOOPBACK_INDEX = 1
 ETHERTYPES: dict[Family, int] = {4: 0x0800, 6: 0x86DD}
 PROTOCOL_OFFSET, SOURCE_OFFSET, DESTINATION_OFFSET = {4: 9, 6: 6}, {4: 12, 6: 8}, {4: 16, 6: 24}
 SOURCE_PORT_OFFSET, PORT_OFFSET, FLAGS_OFFSET = 0, 2, 13
@@ -42,45 +43,72 @@ class Test(NamedTuple):
 
 
 class HeaderCapture:
-    """Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW."""
+    """Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW.
 
-    def __init__(self, symptom: Symptom) -> None:
-        self._symptom = symptom
+    ``place`` is 0 unless that is a container. Times count from ``origin``, a value of ``time.time_ns``.
+    """
+
+    def __init__(self, symptom: Symptom, place: int = 0, origin: int = 0) -> None:
+        self._symptom, self._place, self._origin = symptom, place, origin
+        self._links = dict(socket.if_nameindex())
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ALL_PROTOCOLS))
-        self._attach(with_data=True)
-        self.socket.setblocking(False)
-        with suppress(PermissionError):  # in a user namespace
-            self.socket.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, BUFFER_BYTES)
+        try:
+            self._attach([])
+            self._ring = PacketRing(self.socket, CONTAINER_BUFFER_BYTES if place else BUFFER_BYTES)
+            self.has_lost_packets()  # resets the count
+            self.select()
+        except OSError:
+            self.socket.close()
+            raise
 
     def close(self) -> None:
+        self._ring.close()
         self.socket.close()
 
-    def keep_only_handshakes(self) -> None:
-        self._attach(with_data=False)
+    def select(self, muted: Collection[PortPair] = (), *, is_narrow: bool = False) -> None:
+        """Pass all flows, or with ``is_narrow`` the one in question. Of ``muted`` ones, pass only the start and end."""
+        self._muted = frozenset(muted)
+        duplicates = [[Test(WORD, INTERFACE, LOOPBACK_INDEX), Test(WORD, PACKET_TYPE, socket.PACKET_OUTGOING)]]
+        flooded = [[Test(WORD, PACKET_TYPE, socket.PACKET_OTHERHOST)]] if self._place else []
+        program = _clauses(duplicates + flooded, 0)
+        for family in ETHERTYPES:
+            data = [[Test(BYTE, PROTOCOL_OFFSET[family], protocol)] for protocol in (TCP, UDP)]
+            if is_narrow:
+                data = list(_data(self._symptom)) if family == self._symptom.family else []
+            program += _compile(family, _clauses(list(_handshakes(family))) + _mute(family, muted) + _clauses(data))
+        self._attach(program)
 
     def has_lost_packets(self) -> bool:
         _, drops = struct.unpack("II", self.socket.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))
         return bool(drops)
 
-    def read(self) -> Iterator[Sighting]:
+    def read(self, classify: Callable[[Sighting, bytes], tuple[Content, ...]] = lambda *_: ()) -> Iterator[Sighting]:
         """Yield waiting packets. Call this in the capture's namespace, where Python looks up the interfaces' names."""
-        for _ in range(PACKETS_PER_READ):
-            try:
-                packet, (link, _, kind, *_) = self.socket.recvfrom(HEADER_BYTES)
-            except BlockingIOError:
-                return
-            is_outgoing = kind == socket.PACKET_OUTGOING
-            is_duplicate = link == "lo" and is_outgoing
-            if not is_duplicate and (headers := parse_headers(packet)):
-                yield replace(headers, point="out" if is_outgoing else "in", link=link)
+        for frame in self._ring.read():
+            headers = parse_headers(frame.data, full_length=frame.length)
+            if headers is None or self._is_muted(headers):
+                continue
+            milliseconds, microseconds = divmod(max(frame.nanoseconds - self._origin, 0) // 1000, 1000)
+            yield replace(
+                headers,
+                point="out" if frame.kind == socket.PACKET_OUTGOING else "in",
+                place=self._place,
+                link=self._link_name(frame.interface),
+                milliseconds=milliseconds,
+                microseconds=microseconds,
+                contents=classify(headers, payload_of(frame.data, headers)) if headers.size else (),
+            )
 
-    def _attach(self, *, with_data: bool) -> None:
-        program: list[Instruction] = []
-        for family in ETHERTYPES:
-            clauses = list(_handshakes(family))
-            if with_data and family == self._symptom.family:
-                clauses += _data(self._symptom)
-            program += _compile(family, clauses)
+    def _is_muted(self, packet: Sighting) -> bool:
+        return packet.ports in self._muted and not (packet.flags & (SYN | FIN | RST) or packet.error)
+
+    def _link_name(self, index: int) -> str:
+        if index not in self._links:
+            with suppress(OSError):  # it is gone again
+                self._links[index] = socket.if_indextoname(index)
+        return self._links.get(index, "")
+
+    def _attach(self, program: list[Instruction]) -> None:
         program.append((RETURN, 0, 0, 0))
         code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in program))
         address = struct.pack("HP", len(program), ctypes.addressof(code))
@@ -109,15 +137,30 @@ def _data(symptom: Symptom) -> Iterator[list[Test]]:
         yield from ([protocol, *tests] for tests in ([port + host] if is_tcp else [port, host]))
 
 
-def _compile(family: Family, clauses: list[list[Test]]) -> list[Instruction]:
-    """Return code that passes a packet of the family if all tests of a clause hold, and skips other families."""
-    body: list[Instruction] = [(CONSTANT_HEADER_SIZE, 0, 0, 40)]
-    if family == 4:
-        body = [(HALF, 0, 0, 6), (HAS_BITS, 0, 1, FRAGMENT_OFFSET), (RETURN, 0, 0, 0), (IPV4_HEADER_SIZE, 0, 0, 0)]
+def _mute(family: Family, flows: Collection[PortPair]) -> list[Instruction]:
+    """Return code that discards the packets of these flows, unless they have a FIN."""
+    words = [first << 16 | second for ports in flows for first, second in (ports, ports[::-1])]
+    code = [(TRANSPORT_WORD, 0, 0, SOURCE_PORT_OFFSET)]
+    code += [step for word in words for step in ((EQUALS, 0, 1, word), (RETURN, 0, 0, 0))]
+    is_tcp = [(BYTE, 0, 0, PROTOCOL_OFFSET[family]), (EQUALS, 0, 2, TCP)]
+    return [*is_tcp, (TRANSPORT_BYTE, 0, 0, FLAGS_OFFSET), (HAS_BITS, len(code), 0, FIN), *code] if flows else []
+
+
+def _clauses(clauses: list[list[Test]], size: int = HEADER_BYTES + CLASSIFIED_BYTES) -> list[Instruction]:
+    """Return code that passes ``size`` bytes of a packet if all tests of a clause hold."""
+    code: list[Instruction] = []
     for tests in clauses:
         for index, test in enumerate(tests):
             to_next_clause = 2 * (len(tests) - index) - 1
-            body += [(test.load, 0, 0, test.offset), (test.comparison, 0, to_next_clause, test.value)]
-        body.append((RETURN, 0, 0, HEADER_BYTES))
-    body.append((RETURN, 0, 0, 0))
-    return [(WORD, 0, 0, ETHERTYPE), (EQUALS, 0, len(body), ETHERTYPES[family]), *body]
+            code += [(test.load, 0, 0, test.offset), (test.comparison, 0, to_next_clause, test.value)]
+        code.append((RETURN, 0, 0, size))
+    return code
+
+
+def _compile(family: Family, code: list[Instruction]) -> list[Instruction]:
+    """Return code that runs ``code`` for the packets of one family."""
+    body: list[Instruction] = [(CONSTANT_HEADER_SIZE, 0, 0, 40)]
+    if family == 4:
+        body = [(HALF, 0, 0, 6), (HAS_BITS, 0, 1, FRAGMENT_OFFSET), (RETURN, 0, 0, 0), (IPV4_HEADER_SIZE, 0, 0, 0)]
+    body += [*code, (RETURN, 0, 0, 0)]
+    return [(WORD, 0, 0, ETHERTYPE), (EQUALS, 1, 0, ETHERTYPES[family]), (JUMP, 0, 0, len(body)), *body]

@@ -23,8 +23,11 @@ IPV4, IPV6 = struct.Struct("!BxHHHxB2x4s4s"), struct.Struct("!IHBx16s16s")
 FRAGMENT_OFFSET, ICMP_HEADER_BYTES, UDP_HEADER_BYTES, TCP_FLAGS_END = 0x1FFF, 8, 8, 14
 
 
-def parse_headers(packet: bytes, *, is_quoted: bool = False) -> Sighting | None:
-    """Return the headers of a TCP or UDP packet, or of an ICMP error about one. Return None for anything else."""
+def parse_headers(packet: bytes, *, is_quoted: bool = False, full_length: int = 0) -> Sighting | None:
+    """Return the headers of a TCP or UDP packet, or of an ICMP error about one. Return None for anything else.
+
+    ``full_length`` counts for a merged packet that is too long for the length in its header.
+    """
     version = int.from_bytes(packet[:1]) >> 4
     family: Family
     if version == 4 and len(packet) >= IPV4.size:
@@ -32,10 +35,10 @@ def parse_headers(packet: bytes, *, is_quoted: bool = False) -> Sighting | None:
         if fragment & FRAGMENT_OFFSET:
             return None
         family, start = 4, 4 * (first & 15)
-        length = max(length - start, 0)
+        length = max((length or full_length) - start, 0)
     elif version == 6 and len(packet) >= IPV6.size:
         label, length, protocol, source, destination = IPV6.unpack_from(packet)
-        family, start = 6, IPV6.size
+        family, start, length = 6, IPV6.size, length or max(full_length - IPV6.size, 0)
     else:
         return None
     rest = packet[start:]
@@ -51,6 +54,14 @@ def parse_headers(packet: bytes, *, is_quoted: bool = False) -> Sighting | None:
         return None
     acknowledged, offset, flags = struct.unpack_from("!8xIBB", rest.ljust(TCP_FLAGS_END, b"\0"))
     return Sighting(family, "tcp", *ends, sequence, acknowledged, flags, max(length - 4 * (offset >> 4), 0))
+
+
+def payload_of(packet: bytes, headers: Sighting) -> bytes:
+    """Return as much of a parsed packet's data as was captured."""
+    start = 4 * (packet[0] & 15) if headers.family == 4 else IPV6.size
+    data_offset = int.from_bytes(packet[start + 12 : start + 13]) >> 4
+    start += UDP_HEADER_BYTES if headers.transport == "udp" else 4 * data_offset
+    return b"" if headers.error else packet[start : start + headers.size]
 
 
 def _parse_error(family: Family, icmp: bytes) -> Sighting | None:

@@ -160,6 +160,8 @@ class CheckedPath:
     ``backend``: where a front proxy connects to, or the relay of another proxy.
     ``remark``: why a failure is no problem, or what a success takes for granted.
     ``assumed``: the proxy's onward connection was inferred, not observed.
+    ``outcome``: what was seen, if that is no plain success, such as "connected" or "answered with 503".
+    ``is_faultless``: nothing went wrong, although no exchange was seen to succeed.
     """
 
     family: Family
@@ -176,20 +178,27 @@ class CheckedPath:
     backend: str | None = None
     remark: str = ""
     basis: Basis = "predicted"
+    outcome: str = ""
+    is_faultless: bool = False
 
     def is_on_map(self) -> bool:
         return self.result == "works" and not (self.proxy_port or self.reply_via or self.remark)
 
     def __str__(self) -> str:
         is_only_allowed = self.result == "works" and self.basis == "predicted"
-        verdict = f"{'allowed' if is_only_allowed else self.result} ({self.basis})"
-        text = f"{verdict}: {self.direction} {self.transport} {self.source} > {self.destination}"
+        verdict = "allowed" if is_only_allowed else self.outcome if self.is_faultless else self.result
+        is_unsure = self.basis == "observed" and not (self.app_sees or self.server_sees)
+        text = f"{verdict} ({self.basis}): {self.direction} {self.transport} {self.source} > {self.destination}"
         if self.proxy_port:
             text += f" via proxy port {self.proxy_port}" + (f" to {self.backend}" if self.backend else "")
         elif self.result == "works" and self.reply_via:
             text += f" with replies via {self.reply_via}"
-        elif self.result == "works":
+        elif self.backend:
+            text += f" via a proxy to {self.backend}"
+        elif self.result == "works" and not is_unsure:
             text += " without a proxy"
+        if self.outcome and not self.is_faultless:
+            text += f"; {self.outcome}"
         for receiver, address in (("application", self.app_sees), ("server", self.server_sees)):
             if address:
                 text += f"; the {receiver} {'should see' if self.assumed else 'sees'} {address}"
@@ -259,13 +268,14 @@ class Diagnosis:
         if timeline and timeline.steps:
             doubt = [printable(f"  ?     {timeline.summary}", MAX_LINE_LENGTH)] * (timeline.result == "unknown")
             lines += [timeline.text(), *doubt]
+            lines += [printable(timeline.address_note, MAX_LINE_LENGTH)] * bool(timeline.address_note)
         lines += [printable(line, MAX_LINE_LENGTH) for line in self.disagreements]
         shown = self.findings if verbose else self.with_severity("error", "unknown", "warning")
         for finding in shown:
             if not finding.is_timeline:
                 lines.append(finding.text(verbose=verbose))
             elif len(self.with_severity("error")) == 1:
-                lines.append(finding.fix)
+                lines.append(printable(finding.fix, MAX_LINE_LENGTH))
         lines += self._unseen_lines()
         if timeline is None:
             lines.append(f"no packet was watched. To see a real attempt: meshnet doctor {self.question} --watch 10")

@@ -31,10 +31,10 @@ from meshnet.model.observed.symptom import Symptom
 PACKETS_PER_SECOND, BURST = 10, 20
 MAX_PACKETS, MAX_RULES_PER_PACKET, EVENTS_PER_READ = 2000, 300, 2000
 NEW_TABLE, NEW_CHAIN, NEW_RULE = (tracing.NFT << 8 | number for number in (0, 3, 6))
-CREATE_AND_APPEND, OWNED = 0xC00, 2
+CREATE_AND_APPEND, OWNED, TUN_TYPE = 0xC00, 2, 0xFFFE
 HOOKS: dict[Point, int] = {"user": 3, "output": 3, "prerouting": 0}
 NETWORK_HEADER, TRANSPORT_HEADER, REGISTER, EQUAL, NOT_EQUAL = 1, 2, 1, 0, 1
-META_UID, META_TRACE, META_PROTOCOL, TRACE_OUT_INTERFACE = 10, 12, 16, 12
+META_INTERFACE_TYPE, META_UID, META_TRACE, META_PROTOCOL, TRACE_OUT_INTERFACE = 8, 10, 12, 16, 12
 """From linux/netfilter/nf_tables.h. The attributes of each message and expression are numbered in the same file."""
 
 
@@ -42,7 +42,7 @@ class QuestionTrace:
     """Traces in the network namespace in which it was created, until it is closed. Raises OSError if it can't."""
 
     def __init__(self, symptom: Symptom) -> None:
-        self._family = symptom.family
+        self._family, self._port = symptom.family, symptom.port
         self._table = f"{tracing.TABLE_NAME}_{os.getpid()}"
         self._links = dict(socket.if_nameindex())
         self._packets: list[tuple[Sighting, list[bytes]]] = []
@@ -97,7 +97,7 @@ class QuestionTrace:
         if packet is None or point is None:
             return None
         self._latest.pop(key, None)  # the kernel reuses ids
-        if len(self._packets) >= MAX_PACKETS:
+        if len(self._packets) >= MAX_PACKETS * (2 if self._port in packet.ports else 1):
             return None
         events = self._latest[key] = []
         self._packets.append((replace(packet, point=point, milliseconds=milliseconds), events))
@@ -142,6 +142,8 @@ def _selectors(symptom: Symptom, chain: Point) -> Iterator[bytes]:
     if symptom.source is not None:
         yield to_port + address(SOURCE_OFFSET, symptom.source)
         yield address(DESTINATION_OFFSET, symptom.source)
+    # A program may pass the connection on with any addresses, from a socket or through its TUN device.
+    yield b"" if chain == "output" else _meta(META_INTERFACE_TYPE, struct.pack("=H", TUN_TYPE))
 
 
 def _handshake(symptom: Symptom) -> bytes:

@@ -12,10 +12,44 @@ from meshnet.model.ports import Transport
 
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
 SEQUENCE_MASK = 0xFFFFFFFF
-MAX_SIGHTINGS = 2000
+MAX_SIGHTINGS, MAX_CONTENTS, MAX_SPANS = 6000, 8, 1000
+CLASSIFIED_BYTES = 900
+"""At least this much of each packet's data is classified."""
+
 PORT_UNREACHABLE = "port unreachable"
 Endpoint = tuple[int, int]
 """An address and a port."""
+
+PortPair = tuple[int, int]
+"""The ports of a flow, the lower one first."""
+
+Span = tuple[int, int]
+"""From one millisecond of the recording to another."""
+
+ContentKind = Literal[
+    "data",
+    "proxy-header",  # code: the client's port
+    "socks-hello",
+    "socks-choice",  # code: the method, or the result of the login
+    "socks4",  # code: the command or the reply
+    "socks5",  # the same
+    "http-connect",
+    "http-request",  # code: 1 if it is addressed to a proxy
+    "http-head",  # the same
+    "http-status",  # code: the status. length: that of the whole response, if it is known
+    "http-chunked",  # a status whose body ends with http-end
+    "http-stream",  # a status whose body ends with the connection
+    "http-end",
+    "tls-hello",
+    "tls-handshake",
+    "tls-alert",  # code: its description
+    "tls-close",  # an encrypted alert, or a warning
+    "tls-data",  # code: the number of records. length: that of each, if they are equal
+    "dns-query",
+    "dns-answer",  # code: the result
+    "ssh",
+    "udp-handshake",
+]
 
 Point = Literal["in", "out", "prerouting", "output", "user", "conntrack"]
 """in, out: on an interface. prerouting, output: where a rule trace starts. user: output, from the user in question.
@@ -32,6 +66,21 @@ class RuleHit:
     chain: str
     number: int
     drops: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """The class of a message.
+
+    Messages with the same first bytes have the same ``digest``. Those with the same ``gist`` may differ as much as a
+    proxy changes them. In a finished recording both are serial numbers, and 0 matches nothing.
+    """
+
+    kind: ContentKind
+    code: int = 0
+    length: int = 0
+    digest: int = 0
+    gist: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +110,20 @@ class Sighting:
     link: str = ""
     milliseconds: int = 0
     rules: tuple[RuleHit, ...] = ()
+    microseconds: int = 0  # within that millisecond
+    contents: tuple[Content, ...] = ()
+
+    @property
+    def time(self) -> float:
+        return self.milliseconds + self.microseconds / 1000
+
+    @property
+    def ports(self) -> PortPair:
+        return (self.port, self.source_port) if self.port < self.source_port else (self.source_port, self.port)
+
+    @property
+    def is_on_wire(self) -> bool:
+        return self.point in ("in", "out")
 
     @property
     def sender(self) -> Endpoint:
@@ -77,12 +140,39 @@ class Sighting:
 
 
 @dataclass(frozen=True, slots=True)
+class Backlog:
+    """How many connections wait for a TCP listener to accept them."""
+
+    port: int
+    length: int
+    limit: int
+
+
+@dataclass(frozen=True, slots=True)
 class Place:
-    """A network namespace, with its listeners and the sockets of the recorded connections."""
+    """A network namespace, with its listeners and the sockets of the recorded connections.
+
+    ``unaccepted``: the local port and the client's port of those that stayed in one of the ``backlogs``.
+    ``relay_ports``: the ports on which a web server is configured as a proxy.
+    """
 
     name: str
     sockets: tuple[ListeningSocket, ...] = ()
     connections: tuple[Connection, ...] = ()
+    backlogs: tuple[Backlog, ...] = ()
+    unaccepted: tuple[tuple[int, int], ...] = ()
+    relay_ports: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyReason:
+    """Why one of meshnet's proxies refused or lost the connection of a client."""
+
+    family: Family
+    transport: Transport
+    source: int
+    source_port: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +194,7 @@ class Recording:
 
     ``silent_neighbours``: those that didn't answer ARP or neighbour discovery.
     ``trace_gap``: why there is no rule trace, if there are rules. ``is_complete``: whether no packet was missed.
+    ``blind``: when the data of other connections was missed. ``sampled``: the bulk flows that were read only in part.
     """
 
     symptom: Symptom
@@ -114,3 +205,7 @@ class Recording:
     silent_neighbours: tuple[Neighbour, ...] = ()
     trace_gap: str = ""
     is_complete: bool = True
+    blind: tuple[Span, ...] = ()
+    sampled: tuple[PortPair, ...] = ()
+    is_own_attempt: bool = False
+    reasons: tuple[ProxyReason, ...] = ()

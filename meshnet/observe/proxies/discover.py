@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 
 from meshnet.diagnosis.envoy import MAX_LISTENERS, EnvoyListener
+from meshnet.diagnosis.known_proxies import WEB_SERVERS
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.observed.sockets import ListeningSocket, Process
 from meshnet.observe.processes import Programs
@@ -67,6 +69,16 @@ def add_proxy_configurations(programs: Programs) -> Programs:
         listeners += configured
         unseen += gaps
     return replace(programs, envoy_listeners=tuple(dict.fromkeys(listeners)), unseen=tuple(dict.fromkeys(unseen)))
+
+
+def read_relay_ports(sockets: Iterable[ListeningSocket]) -> tuple[int, ...]:
+    """Return the ports on which a web server is configured as a proxy."""
+    ports: set[int] = set()
+    servers = dict.fromkeys(sock.process for sock in sockets if sock.process and sock.process.name in WEB_SERVERS)
+    for process in islice(servers, MAX_PROCESSES):
+        with suppress(*UNREADABLE):
+            ports |= nginx.read_relay_ports(ConfigFiles(master_pid(process.pid)))
+    return tuple(sorted(ports))
 
 
 def _read(process: Process, sockets: Sequence[ListeningSocket]) -> tuple[list[EnvoyListener], list[Unseen]]:

@@ -31,6 +31,23 @@ class _Block:
 
 
 def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
+    return parse_nginx_listeners(*_configuration(files))
+
+
+def read_relay_ports(files: ConfigFiles) -> set[int]:
+    """Return the ports of the servers that pass some of their connections or requests on."""
+    (text, include), root = _configuration(files), _Block([])
+    _parse(text, root, include, 0)
+    servers = (server for module in root.children for server in module.named("server") if _passes_on(server))
+    listens = (one for server in servers for one in server.named("listen") or [_Block(["listen", "80"])])
+    return set(filter(None, (_listen_port(listen.words[:2][-1]) for listen in listens)))
+
+
+def _passes_on(block: _Block) -> bool:
+    return block.words[0] in ("proxy_pass", "grpc_pass") or any(map(_passes_on, block.children))
+
+
+def _configuration(files: ConfigFiles) -> tuple[str, Callable[[str], Iterator[str]]]:
     argv = files.argv
     if argv[0].startswith("nginx: master"):  # its title holds the original arguments
         argv = argv[0].split()
@@ -41,7 +58,7 @@ def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
     def include(pattern: str) -> Iterator[str]:
         return map(files.read, files.matching(path.parent / pattern))
 
-    return parse_nginx_listeners(files.read(path), include)
+    return files.read(path), include
 
 
 def _exists(files: ConfigFiles, path: PurePosixPath) -> bool:

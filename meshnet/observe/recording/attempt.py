@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from meshnet.diagnosis.doctor.record.passage import format_endpoint
 from meshnet.kernel.netns import Namespace
 from meshnet.kernel.process.fork import fork
 from meshnet.model.cidr import format_address
@@ -19,8 +20,8 @@ from meshnet.proxy.wire import dns_message
 
 WAIT_SECONDS = 2.5
 HTTP_PORTS, DNS_PORT = (80, 8000, 8080), 53
-HTTP_REQUEST = b"HEAD / HTTP/1.0\r\n\r\n"
-MAX_ERROR_BYTES = 500
+HTTP_REQUEST = b"HEAD / HTTP/1.1\r\nHost: %b\r\nConnection: close\r\n\r\n"
+MAX_ERROR_BYTES, MAX_ANSWER_BYTES = 500, 1 << 16
 
 
 @contextmanager
@@ -79,7 +80,7 @@ def _connect(symptom: Symptom) -> None:
         with suppress(OSError):  # the recording shows what went wrong
             sock.connect((format_address(symptom.family, symptom.destination), symptom.port))
             sock.send(_request(symptom))
-            sock.recv(1)
+            sock.recv(MAX_ANSWER_BYTES)
 
 
 def _groups(uid: int, gid: int) -> list[int]:
@@ -93,4 +94,5 @@ def _request(symptom: Symptom) -> bytes:
     """Return a harmless request if the port's protocol is known. Otherwise the server gets no data."""
     if symptom.transport == "udp":
         return dns_message.build_query("localhost", dns_message.A) if symptom.port == DNS_PORT else b""
-    return HTTP_REQUEST if symptom.port in HTTP_PORTS else b""
+    host = format_endpoint(symptom.family, (symptom.destination, symptom.port))
+    return HTTP_REQUEST % host.encode() if symptom.port in HTTP_PORTS else b""

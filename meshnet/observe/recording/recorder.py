@@ -9,25 +9,31 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from meshnet.diagnosis.doctor.record.exchanges import MAX_ONWARD, is_request, related_sightings
+from meshnet.diagnosis.doctor.record.exchanges import MAX_ATTEMPTS, MAX_ONWARD, Packets, is_request, with_wire_times
+from meshnet.diagnosis.doctor.record.onward import related_sightings
 from meshnet.kernel.header_capture import HeaderCapture
 from meshnet.kernel.netfilter import nft_table, tracing
 from meshnet.kernel.netfilter.question_trace import QuestionTrace
 from meshnet.kernel.netlink import conntrack
+from meshnet.kernel.netlink.accept_queues import read_backlogs, read_unaccepted
 from meshnet.kernel.netlink.neighbours import silent_neighbours
 from meshnet.kernel.netns import Namespace
 from meshnet.kernel.packet_headers import TCP, UDP
+from meshnet.kernel.packet_ring import BLOCK_MILLISECONDS
 from meshnet.kernel.tun import find_tun_owners
 from meshnet.model.errors import MeshnetError, PermissionMissing, describe_error
-from meshnet.model.observed.recording import RST, SYN, Endpoint, Neighbour, Place, Recording, Sighting
-from meshnet.model.observed.sockets import Connection
+from meshnet.model.observed.recording import SYN, Backlog, Endpoint, Neighbour, Place, Recording, Sighting
+from meshnet.model.observed.sockets import Connection, ListeningSocket
 from meshnet.model.observed.symptom import Symptom
 from meshnet.observe.active_rules import read_active_rules
-from meshnet.observe.processes import MAX_CONNECTIONS, read_programs
+from meshnet.observe.processes import MAX_CONNECTIONS, Programs, read_programs
+from meshnet.observe.proxies.discover import read_relay_ports
 from meshnet.observe.recording.attempt import attempt
+from meshnet.observe.recording.budget import Budget
 from meshnet.observe.recording.containers import open_bridged_namespaces
+from meshnet.observe.recording.contents import classify, without_hashes
 
-MAX_PENDING, MAX_ALIKE, MAX_DATA_PACKETS = 20_000, 4, 2000
+MAX_PENDING, NEWEST_KEPT = 16_000, 1000
 SAMPLE_SECONDS, SAMPLES_PER_ATTEMPT, LAST_PACKETS_SECONDS = 0.25, 10, 0.2
 
 
@@ -48,7 +54,7 @@ def record(
                 recorder.listen(seconds, end_of_attempt)
             seconds = LAST_PACKETS_SECONDS
         recorder.listen(seconds)
-        return recorder.finish()
+        return replace(recorder.finish(), is_own_attempt=makes_attempt)
 
 
 class _Recorder:
@@ -58,8 +64,11 @@ class _Recorder:
         self.namespaces: list[Namespace] = []
         self._captures: list[HeaderCapture] = []
         self._sightings: list[Sighting] = []
-        self._counts: Counter[object] = Counter()
-        self._data_packets = self._samples_due = 0
+        self._origin, self._budget = time.time_ns(), Budget()
+        self._last_read, self._last_loss, self._samples_due = 0, -1, 0
+        self._first_listeners: tuple[ListeningSocket, ...] = ()  # a server may end with its only connection
+        self._backlogs: dict[int, list[Backlog]] = {}
+        self._unaccepted: dict[int, dict[tuple[int, int], int]] = {}  # in how many samples in a row
         self._next_sample = 0.0
         self._requests: dict[tuple[int, int], Sighting] = {}  # those that wait for a conntrack lookup
         self._connections: dict[int, dict[Connection, None]] = {0: {}}
@@ -77,11 +86,14 @@ class _Recorder:
             with suppress(OSError, MeshnetError):
                 self._capture_in(container)
         with suppress(OSError, MeshnetError):
-            self._earlier = {(one.address, one.port) for one in _connecting(read_programs(namespace).connections)}
+            programs = read_programs(namespace)
+            self._earlier = {(one.address, one.port) for one in _connecting(programs.connections)}
+            self._first_listeners = programs.sockets
 
     def _capture_in(self, namespace: Namespace) -> None:
         with namespace.entered():
-            capture = self._stack.enter_context(closing(HeaderCapture(self._symptom)))
+            capture = HeaderCapture(self._symptom, len(self._captures), self._origin)
+        self._stack.callback(capture.close)
         self._selector.register(capture.socket, selectors.EVENT_READ)
         self.namespaces.append(namespace)
         self._captures.append(capture)
@@ -114,31 +126,37 @@ class _Recorder:
         now = self._milliseconds()
         for packet in self._trace.read(now) if self._trace else ():
             self._notice(packet)
-        for place, (namespace, capture) in enumerate(zip(self.namespaces, self._captures, strict=True)):
+        for namespace, capture in zip(self.namespaces, self._captures, strict=True):
             if capture.socket.fileno() in ready:
                 with namespace.entered():
-                    packets = list(capture.read())
-                for packet in packets:
-                    self._add(replace(packet, place=place, milliseconds=now))
+                    for packet in capture.read(classify):
+                        self._add(packet, now)
+                if capture.has_lost_packets():
+                    self._last_loss = self._milliseconds()
+                    self._budget.note_blind(self._last_read, self._last_loss)
+        self._last_read = now
+        if self._budget.advance(self._milliseconds()):
+            self._change_filters()
 
-    def _add(self, packet: Sighting) -> None:
-        is_handshake = bool(packet.flags & (SYN | RST) or packet.error)
-        self._data_packets += not is_handshake
-        if self._data_packets == MAX_DATA_PACKETS:
-            for capture in self._captures:
-                capture.keep_only_handshakes()
-        kind = (packet.place, packet.link, packet.point, packet.sender, packet.receiver, packet.flags, packet.size > 0)
-        self._counts[kind] += 1
-        if self._counts[kind] > MAX_ALIKE and not is_handshake:
-            return
+    def _change_filters(self) -> None:
+        for capture in self._captures:
+            capture.select(self._budget.muted, is_narrow=self._budget.is_narrow)
+
+    def _add(self, packet: Sighting, now: int) -> None:
+        if self._budget.count(packet.ports, now):
+            self._change_filters()
         self._sightings.append(packet)
         self._notice(packet)
         if len(self._sightings) >= MAX_PENDING:
             # The newest packets may be related in a way that isn't visible yet.
-            earlier, newest = self._sightings[:-100], self._sightings[-100:]
-            self._sightings = [*related_sightings(self._symptom, [*self._traced({}), *earlier]), *newest]
-            self._sightings = [one for one in self._sightings if one.point in ("in", "out", "conntrack")]
-            self._counts.clear()
+            related = (one for one in self._related({}, now) if one.is_on_wire or one.point == "conntrack")
+            self._sightings = list(dict.fromkeys((*related, *self._sightings[-NEWEST_KEPT:])))
+
+    def _related(self, numbers: tracing.RuleNumbers, now: int) -> list[Sighting]:
+        sightings = [*self._traced(numbers), *self._sightings]
+        if not any(self._symptom.port in one.ports for one in sightings):
+            return []
+        return related_sightings(self._symptom, with_wire_times(sightings), now)
 
     def _notice(self, packet: Sighting) -> None:
         """Sample the sockets after each attempt, because a short connection soon takes its own along."""
@@ -151,7 +169,7 @@ class _Recorder:
     def _sample(self) -> None:
         began = time.monotonic()
         with suppress(OSError, MeshnetError), self.namespaces[0].entered():
-            for request in list(self._requests.values())[:MAX_ALIKE]:
+            for request in list(self._requests.values())[-MAX_ATTEMPTS * 8 :]:
                 self._look_up_translation(request)
             self._requests.clear()
             self._silent = set(silent_neighbours(self._symptom.family))
@@ -161,42 +179,65 @@ class _Recorder:
                     sample = read_programs(self.namespaces[place]).connections
                     connections |= dict.fromkeys(sample)
                     self._waiting.update(() if place else _connecting(sample))
+            with suppress(OSError, MeshnetError), self.namespaces[place].entered():
+                self._sample_queues(place)
         self._samples_due -= 1
         self._next_sample = time.monotonic() + max(SAMPLE_SECONDS, 4 * (time.monotonic() - began))
+
+    def _sample_queues(self, place: int) -> None:
+        self._backlogs[place] = read_backlogs()
+        before = self._unaccepted.get(place, {})
+        waiting = read_unaccepted() if self._backlogs[place] else ()
+        self._unaccepted[place] = {ports: before.get(ports, 0) + 1 for ports in waiting}
 
     def _look_up_translation(self, request: Sighting) -> None:
         protocol = TCP if request.transport == "tcp" else UDP
         if reply := conntrack.reply_ends(request.family, protocol, (request.sender, request.receiver)):
             (server, port), (client, client_port) = reply
             translated = replace(request, source=client, source_port=client_port, destination=server, port=port)
-            self._sightings.append(replace(translated, point="conntrack", link=""))
+            self._sightings.append(replace(translated, point="conntrack", link="", contents=()))
 
     def finish(self) -> Recording:
         milliseconds = self._milliseconds()
-        has_lost_packets = any(capture.has_lost_packets() for capture in self._captures)
+        time.sleep(3 * BLOCK_MILLISECONDS / 1000)  # until the kernel hands over its last block
+        self._read({capture.socket.fileno() for capture in self._captures})
         if self._samples_due:
             self._sample()
-        sightings = related_sightings(self._symptom, [*self._traced(self._rule_numbers()), *self._sightings])
+        sightings = without_hashes(self._related(self._rule_numbers(), milliseconds))
         used = sorted({0} | {one.place for one in sightings})
         programs = {place: read_programs(self.namespaces[place]) for place in used}
-        ends = {end for one in sightings for end in (one.sender, one.receiver)}
-        places = []
-        for place in used:
-            sampled = self._connections.get(place, {})
-            connections = (
-                one for one in sampled if {(one.address, one.port), (one.peer_address, one.peer_port)} <= ends
-            )
-            related = tuple(dict.fromkeys((*connections, *(() if place else self._unsent_connections()))))
-            places.append(Place(str(self.namespaces[place].ref), programs[place].sockets, related))
+        followed = Packets(sightings).latest_attempts(self._symptom, milliseconds)
         return Recording(
             self._symptom,
             milliseconds,
             tuple(replace(one, place=used.index(one.place)) for one in sightings),
-            tuple(places),
+            tuple(self._place(place, programs[place], sightings) for place in used),
             tuple(dict.fromkeys(find_tun_owners(programs[0].processes))),
             tuple(self._silent),
             self._trace_gap,
-            is_complete=not has_lost_packets and self._data_packets < MAX_DATA_PACKETS,
+            is_complete=self._last_loss < (followed[0].first.milliseconds if followed else 0),
+            blind=tuple(self._budget.blind),
+            sampled=tuple(self._budget.pauses),
+        )
+
+    def _place(self, place: int, programs: Programs, sightings: list[Sighting]) -> Place:
+        """Return a namespace with the sockets that the recorded packets belong to."""
+        ports = {one.ports for one in sightings} | self._budget.pauses.keys()
+        sampled = (*self._connections.get(place, {}), *programs.connections)
+        connections = [one for one in sampled if tuple(sorted((one.port, one.peer_port))) in ports]
+        connections += [] if place else self._unsent_connections()
+        answering = {one.source_port for one in sightings if one.flags & SYN and not one.can_open}
+        gone = answering - {one.port for one in programs.sockets}
+        sockets = (*programs.sockets, *(one for one in self._first_listeners if one.port in gone and not place))
+        clients = {one.source_port for one in sightings}
+        waiting = self._unaccepted.get(place, {})
+        return Place(
+            str(self.namespaces[place].ref),
+            sockets,
+            tuple(dict.fromkeys(connections)),
+            tuple(self._backlogs.get(place, ())),
+            tuple(pair for pair, samples in waiting.items() if samples > 1 and pair[1] in clients),
+            read_relay_ports(sockets),
         )
 
     def _unsent_connections(self) -> list[Connection]:

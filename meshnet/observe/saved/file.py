@@ -13,7 +13,7 @@ from meshnet.observe.saved import VERSION_KEY
 from meshnet.observe.saved import is_snapshot as is_snapshot  # 0.2.0 defined it here
 from meshnet.observe.saved.schema import OBSERVATION
 
-VERSION = 7
+VERSION = 8
 OPTIONAL_LISTS = ("proxy_health", "missing_senders")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
@@ -75,16 +75,23 @@ def _upgrade(document: dict[str, object], version: int) -> None:
     document.setdefault("container_host", {"containers": [], "relays": []})
     match document:
         case {"container_host": {"containers": list(containers)}}:
-            for container in containers:
-                if isinstance(container, dict):
-                    container.setdefault("host_resolvers", [])
+            _fill_in(containers, host_resolvers=[])
     match document:
         case {"programs": {"proxy_listeners": list(listeners)} as programs} if isinstance(programs, dict):
             programs.setdefault("traffic", [])
-            for listener in listeners:
-                if isinstance(listener, dict):
-                    listener.setdefault("transport", "tcp")
-                    listener.setdefault("mode", "any")
+            _fill_in(listeners, transport="tcp", mode="any")
+    match document:
+        case {"recording": {"sightings": list(sightings), "places": list(places), "milliseconds": end} as recording}:
+            _fill_in(sightings, microseconds=0, contents=[])
+            _fill_in(places, backlogs=[], unaccepted=[], relay_ports=[])
+            # Up to version 7, a recording had only the handshakes of other connections.
+            _fill_in([recording], blind=[[0, end]], sampled=[], is_own_attempt=False, reasons=[])
+
+
+def _fill_in(entries: list[object], **defaults: object) -> None:
+    for entry in entries:
+        if isinstance(entry, dict):
+            entry.update(defaults | entry)
 
 
 def _count_values(text: str) -> int:

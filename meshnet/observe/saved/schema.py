@@ -1,4 +1,4 @@
-"""Version 6 of the snapshot format. Only the keys listed here are saved.
+"""Version 8 of the snapshot format. Only the keys listed here are saved.
 
 The keys never change. To add one, raise the version, and fill it in when an older document is read.
 """
@@ -302,6 +302,9 @@ SYMPTOM = record(
     uid=optional(U32),
     gid=optional(U32),
 )
+CONTENT = record(
+    recording.Content, kind=choice(*get_args(recording.ContentKind)), code=U16, length=U64, digest=U32, gist=U32
+)
 SIGHTING = record(
     recording.Sighting,
     family=FAMILY,
@@ -320,17 +323,35 @@ SIGHTING = record(
     link=NAME,
     milliseconds=U64,
     rules=many(record(recording.RuleHit, table=NAME, chain=NAME, number=integer(-1, 1 << 32), drops=FLAG), 1000),
+    microseconds=integer(0, 999),
+    contents=many(CONTENT, recording.MAX_CONTENTS),
+)
+PLACE = record(
+    recording.Place,
+    name=MESSAGE,
+    sockets=many(LISTENER),
+    connections=many(CONNECTION),
+    backlogs=many(record(recording.Backlog, port=U16, length=U32, limit=U32)),
+    unaccepted=many(pair(U16, U16)),
+    relay_ports=many(U16),
+)
+REASON = record(
+    recording.ProxyReason, family=FAMILY, transport=TRANSPORT, source=ADDRESS, source_port=U16, text=MESSAGE
 )
 RECORDING = record(
     recording.Recording,
     symptom=SYMPTOM,
     milliseconds=U64,
     sightings=many(SIGHTING, recording.MAX_SIGHTINGS),
-    places=many(record(recording.Place, name=MESSAGE, sockets=many(LISTENER), connections=many(CONNECTION)), 256, 1),
+    places=many(PLACE, 256, 1),
     tun_devices=many(record(recording.TunDevice, name=NAME, owner=PROCESS)),
     silent_neighbours=many(record(recording.Neighbour, family=FAMILY, address=ADDRESS, link=NAME)),
     trace_gap=MESSAGE,
     is_complete=FLAG,
+    blind=many(pair(U64, U64), recording.MAX_SPANS),
+    sampled=many(pair(U16, U16), recording.MAX_SPANS),
+    is_own_attempt=FLAG,
+    reasons=many(REASON, recording.MAX_SIGHTINGS),
 )
 OBSERVATION = record(
     Observation,

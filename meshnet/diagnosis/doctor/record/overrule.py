@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshnet.diagnosis.doctor.record.follow import Followed
-from meshnet.diagnosis.doctor.record.passage import format_endpoint
-from meshnet.diagnosis.doctor.record.timeline import STOPPED_HERE, End, Timeline
+from meshnet.diagnosis.doctor.record.follow import PASSED_BACK, Followed
+from meshnet.diagnosis.doctor.record.timeline import STOPPED_HERE, End
 from meshnet.diagnosis.doctor.report import SEVERITIES, CheckedPath, Diagnosis, Finding
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.cidr import format_address
@@ -22,6 +21,7 @@ KINDS: dict[End, str] = {
 
 GUESSED_FROM_CONNTRACK = "unanswered"
 UNKNOWN_CAUSE = "the cause is unknown; start at the step that failed"
+BEYOND_THE_RULES: tuple[End, ...] = (*PASSED_BACK, "not-accepted", "onward-failed")
 LOST_ON_THE_WAY = ("dropped", "rejected", "unsent")
 
 
@@ -30,12 +30,11 @@ def overrule(diagnosis: Diagnosis, recording: Recording, followed: Followed) -> 
     diagnosis = replace(diagnosis, timeline=timeline)
     if recording.trace_gap:
         diagnosis = replace(diagnosis, notes=(*diagnosis.notes, f"no rules were traced: {recording.trace_gap}"))
-    if timeline.result == "unknown":
+    if followed.path is None:
         remedy = "connect while doctor watches; if you did, the client's packets don't come this way"
-        gaps = [Unseen("traffic", timeline.summary, remedy)] * (timeline.end == "not-seen")
-        return replace(diagnosis, unseen=(*diagnosis.unseen, *gaps))
+        return replace(diagnosis, unseen=(*diagnosis.unseen, Unseen("traffic", timeline.summary, remedy)))
     predicted = {path.result for path in diagnosis.checked}
-    is_wrong = timeline.result == "works" and "works" not in predicted
+    is_wrong = followed.is_answered and "works" not in predicted
     findings, disagreements = [], []
     for finding in diagnosis.findings:
         if finding.kind == GUESSED_FROM_CONNTRACK:
@@ -44,18 +43,20 @@ def overrule(diagnosis: Diagnosis, recording: Recording, followed: Followed) -> 
         if is_cause and (is_wrong or _contradicts(finding, followed)):
             disagreements.append(f"the simulator expected something else: {finding.summary}")
             finding = replace(finding, severity="note", details=(*finding.details, "the recording contradicts this"))
+        elif finding.severity == "error" and followed.is_answered:  # it didn't stop this connection
+            finding = replace(finding, severity="warning")
         findings.append(finding)
     if timeline.result == "fails":
         has_cause = any(finding.severity == "error" for finding in findings)
         findings.insert(0, _failure(recording, followed, has_cause))
-        if predicted == {"works"}:
+        if predicted == {"works"} and timeline.end not in BEYOND_THE_RULES:
             disagreements.append("the simulator expected the rules to let it through")
     if not any(finding.culprit == followed.source_nat for finding in findings):
         findings += _lost_address(recording, followed)
     return replace(
         diagnosis,
         findings=tuple(sorted(findings, key=lambda finding: SEVERITIES.index(finding.severity))),
-        checked=(_observed_path(diagnosis, recording, timeline),),
+        checked=(_headline(followed.path, findings),),
         unseen=tuple(gap for gap in diagnosis.unseen if gap.kind not in ("paths", "connections")),
         disagreements=tuple(disagreements),
     )
@@ -64,7 +65,8 @@ def overrule(diagnosis: Diagnosis, recording: Recording, followed: Followed) -> 
 def _contradicts(finding: Finding, followed: Followed) -> bool:
     """Return whether a predicted fault lies at another step than the one that was seen to fail."""
     end = followed.timeline.end
-    if followed.timeline.result != "fails" or not finding.steps:
+    is_connected = end == "no-fault" and followed.path is not None and followed.path.transport == "tcp"
+    if not (followed.timeline.result == "fails" or is_connected) or not finding.steps:
         return False
     is_at_request = finding.failing_step == 1
     first = finding.steps[0]
@@ -96,22 +98,15 @@ def _lost_address(recording: Recording, followed: Followed) -> list[Finding]:
     if rule is None or symptom.source is None:
         return []
     client = format_address(symptom.family, symptom.source)
-    summary = f"the container sees {followed.timeline.server_sees} instead of {client}"
+    summary = f"the container sees {followed.timeline.server_sees or 'another address'} instead of {client}"
     fix = "if the application needs the address, keep that rule from matching this connection"
     return [Finding("client-address", symptom.family, summary, (), fix, rule, severity="warning", basis="observed")]
 
 
-def _observed_path(diagnosis: Diagnosis, recording: Recording, timeline: Timeline) -> CheckedPath:
-    symptom = recording.symptom
-    source = "" if symptom.source is None else format_address(symptom.family, symptom.source)
-    server = format_endpoint(symptom.family, (symptom.destination, symptom.port))
-    fallback = CheckedPath(
-        symptom.family, "inbound" if source else "outbound", symptom.transport, source, server, "unknown"
-    )
-    path = next(iter(diagnosis.checked), fallback)
-    sees = timeline.server_sees if timeline.result == "works" else None
-    is_local = path.direction in ("inbound", "local")
-    app_sees, server_sees = (sees, None) if is_local and not path.server_sees else (None, sees)
+def _headline(path: CheckedPath, findings: list[Finding]) -> CheckedPath:
+    """Return what was seen, unless that decides nothing and a finding says that the connection fails."""
+    if path.result != "unknown" or not any(finding.severity == "error" for finding in findings):
+        return path
     return replace(
-        path, result=timeline.result, basis="observed", assumed=False, app_sees=app_sees, server_sees=server_sees
+        path, result="fails", basis="predicted", outcome="", is_faultless=False, app_sees=None, server_sees=None
     )

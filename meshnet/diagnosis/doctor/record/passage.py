@@ -11,12 +11,13 @@ from meshnet.diagnosis.doctor.report import RuleLocation, locate_rule
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.model.cidr import LOOPBACK, Family, format_address
 from meshnet.model.observed.recording import (
+    SYN,
     Endpoint,
     Recording,
     RuleHit,
     Sighting,
 )
-from meshnet.model.observed.sockets import Process
+from meshnet.model.observed.sockets import ListeningSocket, Process
 from meshnet.rules.extensions.interfaces import Interface
 from meshnet.rules.extensions.nat import Translate
 from meshnet.rules.extensions.tproxy import Tproxy
@@ -34,19 +35,31 @@ class Passage:
         self._depth, self._first = depth, exchange.first
         self._place = exchange.first.place
         self.steps: list[Step] = []
-        self.server_sees: str | None = None
-        self.arrival = self._on_link(exchange.requests, "in")
+        self.arrival = None if exchange.starts_in(self._place) else self._on_link(exchange.requests, "in")
         self._departure = self._on_link(exchange.requests, "out")
-        inside = (one for one in exchange.requests if one.point == "in" and one.place not in (0, self._place))
-        self._entry = next(inside, None)
+        on_wire = sorted((one for one in exchange.requests if one.is_on_wire), key=lambda one: one.time)
+        self._last = on_wire[-1] if on_wire else self._first
+        inside = [one for one in on_wire if one.point == "in" and one.place not in (0, self._place)]
+        has_reached_host = self._place and (self._last.point, self._last.place) == ("in", 0)
+        self._entry = self._last if has_reached_host else next(iter(inside), None)
         owners = {device.name: device.owner for device in recording.tun_devices if not self._place}
         self._tun_owner = owners.get(self._departure.link) if self._departure else None
+        self._end_place = self._entry.place if self._entry else self._place
+        self.is_taken = not self._departure or bool(self._tun_owner or (self._entry and self._last.point == "in"))
 
-    def _is_proxied(self) -> bool:
-        """Whether a program on this host took a connection that was meant for another."""
-        is_taken_here = self._departure is None or self._tun_owner is not None
-        is_redirected = self._target()[1] != self._first.port
-        return is_taken_here and (is_redirected or not self._is_own(self._first.destination))
+    def is_intercepted(self) -> bool:
+        """Whether a program on this host took a connection that was meant for another host."""
+        dialled = {self._first.destination, *(one.source for one in self._exchange.replies if one.flags & SYN)}
+        is_here = self.is_taken and not self._entry and not self._place
+        return bool(self._tun_owner) or (is_here and not all(map(self._is_own, dialled)))
+
+    def is_for_this_host(self) -> bool:
+        return self._is_own(self._first.destination)
+
+    def _final_source(self) -> int:
+        """Return the source address after all NAT that was seen."""
+        tracked = (one for one in self._exchange.requests if one.point == "conntrack" and not self._departure)
+        return next(tracked, self._last).source
 
     def _has_skipped_nat(self) -> bool:
         """Return whether a datagram belonged to an older conntrack entry, so that NAT rules had no effect."""
@@ -102,7 +115,7 @@ class Passage:
         if self._tun_owner:
             return self._tun_owner
         client = (self._entry or self._first).sender
-        owner = self._owner(self._entry.place if self._entry else self._place, self._target(), client)
+        owner = self._owner(self._end_place, self._target(), client)
         return owner or next(iter(self._listener_owners()), None)
 
     def _owner(self, place: int, own: Endpoint, peer: Endpoint) -> Process | None:
@@ -111,18 +124,22 @@ class Passage:
         return next((one.process for one in alike if one.process), None)
 
     def _listener_owners(self) -> list[Process | None]:
+        return [one.process for one in self._listeners()]
+
+    def _listeners(self) -> list[ListeningSocket]:
         address, port = self._target()
-        sockets = self._recording.places[self._entry.place if self._entry else self._place].sockets
+        sockets = self._recording.places[self._end_place].sockets
         sockets = tuple(
             one for one in sockets if one.transport == self._first.transport and self._first.family in one.families
         )
         rules = (rule for _, rule in self._rules(self._exchange.requests))
         if ports := {target.port or port for rule in rules for target in targets(rule) if isinstance(target, Tproxy)}:
-            return [one.process for one in sockets if one.port in ports and one.transparent]
-        if not self._entry and not self._is_own(address):
+            return [one for one in sockets if one.port in ports and one.transparent]
+        if not self._end_place and not self._is_own(address):
             owners = {one.process for one in sockets if one.transparent}
-            return list(owners) if len(owners) == 1 and self._exchange.replies else []
-        return [one.process for one in sockets if one.port == port and one.address in (None, address)]
+            is_certain = len(owners) == 1 and self._exchange.replies
+            return [one for one in sockets if one.transparent and is_certain]
+        return [one for one in sockets if one.port == port and one.address in (None, address)]
 
     def _is_own(self, address: int) -> bool:
         family = self._first.family

@@ -21,6 +21,12 @@ End = Literal[
     "data-vanished",
     "onward-failed",
     "no-answer",
+    "not-accepted",
+    "stalled",
+    "cut-short",
+    "wrong-protocol",
+    "error-answer",
+    "no-fault",
     "unclear",
     "answered",
 ]
@@ -28,7 +34,7 @@ Result = Literal["works", "fails", "unknown"]
 STOPPED_HERE: tuple[End, ...] = ("dropped", "refused-here", "no-next-hop", "vanished")
 """The request got no further than this namespace's kernel."""
 
-RESULTS: dict[End, Result] = {"answered": "works", "unclear": "unknown", "not-seen": "unknown"}
+RESULTS: dict[End, Result] = {"answered": "works", "no-fault": "unknown", "unclear": "unknown", "not-seen": "unknown"}
 MAX_LINE_LENGTH = 400
 
 
@@ -42,7 +48,8 @@ class Step:
 class Timeline:
     """``end`` is a stable code for how the attempt ended, and ``summary`` says it in words.
 
-    ``interface``: where the request came in. ``server_sees``: its source address where it left or was taken.
+    ``interface``: where the request came in. ``server_sees``: the source address of the last leg, if it is known.
+    ``address_note`` says why it is unknown, or where the client's address is lost.
     ``attempts``: how many were seen. The steps are those of one.
     """
 
@@ -53,6 +60,7 @@ class Timeline:
     interface: str = ""
     server_sees: str | None = None
     attempts: int = 0
+    address_note: str = ""
 
     def text(self) -> str:
         lines = [f"  {'ok  ' if step.worked else 'FAIL'}  {step.text}" for step in self.steps]

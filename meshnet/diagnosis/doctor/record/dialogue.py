@@ -1,0 +1,130 @@
+"""What the two ends of one leg said to each other: the classes of their messages, and how much of it arrived."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from meshnet.model.observed.recording import ACK, FIN, RST, SEQUENCE_MASK, Content, ContentKind, Sighting
+
+HTTP_REQUESTS: tuple[ContentKind, ...] = ("http-request", "http-head")
+HTTP_STATUSES: tuple[ContentKind, ...] = ("http-status", "http-chunked", "http-stream")
+SOCKS_COMMANDS: tuple[ContentKind, ...] = ("socks4", "socks5")
+RETRANSMISSION_MILLISECONDS = 150
+CONTINUE_CODES = (100, 102, 103)
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    content: Content
+    packet: Sighting
+
+    @property
+    def kind(self) -> ContentKind:
+        return self.content.kind
+
+    @property
+    def code(self) -> int:
+        return self.content.code
+
+    @property
+    def time(self) -> float:
+        return self.packet.time
+
+    @property
+    def protocol(self) -> str:
+        """Return a word such as http, tls or data."""
+        return "socks" if self.kind in SOCKS_COMMANDS else self.kind.partition("-")[0]
+
+
+class Side:
+    """The packets that one end sent. ``data`` has each once, however often it was seen or sent."""
+
+    def __init__(self, packets: Iterable[Sighting]) -> None:
+        self.packets = sorted((one for one in packets if one.is_on_wire and not one.error), key=lambda one: one.time)
+        unique: dict[int, Sighting] = {}
+        for one in self.packets:
+            if one.size or one.transport == "udp":
+                unique.setdefault(one.identity, one)
+        self.data = list(unique.values())
+        if self.data and self.data[0].transport == "tcp":
+            start = self.data[0].identity
+            self.data.sort(key=lambda one: distance(start, one.identity))
+        self.messages = [Message(part, one) for one in self.data for part in one.contents or (Content("data"),)]
+        self.end = next((one for one in self.packets if one.flags & (FIN | RST)), None)
+
+    def acknowledged_from(self, sequence: int) -> int:
+        """Return how many bytes this end has acknowledged from that sequence number on."""
+        return max((distance(sequence, one.acknowledged) for one in self.packets if one.flags & ACK), default=0)
+
+    def sent_from(self, sequence: int) -> int:
+        return max((distance(sequence, one.identity) + one.size for one in self.packets), default=0)
+
+    def size(self) -> int:
+        if self.data and self.data[0].transport == "tcp":
+            return self.sent_from(self.data[0].identity)
+        return sum(one.size for one in self.data)
+
+    def unacknowledged(self, peer: Side) -> list[Sighting]:
+        """Return each sighting of the data that the peer never acknowledged."""
+        return [one for one in self.packets if one.size and peer.acknowledged_from(one.identity) < one.size]
+
+
+class Dialogue:
+    """``requests`` and ``answers`` are the messages after a PROXY ``header`` and after the opening of a ``tunnel``.
+
+    ``tunnel_replies`` has what a SOCKS or HTTP proxy said to that opening.
+    """
+
+    def __init__(self, from_client: Iterable[Sighting], from_server: Iterable[Sighting]) -> None:
+        self.client, self.server = Side(from_client), Side(from_server)
+        requests, answers = list(self.client.messages), list(self.server.messages)
+        self.header = requests.pop(0) if requests and requests[0].kind == "proxy-header" else None
+        self.tunnel: Message | None = None
+        self.tunnel_replies: list[Message] = []
+        if requests and requests[0].kind == "http-connect":
+            self.tunnel = requests.pop(0)
+            self.tunnel_replies = _take_through(answers, HTTP_STATUSES)
+        elif requests and requests[0].kind in ("socks-hello", "socks4"):
+            self.tunnel = _take_through(requests, SOCKS_COMMANDS)[0]
+            self.tunnel_replies = _take_through(answers, SOCKS_COMMANDS)
+        if self.tunnel and requests and requests[0].kind == "proxy-header":
+            self.header = requests.pop(0)
+        self.requests = requests
+        self.answers = [one for one in answers if one.kind not in HTTP_STATUSES or one.code not in CONTINUE_CODES]
+
+    @property
+    def protocol(self) -> str:
+        return self.requests[0].protocol if self.requests else ""
+
+    @property
+    def statuses(self) -> list[Message]:
+        return [one for one in self.answers if one.kind in HTTP_STATUSES and self.protocol == "http"]
+
+    @property
+    def is_for_proxy(self) -> bool:
+        return bool(self.tunnel or (self.protocol == "http" and self.requests[0].code))
+
+    @property
+    def has_server_closed_first(self) -> bool:
+        server, client = self.server.end, self.client.end
+        return server is not None and (client is None or server.time < client.time)
+
+
+def distance(start: int, end: int) -> int:
+    """Return the signed difference of two sequence numbers."""
+    half = SEQUENCE_MASK // 2
+    return ((end - start + half) & SEQUENCE_MASK) - half
+
+
+def was_retransmitted(packets: Sequence[Sighting]) -> bool:
+    first_times: dict[int, float] = {}
+    delays = (one.time - first_times.setdefault(one.identity, one.time) for one in packets)
+    return any(delay >= RETRANSMISSION_MILLISECONDS for delay in delays)
+
+
+def _take_through(messages: list[Message], kinds: Sequence[ContentKind]) -> list[Message]:
+    """Remove and return the messages up to the first of these kinds, or all of them."""
+    count = next((number for number, one in enumerate(messages, 1) if one.kind in kinds), len(messages))
+    taken, messages[:] = messages[:count], messages[count:]
+    return taken

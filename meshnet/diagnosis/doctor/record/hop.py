@@ -1,0 +1,237 @@
+"""Choose the leg on which the program that took a connection passed it on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from meshnet.diagnosis.doctor.record.ending import Ending
+from meshnet.diagnosis.doctor.record.exchanges import Exchange
+from meshnet.diagnosis.doctor.record.leg import Leg
+from meshnet.diagnosis.doctor.record.onward import Likeness, candidates, compare, deadline
+from meshnet.diagnosis.doctor.record.passage import format_endpoint
+from meshnet.diagnosis.known_proxies import is_relay
+from meshnet.model.observed.sockets import Process
+
+SOON_MILLISECONDS = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A leg that may be the onward one. ``is_firm``: the evidence suffices, unless another leg has as much."""
+
+    hop: Hop
+    likeness: Likeness
+    is_firm: bool
+    rank: tuple[object, ...]
+
+
+class Hop(Leg):
+    """A leg, and the program at its end. ``earlier`` has the legs that led to it."""
+
+    earlier: tuple[Hop, ...] = ()
+
+    @property
+    def exchange(self) -> Exchange:
+        return self._exchange
+
+    @property
+    def flow(self) -> str:
+        return self._flow(self._first)
+
+    @property
+    def source(self) -> str:
+        return self._address(self._final_source())
+
+    @property
+    def target(self) -> str:
+        return self._endpoint(self._target())
+
+    @property
+    def program(self) -> str:
+        return taker.name if (taker := self._taker()) else "the program"
+
+    @property
+    def listener_port(self) -> int | None:
+        ports = {one.port for one in self._listeners()}
+        return ports.pop() if len(ports) == 1 and not self._tun_owner else None
+
+    @cached_property
+    def is_relay(self) -> bool:
+        """Whether the program at the end of this leg is known to be a proxy, and not the application."""
+        ports = set(self._recording.places[self._end_place].relay_ports)
+        ports.update(port for proxy in self._snapshot.proxy_health for port in proxy.ports if not self._end_place)
+        is_known = self.listener_port in ports or is_relay(self._taker())
+        return self.is_taken and (is_known or self.is_intercepted() or self._exchange.dialogue.is_for_proxy)
+
+    def best_links(self) -> list[Link]:
+        """Return the onward legs with the best evidence, without those that only continue one of the others."""
+        links = list(self._links())
+        best = [one for one in links if one.rank == max(link.rank for link in links)]
+        return [one for one in best if not any(other.hop._leads_to(one.hop) for other in best)] or best
+
+    def _leads_to(self, other: Hop) -> bool:
+        is_within = self._first.time < other._first.time <= deadline(self._exchange)
+        return self.is_taken and is_within and self._service != other._service
+
+    @cached_property
+    def _service(self) -> object:
+        return self._first.transport, self._end_place, self._target(), self.is_taken
+
+    def _links(self) -> Iterator[Link]:
+        line = (*self.earlier, self)
+        is_single = self._exchange.first_request_only() is self._exchange
+        for whole in candidates(self._packets, self._exchange):
+            exchange = whole.first_request_only() if is_single else whole
+            if exchange.first.place == self._end_place and not self._is_for_another_client(exchange):
+                hop = Hop(self._recording, self._snapshot, self._packets, exchange, len(line))
+                hop.earlier, hop.client = line, self.program
+                if not self._is_too_late(hop) and (link := self._weigh(hop)):
+                    yield link
+
+    @cached_property
+    def _client_ports(self) -> set[int]:
+        exchanges = [hop._exchange for hop in (*self.earlier, self)]
+        announced = {one.dialogue.header.code for one in exchanges if one.dialogue.header}
+        return announced | {one.source_port for exchange in exchanges for one in exchange.requests}
+
+    def _is_for_another_client(self, other: Exchange) -> bool:
+        """A leg names another client in its header, or goes back to one from a listener on the way."""
+        header, line = other.dialogue.header, (*self.earlier, self)
+        if header and header.code and header.code not in self._client_ports:
+            return True
+        listeners = {port for hop in line for port in (hop._first.port, hop._target()[1])}
+        is_own_leg = any(other.first.ports == hop._first.ports for hop in line)
+        return other.is_reused and (other.first.source_port in listeners or is_own_leg)
+
+    def _is_too_late(self, other: Hop) -> bool:
+        """An answer that the client already had can't have come from that leg."""
+        theirs, ours = other._exchange.dialogue.answers, self._exchange.dialogue.answers
+        if not (theirs and ours) or self.ending.has_failed:
+            return False
+        return theirs[0].time > min(deadline(self._exchange), ours[-1].time)
+
+    def _weigh(self, other: Hop) -> Link | None:
+        likeness = compare(self._exchange.dialogue, other._exchange.dialogue)
+        sender, taker = other._sender(), self._taker()
+        is_owned = bool(sender and taker and sender.name == taker.name)
+        is_foreign = bool(sender and taker) and not is_owned
+        is_named = self._is_named_by(other)
+        is_rival = not is_owned and self._is_rival(other)
+        if is_rival and not (likeness.has_same_request and likeness.has_same_answer and self._may_hide_proxy(other)):
+            return None
+        if not (is_named or likeness.has_same_request) and (
+            is_foreign or not self._could_carry(other, likeness, is_owned)
+        ):
+            return None
+        is_firm = is_named or (not is_foreign and not is_rival and self._is_firm(other, likeness, is_owned))
+        agrees = other.ending.has_failed == self.ending.has_failed
+        carries = likeness.has_same_request
+        # If this leg failed, one that succeeds with the same request is more likely another client's.
+        fits = agrees and carries, agrees if self.ending.has_failed else carries, agrees
+        is_lookup = other._exchange.dialogue.protocol == "dns"
+        rank = not is_foreign, not is_rival, is_named, fits, not is_lookup, likeness, is_firm
+        return Link(other, likeness, is_firm, rank)
+
+    def _sender(self) -> Process | None:
+        owners = (self._owner(self._place, one.sender, one.receiver) for one in self._exchange.requests)
+        sockets = self._recording.places[self._place].sockets if self._first.transport == "udp" else ()
+        unconnected = (one.process for one in sockets if (one.transport, one.port) == ("udp", self._first.source_port))
+        return next(filter(None, (*owners, *unconnected)), None)
+
+    def _is_named_by(self, other: Hop) -> bool:
+        """Return whether a leg has the client's port in its header, or a remote client's address as its source."""
+        header, origin = other._exchange.dialogue.header, (*self.earlier, self)[0]
+        is_spoofed = bool(origin.arrival) and other._first.source == origin._first.source
+        is_new = not any(hop._service == other._service and not hop.arrival for hop in (*self.earlier, self))
+        return is_new and (is_spoofed or bool(header and header.code))
+
+    def _is_rival(self, other: Hop) -> bool:
+        """Return whether a leg goes to a listener that this connection has already passed."""
+        is_transparent = any(one.transparent for one in self._listeners()) or self._is_named_by(other)
+        passed = self.earlier if self._may_hide_proxy(other) and is_transparent else (*self.earlier, self)
+        return any(hop._service == other._service for hop in passed)
+
+    def _may_hide_proxy(self, other: Hop) -> bool:
+        """A sidecar takes connections from outside, and then connects to the address that they were for."""
+        return self._service == other._service and bool(self.arrival or self._entry)
+
+    def _could_carry(self, other: Hop, likeness: Likeness, is_owned: bool) -> bool:
+        """Return whether a leg with other bytes may carry this one, as after encryption, or was meant to."""
+        ours, theirs = self._exchange.dialogue, other._exchange.dialogue
+        if other._exchange.is_reused and not is_owned:
+            return False
+        causes = (self._first, *ours.client.data)
+        if not is_owned and not any(0 <= other._first.time - one.time <= SOON_MILLISECONDS for one in causes):
+            return False
+        if other.ending.has_failed:
+            return not self.ending.is_proven and (is_owned or self.is_relay or self.ending.has_failed)
+        if theirs.protocol == "dns":
+            return False
+        if self._is_blind() or not theirs.requests:
+            return self._is_blind() or bool(theirs.answers) or not (ours.answers and ours.requests)
+        if self.ending.result == "works" and not theirs.answers:
+            return False
+        if self.is_relay or ours.protocol != "http":
+            return True
+        if theirs.protocol == "http":
+            return likeness.has_same_answer or is_owned or other._is_alone()
+        return theirs.client.size() >= ours.requests[0].packet.size
+
+    def _is_alone(self) -> bool:
+        """Return whether the watched attempts explain all connections to this leg's destination."""
+        attempts = len(self._packets.attempts(self._recording.symptom))
+        return not self._exchange.is_reused and len(self._packets.openings_like(self._exchange)) <= attempts
+
+    def _is_firm(self, other: Hop, likeness: Likeness, is_owned: bool) -> bool:
+        ours, is_alone = self._exchange.dialogue, other._is_alone()
+        agrees = other.ending.has_failed == self.ending.has_failed
+        if likeness.has_same_request:
+            is_copy = likeness.has_same_answer or (likeness.has_same_bytes and not ours.answers)
+            return is_alone or (agrees and (is_copy or is_owned or self.is_relay))
+        if other.ending.has_failed:
+            return is_owned or (self.is_relay and (is_alone or agrees))
+        is_encrypted = "tls" in (ours.protocol, other._exchange.dialogue.protocol)
+        is_likely = is_owned or is_encrypted or likeness.has_same_answer or other.keeps_destination()
+        return self.is_relay and (is_alone or (agrees and is_likely))
+
+    def keeps_destination(self) -> bool:
+        return any(hop._first.receiver == self._first.receiver for hop in self.earlier)
+
+    def may_have_missed_onward(self) -> bool:
+        """Return whether the program may have used a connection whose packets weren't all read."""
+        taker, own = self._taker(), {one.ports for one in self._exchange.requests}
+        sockets = self._recording.places[self._end_place].connections
+        busy = set(self._recording.sampled) - own
+        outgoing = (one for one in sockets if one.outgoing and taker and one.process == taker)
+        return self._is_blind() or any(tuple(sorted((one.port, one.peer_port))) in busy for one in outgoing)
+
+    def unsent_onward(self) -> tuple[str, Ending] | None:
+        """Return an onward connection that has a socket, but whose SYN no interface carried, and its failure."""
+        taker = self._taker()
+        if not (self._recording.is_complete and taker):
+            return None
+        sent = {one.source_port for one in self._recording.sightings if one.can_open and one.is_on_wire}
+        for socket in self._recording.places[self._end_place].connections:
+            is_unsent = socket.state == "syn-sent" and socket.port not in sent
+            if is_unsent and socket.process and socket.process.name == taker.name:
+                ends = (socket.address, socket.port), (socket.peer_address, socket.peer_port)
+                neighbour = self._silent_next_hop(socket.peer_address)
+                reason = f"its SYN never left this host{f', and {neighbour}' if neighbour else ''}"
+                return " > ".join(format_endpoint(socket.family, end) for end in ends), Ending("vanished", reason)
+        return None
+
+    def reply_port_holder(self) -> str:
+        """Name the socket that keeps a transparent proxy from binding the address that it must reply from."""
+        for one in self._recording.places[self._end_place].sockets if self.is_intercepted() else ():
+            is_same_port = (one.transport, one.port, one.address) == ("udp", self._first.port, None)
+            if is_same_port and self._first.family in one.families and one.process != self._taker():
+                return f"{one.process or 'another program'} holds {self._endpoint((0, one.port))}"
+        return ""
+
+    def logged_reason(self) -> str:
+        """Return why meshnet's proxy at the end of this leg refused or lost the connection, or ""."""
+        senders = {(one.transport, *one.sender) for one in self._exchange.requests}
+        reasons = (one for one in self._recording.reasons if (one.transport, one.source, one.source_port) in senders)
+        return next((one.text for one in reasons), "")

@@ -1,0 +1,89 @@
+"""Find the legs that may carry a connection on, and weigh what ties each of them to it.
+
+A short connection ends before its owner is looked up. Its packets remain: an onward leg starts after the client's
+leg, gets its answer before the client does, and usually carries the same first bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from meshnet.diagnosis.doctor.record.dialogue import HTTP_STATUSES, Dialogue, Message
+from meshnet.diagnosis.doctor.record.exchanges import MAX_ATTEMPTS, ONWARD_MILLISECONDS, Exchange, Packets
+from meshnet.model.observed.recording import FIN, MAX_SIGHTINGS, RST, Sighting
+from meshnet.model.observed.symptom import Symptom
+
+MAX_CANDIDATES, MAX_EXAMINED, FIRST_KEPT, LAST_KEPT = 48, 400, 12, 8
+TRACE_DELAY_MILLISECONDS = 500
+"""A packet that only the trace saw has the time at which doctor read it."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Likeness:
+    """What two legs have in common. ``has_same_request`` allows for the changes that an HTTP or DNS proxy makes."""
+
+    has_same_request: bool
+    has_same_answer: bool
+    has_same_bytes: bool
+
+
+def compare(leg: Dialogue, onward: Dialogue) -> Likeness:
+    pairs = [(one, other) for one in leg.requests for other in onward.requests[:1] if one.time <= other.time]
+    body = next((one for one in onward.answers if one.kind not in HTTP_STATUSES), None)
+    answers = [body] if body else onward.answers[:1]
+    has_same_answer = any(_is_copy(one, other) for one in answers for other in leg.answers)
+    has_same_request = any(one.content.gist == other.content.gist != 0 for one, other in pairs)
+    is_greeting = has_same_answer and not leg.requests and not onward.requests
+    return Likeness(has_same_request or is_greeting, has_same_answer, any(_is_copy(*pair) for pair in pairs))
+
+
+def _is_copy(original: Message, copy: Message) -> bool:
+    return original.time <= copy.time and original.content.digest == copy.content.digest != 0
+
+
+def deadline(exchange: Exchange) -> float:
+    """Return the time after which a program's new connections can't be for this one."""
+    dialogue = exchange.dialogue
+    if dialogue.statuses:
+        return next((one for one in dialogue.statuses if one.code >= 500), dialogue.statuses[-1]).time
+    asked = max((one.time for one in dialogue.requests[:FIRST_KEPT]), default=exchange.first.time)
+    if dialogue.answers and dialogue.protocol != "tls":  # a program that ends TLS answers the handshake by itself
+        return dialogue.answers[-1].time
+    return dialogue.server.end.time if dialogue.server.end else asked + ONWARD_MILLISECONDS
+
+
+def candidates(packets: Packets, exchange: Exchange) -> list[Exchange]:
+    """Return what local programs sent while the exchange waited for its answer, the most alike first."""
+    end = deadline(exchange)
+    others = packets.sent_between(exchange, end + TRACE_DELAY_MILLISECONDS)
+    timely = [one for one in others if one.time <= end or not one.is_on_wire]
+    legs = [leg for leg in map(packets.exchange, timely[:MAX_EXAMINED]) if leg.starts_in(leg.first.place)]
+    legs = [leg for leg in legs if leg.first.time <= end or not any(one.is_on_wire for one in leg.requests)]
+    # Half of the room is for the earliest, because an encrypted or refused leg looks like nothing.
+    alike = sorted(legs, key=lambda leg: compare(exchange.dialogue, leg.dialogue), reverse=True)
+    return list(dict.fromkeys((*alike[: MAX_CANDIDATES // 2], *legs)))[:MAX_CANDIDATES]
+
+
+def related_sightings(symptom: Symptom, sightings: Sequence[Sighting], milliseconds: int = 0) -> list[Sighting]:
+    """Return the packets of the attempts, and of the connections that may have been opened for the latest ones."""
+    packets = Packets(sightings)
+    related: list[Sighting] = []
+    for attempt in packets.latest_attempts(symptom, milliseconds):
+        related += _essentials(attempt)
+        for leg in candidates(packets, attempt):
+            related += [*_essentials(leg), *packets.openings_like(leg)[: MAX_ATTEMPTS + 1]]
+    related += [one for attempt in packets.attempts(symptom) for one in _essentials(attempt)]
+    kept = set(list(dict.fromkeys(related))[:MAX_SIGHTINGS])
+    return [one for one in dict.fromkeys(sightings) if one in kept]
+
+
+def _essentials(exchange: Exchange) -> Iterator[Sighting]:
+    """Yield the handshake, and the first and last packets of each sort at each point."""
+    yield from (*exchange.requests[:50], *exchange.replies[:50])
+    groups: dict[object, list[Sighting]] = {}
+    for one in exchange.segments:
+        sort = one.contents[0].kind if one.contents else bool(one.size), one.flags & (FIN | RST)
+        groups.setdefault((one.place, one.link, one.point, one.sender, sort), []).append(one)
+    for group in groups.values():
+        yield from (*group[:FIRST_KEPT], *group[-LAST_KEPT:])
