@@ -10,7 +10,7 @@ from meshnet.model.observed.recording import ACK, FIN, RST, SEQUENCE_MASK, Conte
 HTTP_REQUESTS: tuple[ContentKind, ...] = ("http-request", "http-head")
 HTTP_STATUSES: tuple[ContentKind, ...] = ("http-status", "http-chunked", "http-stream")
 SOCKS_COMMANDS: tuple[ContentKind, ...] = ("socks4", "socks5")
-RETRANSMISSION_MILLISECONDS = 150
+RETRANSMISSION_MILLISECONDS, MAX_TICKET_BYTES = 150, 2000
 CONTINUE_CODES = (100, 102, 103)
 
 
@@ -60,10 +60,9 @@ class Side:
     def sent_from(self, sequence: int) -> int:
         return max((distance(sequence, one.identity) + one.size for one in self.packets), default=0)
 
-    def size(self) -> int:
-        if self.data and self.data[0].transport == "tcp":
-            return self.sent_from(self.data[0].identity)
-        return sum(one.size for one in self.data)
+    def size(self, start: Sighting) -> int:
+        """Return how many bytes this end sent from that packet on."""
+        return self.sent_from(start.identity) if start.transport == "tcp" else start.size
 
     def unacknowledged(self, peer: Side) -> list[Sighting]:
         """Return each sighting of the data that the peer never acknowledged."""
@@ -100,6 +99,29 @@ class Dialogue:
     @property
     def statuses(self) -> list[Message]:
         return [one for one in self.answers if one.kind in HTTP_STATUSES and self.protocol == "http"]
+
+    @property
+    def tls_finished(self) -> Message | None:
+        """The client's last part of a TLS handshake."""
+        messages = self.requests if self.protocol == "tls" else ()
+        return next((one for one in messages if one.kind in ("tls-data", "tls-handshake")), None)
+
+    @property
+    def tls_answers(self) -> list[Message]:
+        """The server's records after the handshake, without the two equal session tickets that TLS 1.3 often has."""
+        finished = self.tls_finished
+        records = [one for one in self.answers if finished and one.time >= finished.time and one.kind == "tls-data"]
+        for count in (1, 2):
+            lengths = {one.content.length for one in records[:count]}
+            is_pair = sum(one.code for one in records[:count]) == 2 and len(lengths) == 1
+            if is_pair and 0 < min(lengths) < MAX_TICKET_BYTES:
+                return records[count:]
+        return records
+
+    @property
+    def answer_size(self) -> int:
+        answers = self.tls_answers if self.protocol == "tls" else self.answers
+        return self.server.size(answers[0].packet) if answers else 0
 
     @property
     def is_for_proxy(self) -> bool:

@@ -101,7 +101,7 @@ class _Follower:
         if not hop.is_taken or (ending.has_failed and ending.end not in PASSED_BACK):
             return _last(hop)
         if len(hop.earlier) >= MAX_DEPTH or self._examined > MAX_HOPS_EXAMINED:
-            return _Chain((hop,), ending, doubt="there are too many legs to follow")
+            return _Chain((hop,), _unvouched(hop), doubt="there are too many legs to follow")
         links = hop.best_links()
         if not any(link.is_firm for link in links) and not ending.is_proven and (unsent := hop.unsent_onward()):
             step = Step(f"{hop.program} connected onward: {unsent[0]}")
@@ -109,12 +109,13 @@ class _Follower:
         if not links:
             return _without_onward(hop)
         if not links[0].is_firm:
-            return _with_possible_onward(hop, links[0].hop)
+            return _with_possible_onward(hop, [link.hop for link in links])
         chains = [_join(hop, link, self.follow(link.hop)) for link in links[:MAX_ALTERNATIVES]]
         chain = max(chains, key=lambda one: len(one.hops))
         if len({one.ending.result for one in chains}) > 1:
-            chain = replace(chain, ending=ending)
-        if len({one.address for one in chains}) > 1 or len({link.hop.source for link in links}) > 1:
+            chain = replace(chain, ending=_unvouched(hop))
+        sources = {link.hop.source for link in links[:MAX_ALTERNATIVES]}
+        if len({one.address for one in chains}) > 1 or any(link.hop.source not in sources for link in links):
             return replace(chain, doubt=f"the leg from {hop.program} can't be told from other clients' legs")
         return chain
 
@@ -131,7 +132,9 @@ def _last(hop: Hop) -> _Chain:
 def _without_onward(hop: Hop) -> _Chain:
     ending, dialogue = hop.ending, hop.exchange.dialogue
     if hop.may_have_missed_onward():
-        return _Chain((hop,), ending, doubt=f"the recording could have missed a connection that {hop.program} used")
+        return _Chain(
+            (hop,), _unvouched(hop), doubt=f"the recording could have missed a connection that {hop.program} used"
+        )
     if ending.end == "no-answer" or (ending.has_failed and hop.is_relay):
         ending = replace(ending, summary=f"{ending.summary}, and it did not connect onward")
     elif hop.is_relay and dialogue.answers:
@@ -152,10 +155,17 @@ def _own_answer(hop: Hop) -> Ending:
     return replace(ending, summary=text) if code >= 400 else ending
 
 
-def _with_possible_onward(hop: Hop, other: Hop) -> _Chain:
-    ending = hop.ending
+def _unvouched(hop: Hop) -> Ending:
+    """Return how a leg ended whose onward leg is unknown."""
+    if not hop.may_hide_error:
+        return hop.ending
+    return Ending("no-fault", f"{hop.server} answered, but the answer may be its own error", outcome="answered")
+
+
+def _with_possible_onward(hop: Hop, others: list[Hop]) -> _Chain:
+    ending, other = _unvouched(hop), others[0]
     step = Step(f"a local program then connected: {other.flow}, and {other.ending.summary}")
-    if ending.result == "works" and other.ending.has_failed and not ending.is_proven:
+    if hop.ending.result == "works" and all(one.ending.has_failed for one in others) and not ending.is_proven:
         ending = Ending("unclear", f"{hop.server} answered, but a connection that may be its own failed")
     doubt = f"{hop.server} sees {hop.source}, but may have passed the connection on to {other.target}"
     return _Chain((hop,), ending, (step,), doubt)

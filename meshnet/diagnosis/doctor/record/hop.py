@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from meshnet.diagnosis.doctor.record.ending import Ending
 from meshnet.diagnosis.doctor.record.exchanges import Exchange
 from meshnet.diagnosis.doctor.record.leg import Leg
-from meshnet.diagnosis.doctor.record.onward import Likeness, candidates, compare, deadline
+from meshnet.diagnosis.doctor.record.onward import HEADER_BYTES, Likeness, candidates, compare, deadline
 from meshnet.diagnosis.doctor.record.passage import format_endpoint
 from meshnet.diagnosis.known_proxies import is_relay
 from meshnet.model.observed.sockets import Process
@@ -24,6 +24,7 @@ class Link:
     hop: Hop
     likeness: Likeness
     is_firm: bool
+    is_by_timing: bool  # nothing but the time ties it to this client
     rank: tuple[object, ...]
 
 
@@ -67,13 +68,23 @@ class Hop(Leg):
 
     def best_links(self) -> list[Link]:
         """Return the onward legs with the best evidence, without those that only continue one of the others."""
-        links = list(self._links())
-        best = [one for one in links if one.rank == max(link.rank for link in links)]
-        return [one for one in best if not any(other.hop._leads_to(one.hop) for other in best)] or best
+        links = sorted(self._links(), key=lambda link: (link.rank, link.is_firm), reverse=True)
+        best = [one for one in links if one.rank == links[0].rank]
+        best = [one for one in best if not any(other.hop._leads_to(one.hop) for other in best)] or best
+        is_mixed = len({one.hop._service for one in best if one.is_by_timing}) > 1
+        return [replace(one, is_firm=False) for one in best] if is_mixed else best
 
     def _leads_to(self, other: Hop) -> bool:
         is_within = self._first.time < other._first.time <= deadline(self._exchange)
-        return self.is_taken and is_within and self._service != other._service
+        if not (self.is_taken and is_within and self._service != other._service):
+            return False
+        return self.is_relay or compare(self._exchange.dialogue, other._exchange.dialogue).has_same_request
+
+    @cached_property
+    def may_hide_error(self) -> bool:
+        """Whether a proxy that the client dialled gave an answer that doctor can't read, and that may be its own."""
+        is_dialled = self.is_relay and not (self.is_intercepted() or self._exchange.dialogue.is_for_proxy)
+        return is_dialled and self.ending.result == "works" and not self.ending.is_proven
 
     @cached_property
     def _service(self) -> object:
@@ -126,13 +137,14 @@ class Hop(Leg):
         ):
             return None
         is_firm = is_named or (not is_foreign and not is_rival and self._is_firm(other, likeness, is_owned))
-        agrees = other.ending.has_failed == self.ending.has_failed
-        carries = likeness.has_same_request
+        carries = likeness.has_same_request or likeness.has_same_size
+        agrees = other.ending.has_failed == self.ending.has_failed or (self.may_hide_error and not carries)
+        is_by_timing = not (carries or is_named or likeness.has_same_answer)
         # If this leg failed, one that succeeds with the same request is more likely another client's.
         fits = agrees and carries, agrees if self.ending.has_failed else carries, agrees
         is_lookup = other._exchange.dialogue.protocol == "dns"
-        rank = not is_foreign, not is_rival, is_named, fits, not is_lookup, likeness, is_firm
-        return Link(other, likeness, is_firm, rank)
+        rank = not is_foreign, not is_rival, is_named, fits, not is_lookup, likeness, is_by_timing and is_owned
+        return Link(other, likeness, is_firm, is_by_timing, rank)
 
     def _sender(self) -> Process | None:
         owners = (self._owner(self._place, one.sender, one.receiver) for one in self._exchange.requests)
@@ -165,6 +177,9 @@ class Hop(Leg):
         causes = (self._first, *ours.client.data)
         if not is_owned and not any(0 <= other._first.time - one.time <= SOON_MILLISECONDS for one in causes):
             return False
+        finished = ours.tls_finished
+        if finished and theirs.protocol == "http" and theirs.requests[0].time < finished.time:
+            return False
         if other.ending.has_failed:
             return not self.ending.is_proven and (is_owned or self.is_relay or self.ending.has_failed)
         if theirs.protocol == "dns":
@@ -173,11 +188,13 @@ class Hop(Leg):
             return self._is_blind() or bool(theirs.answers) or not (ours.answers and ours.requests)
         if self.ending.result == "works" and not theirs.answers:
             return False
+        if not self.is_relay and ours.answer_size > 1.1 * theirs.answer_size + 2 * HEADER_BYTES and not is_owned:
+            return False
         if self.is_relay or ours.protocol != "http":
             return True
         if theirs.protocol == "http":
             return likeness.has_same_answer or is_owned or other._is_alone()
-        return theirs.client.size() >= ours.requests[0].packet.size
+        return theirs.client.size(theirs.requests[0].packet) >= ours.requests[0].packet.size
 
     def _is_alone(self) -> bool:
         """Return whether the watched attempts explain all connections to this leg's destination."""
@@ -191,10 +208,11 @@ class Hop(Leg):
             is_copy = likeness.has_same_answer or (likeness.has_same_bytes and not ours.answers)
             return is_alone or (agrees and (is_copy or is_owned or self.is_relay))
         if other.ending.has_failed:
-            return is_owned or (self.is_relay and (is_alone or agrees))
-        is_encrypted = "tls" in (ours.protocol, other._exchange.dialogue.protocol)
-        is_likely = is_owned or is_encrypted or likeness.has_same_answer or other.keeps_destination()
-        return self.is_relay and (is_alone or (agrees and is_likely))
+            return (is_owned or self.is_relay) and (is_alone or agrees or (is_owned and not ours.answers))
+        is_likely = likeness.has_same_answer or likeness.has_same_size
+        is_likely |= not self.may_hide_error and (is_owned or other.keeps_destination())
+        is_relay = self.is_relay or (likeness.has_same_size and is_alone)
+        return is_relay and (is_alone or (agrees and is_likely))
 
     def keeps_destination(self) -> bool:
         return any(hop._first.receiver == self._first.receiver for hop in self.earlier)

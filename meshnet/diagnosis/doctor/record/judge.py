@@ -47,7 +47,7 @@ BAD_REQUEST, PROXY_LOGIN, NO_BODY, NO_HEAD = 400, 407, (101, 204, 304), (400, 50
 DOUBTFUL_STATUSES = (400, 408, 421, 426)
 """The way to the server can cause these, and so can the client."""
 
-LARGE_BYTES, MIN_CLASSIFIED_BYTES, MAX_TICKET_BYTES = 1000, 12, 2000
+LARGE_BYTES, MIN_CLASSIFIED_BYTES = 1000, 12
 MTU_ADVICE = 'check the MTU along the path, let ICMP "packet too big" through, or clamp the MSS'
 HEADER_ADVICE = "make that listener accept the PROXY protocol, stop sending it, or put `meshnet unwrap` before it"
 ANSWERED = Ending("answered", "the server answered")
@@ -271,10 +271,9 @@ class Judge:
                 name = TLS_ALERTS.get(alert.code, f"number {alert.code}")
                 return Ending("error-answer", f"{sender} ended the TLS handshake with an alert: {name}", advice=advice)
         sealed = [one for one in dialogue.requests if one.kind == "tls-data"]
-        finished = next((one for one in dialogue.requests if one.kind in ("tls-data", "tls-handshake")), None)
-        later = [one for one in dialogue.answers if finished and one.time >= finished.time]
-        if _without_tickets([one for one in later if one.kind == "tls-data"]):
-            has_said_goodbye = any(one.kind == "tls-close" for one in (*later, *dialogue.requests))
+        finished = dialogue.tls_finished
+        if dialogue.tls_answers:
+            has_said_goodbye = any(one.kind == "tls-close" for one in (*dialogue.answers, *dialogue.requests))
             return ANSWERED if has_said_goodbye else self._after_answer()
         if finished is None:
             text = f"{self._client} never finished the TLS handshake with {self._server}"
@@ -298,15 +297,6 @@ class Judge:
             return Ending("no-fault", f"{self._server} {outcome}", outcome=outcome, is_proven=True)
         advice = "check that resolver's access rules and its own upstreams"
         return Ending("error-answer", f"{self._server} {outcome}", outcome=outcome, advice=advice)
-
-
-def _without_tickets(records: list[Message]) -> list[Message]:
-    """A TLS 1.3 server usually sends two session tickets of equal length, whether or not it will answer."""
-    for count in (1, 2):
-        lengths = {one.content.length for one in records[:count]}
-        if sum(one.code for one in records[:count]) == 2 and len(lengths) == 1 and 0 < min(lengths) < MAX_TICKET_BYTES:
-            return records[count:]
-    return records
 
 
 def _time_of_close(side: Side) -> float:

@@ -15,6 +15,9 @@ from meshnet.model.observed.recording import FIN, MAX_SIGHTINGS, RST, Sighting
 from meshnet.model.observed.symptom import Symptom
 
 MAX_CANDIDATES, MAX_EXAMINED, FIRST_KEPT, LAST_KEPT = 48, 400, 12, 8
+HEADER_BYTES, SEAL_BYTES = 1000, (16, 17, 24)
+"""How much a proxy may add to an answer, and what the usual ciphers add to a TLS record."""
+
 TRACE_DELAY_MILLISECONDS = 500
 """A packet that only the trace saw has the time at which doctor read it."""
 
@@ -26,6 +29,7 @@ class Likeness:
     has_same_request: bool
     has_same_answer: bool
     has_same_bytes: bool
+    has_same_size: bool  # of an answer that is encrypted on one leg
 
 
 def compare(leg: Dialogue, onward: Dialogue) -> Likeness:
@@ -35,7 +39,19 @@ def compare(leg: Dialogue, onward: Dialogue) -> Likeness:
     has_same_answer = any(_is_copy(one, other) for one in answers for other in leg.answers)
     has_same_request = any(one.content.gist == other.content.gist != 0 for one, other in pairs)
     is_greeting = has_same_answer and not leg.requests and not onward.requests
-    return Likeness(has_same_request or is_greeting, has_same_answer, any(_is_copy(*pair) for pair in pairs))
+    has_same_bytes = any(_is_copy(*pair) for pair in pairs)
+    has_same_size = not has_same_request and (_is_sealed_copy(leg, onward) or _is_sealed_copy(onward, leg))
+    return Likeness(has_same_request or is_greeting, has_same_answer, has_same_bytes, has_same_size)
+
+
+def _is_sealed_copy(sealed: Dialogue, plain: Dialogue) -> bool:
+    """A short answer must match to the byte. A long one may have got other headers."""
+    if not (sealed.tls_answers and plain.answers):
+        return False
+    size = plain.answer_size
+    if size > 2 * HEADER_BYTES:
+        return abs(sealed.answer_size - size) < HEADER_BYTES + size // 50
+    return sealed.tls_answers[0].content.length - size in SEAL_BYTES
 
 
 def _is_copy(original: Message, copy: Message) -> bool:
