@@ -17,7 +17,6 @@ from meshnet.model.errors import InvalidValue
 from meshnet.model.observed.sockets import Process
 from meshnet.model.ports import Transport
 from meshnet.observe.processes import Programs
-from meshnet.observe.proxies import unwrap
 from meshnet.observe.proxies.config import ConfigFiles, option_values, parse_endpoint, read_argv
 
 MAX_RELAYS, MAX_PROCESSES = 2000, 32
@@ -106,14 +105,14 @@ def _docker_proxy(process: Process) -> Relay:
 def _unwrap_to_docker_proxy(programs: Programs, published: list[PublishedPort]) -> list[Relay]:
     """Return unwrap's targets that are docker-proxy's ports on loopback. On any other, it keeps the address."""
     relays = []
-    for process in islice(filter(unwrap.is_unwrap, programs.processes if published else ()), MAX_PROCESSES):
-        with contextlib.suppress(OSError, ValueError, InvalidValue):
-            for listener in unwrap.read_listeners(ConfigFiles(process.pid))[:1]:
-                for host, port in listener.upstreams:
-                    family, address = parse_address(host)
-                    ports = (PublishedPort(listener.transport, family, one, port) for one in (None, address))
-                    if LOOPBACK[family].contains(family, address) and any(one in published for one in ports):
-                        relays.append(Relay(UNWRAP_PROGRAM, listener.transport, family, address, port, process.uid))
+    uids = {(one.transport, one.port): one.process.uid for one in programs.sockets if one.process}
+    for listener in (one for one in programs.envoy_listeners if one.program == "unwrap"):
+        uid = uids.get((listener.transport, listener.port), 0)
+        for host, port in listener.upstreams:
+            family, address = parse_address(host)
+            ports = (PublishedPort(listener.transport, family, one, port) for one in (None, address))
+            if LOOPBACK[family].contains(family, address) and any(one in published for one in ports):
+                relays.append(Relay(UNWRAP_PROGRAM, listener.transport, family, address, port, uid))
     return relays
 
 

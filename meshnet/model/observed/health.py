@@ -64,9 +64,9 @@ class ProxyHealth:
 
 @dataclass(frozen=True, slots=True)
 class MissingSender:
-    """A cgroup or container that ``spec`` names, but that no rule can select. ``reason`` is a whole sentence."""
+    """A cgroup, container or interface that ``spec`` names, but no rule can select. ``reason`` is a sentence."""
 
-    kind: Literal["cgroup", "container"]
+    kind: Literal["cgroup", "container", "interface"]
     spec: str
     name: str
     reason: str

@@ -166,13 +166,14 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class ProxyReason:
-    """Why one of meshnet's proxies refused or lost the connection of a client."""
+    """Why one of meshnet's proxies refused or lost the connection of a client. ``uid`` is who says so."""
 
     family: Family
     transport: Transport
     source: int
     source_port: int
     text: str
+    uid: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,14 +1,19 @@
-"""``meshnet unwrap``, whose targets are in its arguments."""
+"""``meshnet unwrap``, whose targets are in its arguments or in a stored spec."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import PurePosixPath
 
 from meshnet.diagnosis.envoy import MAX_UPSTREAMS, EnvoyListener
-from meshnet.model.observed.sockets import Process
+from meshnet.host.store_format import Stored
+from meshnet.model.host_spec import HostSpec
+from meshnet.model.observed.sockets import ListeningSocket, Process
+from meshnet.model.ports import Transport
 from meshnet.observe.proxies.config import ConfigFiles, option_values, parse_endpoint, read_argv
+from meshnet.proxy.unwrap.settings import Unwrap
 
 
 def is_unwrap(process: Process) -> bool:
@@ -20,6 +25,18 @@ def is_unwrap(process: Process) -> bool:
     return False
 
 
+def stored_listeners(stored: Stored, sockets: Sequence[ListeningSocket]) -> Iterator[EnvoyListener]:
+    """Yield the open listeners of the stored specs' ``unwrap`` entries."""
+    open_ports = {(one.transport, one.port) for one in sockets}
+    entries = (entry for one in stored.specs if isinstance(one.spec, HostSpec) for entry in one.spec.unwrap)
+    for entry in (one for one in entries if not one.container):
+        for unwrap in (Unwrap.from_entry(entry, transport, 0) for transport in entry.transports):
+            ports = sorted({one.port for one in unwrap.listen if (unwrap.transport, one.port) in open_ports})
+            for port in ports[:MAX_UPSTREAMS]:
+                targets = tuple((one.host, unwrap.target_port(one, port)) for one in unwrap.targets)
+                yield _listener(unwrap.transport, port, targets)
+
+
 def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
     argv = files.argv
     listens, targets = (
@@ -28,15 +45,8 @@ def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
     )
     if not targets or option_values(argv, "--container"):  # a container's addresses aren't this namespace's
         return []
-    return [
-        EnvoyListener(
-            "",
-            "",
-            port,
-            original_source=True,
-            upstreams=targets,
-            program="unwrap",
-            transport="udp" if "--udp" in argv else "tcp",
-        )
-        for _, port in listens
-    ]
+    return [_listener("udp" if "--udp" in argv else "tcp", port, targets) for _, port in listens]
+
+
+def _listener(transport: Transport, port: int, targets: tuple[tuple[str, int], ...]) -> EnvoyListener:
+    return EnvoyListener("", "", port, original_source=True, upstreams=targets, program="unwrap", transport=transport)

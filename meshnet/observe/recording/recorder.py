@@ -22,7 +22,16 @@ from meshnet.kernel.packet_headers import TCP, UDP
 from meshnet.kernel.packet_ring import BLOCK_MILLISECONDS
 from meshnet.kernel.tun import find_tun_owners
 from meshnet.model.errors import MeshnetError, PermissionMissing, describe_error
-from meshnet.model.observed.recording import SYN, Backlog, Endpoint, Neighbour, Place, Recording, Sighting
+from meshnet.model.observed.recording import (
+    MAX_SIGHTINGS,
+    SYN,
+    Backlog,
+    Endpoint,
+    Neighbour,
+    Place,
+    Recording,
+    Sighting,
+)
 from meshnet.model.observed.sockets import Connection, ListeningSocket
 from meshnet.model.observed.symptom import Symptom
 from meshnet.observe.active_rules import read_active_rules
@@ -32,6 +41,7 @@ from meshnet.observe.recording.attempt import attempt
 from meshnet.observe.recording.budget import Budget
 from meshnet.observe.recording.containers import open_bridged_namespaces
 from meshnet.observe.recording.contents import classify, without_hashes
+from meshnet.observe.recording.reasons import read_reasons
 
 MAX_PENDING, NEWEST_KEPT = 16_000, 1000
 SAMPLE_SECONDS, SAMPLES_PER_ATTEMPT, LAST_PACKETS_SECONDS = 0.25, 10, 0.2
@@ -206,6 +216,9 @@ class _Recorder:
         sightings = without_hashes(self._related(self._rule_numbers(), milliseconds))
         used = sorted({0} | {one.place for one in sightings})
         programs = {place: read_programs(self.namespaces[place]) for place in used}
+        senders = {(one.transport, *one.sender) for one in sightings}
+        logged = (one for place in used for one in read_reasons(self.namespaces[place], self._start))
+        reasons = dict.fromkeys(one for one in logged if (one.transport, one.source, one.source_port) in senders)
         followed = Packets(sightings).latest_attempts(self._symptom, milliseconds)
         return Recording(
             self._symptom,
@@ -218,6 +231,7 @@ class _Recorder:
             is_complete=self._last_loss < (followed[0].first.milliseconds if followed else 0),
             blind=tuple(self._budget.blind),
             sampled=tuple(self._budget.pauses),
+            reasons=tuple(reasons)[:MAX_SIGHTINGS],
         )
 
     def _place(self, place: int, programs: Programs, sightings: list[Sighting]) -> Place:

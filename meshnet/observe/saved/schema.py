@@ -289,7 +289,7 @@ PROXY_HEALTH = record(
     container=MESSAGE,
 )
 MISSING_SENDER = record(
-    health.MissingSender, kind=choice("cgroup", "container"), spec=MESSAGE, name=MESSAGE, reason=MESSAGE
+    health.MissingSender, kind=choice("cgroup", "container", "interface"), spec=MESSAGE, name=MESSAGE, reason=MESSAGE
 )
 NAMESPACE = record(NamespaceRef, kind=choice("current", "name", "path", "pid"), value=("text", MESSAGE))
 SYMPTOM = record(
@@ -336,7 +336,7 @@ PLACE = record(
     relay_ports=many(U16),
 )
 REASON = record(
-    recording.ProxyReason, family=FAMILY, transport=TRANSPORT, source=ADDRESS, source_port=U16, text=MESSAGE
+    recording.ProxyReason, family=FAMILY, transport=TRANSPORT, source=ADDRESS, source_port=U16, text=MESSAGE, uid=U32
 )
 RECORDING = record(
     recording.Recording,

@@ -17,6 +17,7 @@ from typing import Any
 
 from meshnet.kernel.abstract_sockets import CREDENTIALS
 from meshnet.proxy.health.outcomes import Outcomes, Streak
+from meshnet.proxy.health.reasons import report_reasons
 from meshnet.proxy.local_addresses import is_local
 from meshnet.proxy.original_destination import Endpoint
 
@@ -39,7 +40,7 @@ def open_health_socket(name: str) -> socket.socket | None:
 
 
 class Reports:
-    """Sends the result of ``build`` to each client."""
+    """Sends the result of ``build`` to each client. Root then also gets the reasons for recent failures."""
 
     def __init__(self, listener: socket.socket | None, build: Callable[[], bytes]) -> None:
         self._listener, self._build = listener, build
@@ -56,7 +57,7 @@ class Reports:
         loop = asyncio.get_running_loop()
         loop.remove_reader(listener)
         loop.call_later(PAUSE_SECONDS, self.start)
-        report = functools.cache(self._build)
+        report, reasons = functools.cache(self._build), functools.cache(report_reasons)
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 client, _ = listener.accept()
@@ -65,14 +66,20 @@ class Reports:
             with client, contextlib.suppress(OSError):
                 if self.may_read(client):
                     client.send(report(), socket.MSG_DONTWAIT)
+                if _is_root(client):
+                    client.send(reasons(), socket.MSG_DONTWAIT)
 
 
 class PrivateReports(Reports):
     """Answers only root, because the report shows which sites other users visit."""
 
     def may_read(self, client: socket.socket, /) -> bool:
-        _pid, uid, _gid = CREDENTIALS.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
-        return bool(uid == 0)
+        return _is_root(client)
+
+
+def _is_root(client: socket.socket) -> bool:
+    _pid, uid, _gid = CREDENTIALS.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
+    return bool(uid == 0)
 
 
 class HealthServer(Reports):

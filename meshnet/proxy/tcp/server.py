@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from meshnet.proxy.connection_log import ConnectionRecord, build_record, error_text
+from meshnet.proxy.health.reasons import note_reason
 from meshnet.proxy.ledger import Direction, Ledger, Usage
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.listener import Listener
@@ -414,6 +415,8 @@ class Proxy:
         self._report_connection(connection)
 
     def _report_connection(self, connection: Connection) -> None:
+        if reason := connection.refusal_reason or connection.error:
+            note_reason("tcp", connection.client, reason)
         self.ledger.finished[connection.direction].add(connection.sent, connection.received)
         if self._report is not None:
             self._report(build_record(connection))

@@ -12,6 +12,7 @@ from meshnet.kernel.netlink.rtnetlink import source_address_for
 from meshnet.kernel.netlink.sockets import SOCK_DIAG, reaches_wildcard_socket
 from meshnet.model.errors import MeshnetError, NotAllowed
 from meshnet.proxy.connection_log import ConnectionRecord, error_text
+from meshnet.proxy.health.reasons import note_reason
 from meshnet.proxy.ledger import Ledger
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.local_addresses import is_local
@@ -82,6 +83,7 @@ class UnwrapRelay(DatagramRelay):
                 self.ledger.headers_refused += 1
                 if is_trusted or has_signature(bytes(self._buffer[: min(size, len(V2_SIGNATURE))])):
                     self.ledger.outcomes.refuse_header(sender, refusal.rule, is_trusted=is_trusted)
+                note_reason("udp", sender, refusal.rule)
                 self._log.warn(refusal.rule, f"dropped a datagram from {sender}: {refusal.rule}")
             else:
                 self.ledger.outcomes.accept_header(now)

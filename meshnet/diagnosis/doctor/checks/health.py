@@ -25,6 +25,8 @@ def check_health(
     symptom = snapshot.symptom
     used_ports = {path.proxy_port for path in paths} if symptom else set(proxy_ports)
     is_inbound = any(path.direction == "inbound" for path in paths)
+    if symptom is None or any(path.result != "works" and path.direction != "inbound" for path in paths):
+        yield from _missing_interfaces(snapshot)
     for proxy in snapshot.proxy_health:
         if proxy.program == "sidecar":
             is_on_path = not used_ports.isdisjoint(proxy.ports) and (symptom is None or is_inbound)
@@ -36,6 +38,14 @@ def check_health(
             if is_on_path and (symptom is None or _concerns(proxy, fault, symptom)):
                 kind = UNWRAP_STOPPED if (proxy.program, proxy.state) == ("unwrap", "stopped") else PROXY_UNHEALTHY
                 yield Finding(kind, fault.family, f"{proxy.title()} {fault.summary}", (fault.detail,), fault.fix)
+
+
+def _missing_interfaces(snapshot: Snapshot) -> Iterator[Finding]:
+    for one in snapshot.missing_senders:
+        if one.kind == "interface":
+            summary = f"the spec {one.spec} lets traffic out through {one.name}, but {one.reason}"
+            fix = "start the VPN, or correct the name in to.interfaces"
+            yield Finding("missing-interface", None, summary, (), fix, severity="warning", basis="observed")
 
 
 def without_server_view(diagnosis: Diagnosis, snapshot: Snapshot) -> Diagnosis:
@@ -60,7 +70,7 @@ def check_senders(snapshot: Snapshot) -> Iterator[Finding]:
     matches = (match for chain in chains for rule in chain.rules for match in rule.matches)
     stale_paths = {match.path for match in matches if isinstance(match, StaleCgroup)}
     for sender in snapshot.missing_senders:
-        if sender.kind == "container" or sender.name not in stale_paths:
+        if sender.kind == "container" or (sender.kind == "cgroup" and sender.name not in stale_paths):
             summary = f"the spec {sender.spec} selects nothing for the {sender.kind} {sender.name}"
             fix = "correct the name, or start it and then apply the spec again; `meshnet watch` does that by itself"
             yield Finding(SENDER_KINDS[sender.kind], None, summary, (sender.reason,), fix, severity="warning")

@@ -21,6 +21,7 @@ from meshnet.diagnosis.doctor.fixes.commands import Edit
 from meshnet.diagnosis.doctor.fixes.side_effects import Reviewer
 from meshnet.diagnosis.doctor.map.survey import Survey
 from meshnet.diagnosis.doctor.report import AS_ASKED, SEVERITIES, CheckedPath, Finding
+from meshnet.diagnosis.known_proxies import is_relay
 from meshnet.diagnosis.packet_path import describe_trace
 from meshnet.diagnosis.snapshot import Unseen
 from meshnet.model.cidr import format_address
@@ -163,6 +164,12 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
     is_relayed = configured is not None and configured.is_relayed  # nothing here shows what the server sees
     relay = entry.way.connect_to if entry.way and is_relayed else None
     onward = question.backend or relay
+    app_sees = entry.conversation.app_sees if is_final and not is_relayed else None
+    owners = (
+        one.process for one in system.snapshot.sockets if (one.transport, one.port) == (flow.transport, flow.port)
+    )
+    # Only a recording shows where a proxy without rules or known backends passes its clients on.
+    ends_at_proxy = app_sees is not None and not entry.proxy and any(map(is_relay, owners))
     return CheckedPath(
         flow.family,
         question.direction,
@@ -170,8 +177,8 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         format_address(flow.family, flow.source),
         system.endpoint(flow.destination, flow.port),
         entry.result,
-        entry.proxy_port,
-        text(entry.conversation.app_sees if is_final and not is_relayed else None),
+        flow.port if ends_at_proxy and question.is_symptom else entry.proxy_port,
+        text(None if ends_at_proxy else app_sees),
         entry.way is not None and not entry.way.is_observed,
         text(None if is_relayed else entry.server_sees),
         text(entry.last.gateway if question.reply_table and entry.result == "works" else None),

@@ -107,6 +107,12 @@ class Dialogue:
         return next((one for one in messages if one.kind in ("tls-data", "tls-handshake")), None)
 
     @property
+    def tls_requests(self) -> list[Message]:
+        """The client's records after the handshake. In TLS 1.3, its first encrypted one still belongs to that."""
+        records = [one for one in self.requests if one.kind == "tls-data" and self.protocol == "tls"]
+        return records[1:] if records and records[0] is self.tls_finished and records[0].code == 1 else records
+
+    @property
     def tls_answers(self) -> list[Message]:
         """The server's records after the handshake, without the two equal session tickets that TLS 1.3 often has."""
         finished = self.tls_finished

@@ -219,7 +219,10 @@ def _kept_answer(hop: Hop) -> Ending:
 def _with_logged_reason(chain: _Chain) -> _Chain:
     ending = chain.ending
     reason = next(filter(None, (hop.logged_reason() for hop in reversed(chain.hops))), "")
-    if not reason or ending.result == "works":
+    first = chain.hops[0].exchange
+    # The proxy also notes a reset by a client that has all that it wants.
+    has_ended_it = first.first.transport == "udp" or first.dialogue.has_server_closed_first
+    if not reason or ending.result == "works" or ending.is_proven or not (ending.has_failed or has_ended_it):
         return chain
     if not ending.has_failed:
         ending = Ending("onward-failed", "the connection was not passed on", outcome=ending.outcome)

@@ -118,7 +118,8 @@ class Hop(Leg):
 
     def _is_too_late(self, other: Hop) -> bool:
         """An answer that the client already had can't have come from that leg."""
-        theirs, ours = other._exchange.dialogue.answers, self._exchange.dialogue.answers
+        dialogue = self._exchange.dialogue
+        theirs, ours = other._exchange.dialogue.answers, dialogue.tls_answers or dialogue.answers
         if not (theirs and ours) or self.ending.has_failed:
             return False
         return theirs[0].time > min(deadline(self._exchange), ours[-1].time)
@@ -126,8 +127,8 @@ class Hop(Leg):
     def _weigh(self, other: Hop) -> Link | None:
         likeness = compare(self._exchange.dialogue, other._exchange.dialogue)
         sender, taker = other._sender(), self._taker()
-        is_owned = bool(sender and taker and sender.name == taker.name)
-        is_foreign = bool(sender and taker) and not is_owned
+        is_owned = bool(sender and taker and (sender.name, sender.uid) == (taker.name, taker.uid))
+        is_foreign = bool(sender and taker and sender.name != taker.name)
         is_named = self._is_named_by(other)
         is_rival = not is_owned and self._is_rival(other)
         if is_rival and not (likeness.has_same_request and likeness.has_same_answer and self._may_hide_proxy(other)):
@@ -177,8 +178,8 @@ class Hop(Leg):
         causes = (self._first, *ours.client.data)
         if not is_owned and not any(0 <= other._first.time - one.time <= SOON_MILLISECONDS for one in causes):
             return False
-        finished = ours.tls_finished
-        if finished and theirs.protocol == "http" and theirs.requests[0].time < finished.time:
+        sealed = ours.tls_requests
+        if sealed and theirs.protocol == "http" and theirs.requests[0].time < sealed[0].time:
             return False
         if other.ending.has_failed:
             return not self.ending.is_proven and (is_owned or self.is_relay or self.ending.has_failed)
@@ -252,4 +253,6 @@ class Hop(Leg):
         """Return why meshnet's proxy at the end of this leg refused or lost the connection, or ""."""
         senders = {(one.transport, *one.sender) for one in self._exchange.requests}
         reasons = (one for one in self._recording.reasons if (one.transport, one.source, one.source_port) in senders)
-        return next((one.text for one in reasons), "")
+        # Any user can open a health socket, but speaks only for that user's listeners.
+        trusted = {0, *(one.uid for one in self._listeners())}
+        return next((one.text for one in reasons if one.uid in trusted), "")

@@ -270,11 +270,13 @@ class Judge:
             for alert in (one for one in messages if one.kind == "tls-alert"):
                 name = TLS_ALERTS.get(alert.code, f"number {alert.code}")
                 return Ending("error-answer", f"{sender} ended the TLS handshake with an alert: {name}", advice=advice)
-        sealed = [one for one in dialogue.requests if one.kind == "tls-data"]
+        sealed = dialogue.tls_requests
         finished = dialogue.tls_finished
-        if dialogue.tls_answers:
+        if sealed and any(one.time > sealed[0].time for one in dialogue.tls_answers):
             has_said_goodbye = any(one.kind == "tls-close" for one in (*dialogue.answers, *dialogue.requests))
             return ANSWERED if has_said_goodbye else self._after_answer()
+        if dialogue.tls_answers and not sealed:
+            return Ending("no-fault", f"{self._server} sent data, but got no request", outcome="connected")
         if finished is None:
             text = f"{self._client} never finished the TLS handshake with {self._server}"
             is_over = dialogue.client.end or dialogue.server.end or self._has_waited(dialogue.answers[-1].packet)
@@ -282,8 +284,7 @@ class Judge:
         if _time_of_close(dialogue.server) < _time_of_close(dialogue.client):
             text = f"{self._server} ended the TLS session without an answer"
             return self._unless_missed(Ending("no-answer", text, outcome="no answer", advice=advice))
-        # In TLS 1.3, the client's first encrypted record still belongs to the handshake.
-        if sum(one.code for one in sealed) > (finished.kind == "tls-data") and self._has_waited(sealed[-1].packet):
+        if sealed and self._has_waited(sealed[-1].packet):
             return self._unanswered(sealed[-1])
         text = f"{self._client} finished the TLS handshake, but no exchange followed; it may distrust the certificate"
         return Ending("no-fault", text, outcome="connected")
