@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, is_synthetic
 from meshnet.proxy.gateway import Gateway
+from meshnet.proxy.health.reasons import note_reason
 from meshnet.proxy.ledger import Ledger
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.tcp.connector import NotAllowed
@@ -119,6 +120,7 @@ class QueueingRelay(DatagramRelay):
             self.close(flow)  # the client's next datagram may find room
         except NotAllowed as refusal:
             flow.refusal_reason, flow.send = refusal.rule, self.refuse(flow)
+            note_reason("udp", flow.client, refusal.rule)
         except OSError as error:
             self.fail(flow, error)
             flow.send = self.refuse(flow)

@@ -1,0 +1,29 @@
+"""On a chain of real proxies, what doctor calls observed agrees with the client's result and the server's log."""
+
+from collections import Counter
+
+import pytest
+
+from tests.netns.chains.cases import run_case
+
+PROGRAMS = ("haproxy", "nginx", "envoy", "socat", "redsocks", "microsocks", "openssl")
+pytestmark = [pytest.mark.root, *map(pytest.mark.needs, PROGRAMS)]
+
+
+@pytest.mark.slow
+def test_a_few_chains():
+    assert grades((9, 12, 16, 21, 26))["right"] >= 3  # a busy machine may leave a case unknown
+
+
+@pytest.mark.long
+def test_many_chains():
+    assert grades(range(300))["unknown"] <= 30
+
+
+def grades(seeds):
+    counts = Counter()
+    for seed in seeds:
+        trial = run_case(seed)
+        assert trial.grade in ("right", "unknown"), f"seed {seed}: {trial}"
+        counts[trial.grade] += 1
+    return counts
