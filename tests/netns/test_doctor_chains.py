@@ -6,8 +6,8 @@ import pytest
 
 from tests.netns.chains.cases import run_case
 
-PROGRAMS = ("haproxy", "nginx", "envoy", "socat", "redsocks", "microsocks", "openssl")
-pytestmark = [pytest.mark.root, *map(pytest.mark.needs, PROGRAMS)]
+PROGRAMS = ("haproxy", "nginx", "nginx-stream", "envoy", "socat", "redsocks", "microsocks", "openssl")
+pytestmark = [pytest.mark.root, pytest.mark.needs(*PROGRAMS)]
 
 
 @pytest.mark.slow

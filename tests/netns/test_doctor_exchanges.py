@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import re
+import shlex
 import subprocess
 import sys
 import threading
@@ -142,6 +144,23 @@ def test_the_address_behind_a_sidecar_is_the_one_in_the_log(bench, backend, mode
     assert ("originalSource" in diagnosis.text()) == (keeps_address == "false")
 
 
+@pytest.mark.long
+@pytest.mark.needs("haproxy")
+@pytest.mark.parametrize("application", [LOOPBACK[4], HOST[4], SERVER[4], SERVER[6]])
+def test_the_advised_command_keeps_the_address(bench, application):
+    def through_haproxy(port, server):
+        config = bench.file(f"listen in\n bind :::{port} v4v6\n server s {server}\n")
+        return bench.watch(bench.launch((HOST[family], port), "haproxy", "-db", "-f", config), [GET, b"?"]).text()
+
+    family, is_remote, log = 6 if ":" in application else 4, application in SERVER.values(), bench.file("")
+    namespace = bench.server if is_remote else bench.host
+    advice = through_haproxy(90, text(bench.serve((application, 91), namespace, "", 0, "", log=log)))
+    command = shlex.split(re.search(r"meshnet unwrap .* --trust \S+", advice)[0].replace("PORT", "92"))
+    bench.launch(("", 92), sys.executable, "-m", *command, "--drain-timeout", "0", namespace=namespace, says="ready")
+    through_haproxy(93, f"{text((application if is_remote else LOOPBACK[4], 92))} send-proxy-v2")
+    assert [address == CLIENT[family] for address in log.read_text().split()] == [False, True]
+
+
 def test_a_connection_that_stays_in_the_queue(bench):
     diagnosis = bench.watch(bench.serve((HOST[4], 90), bench.host, "never-accepts", 0, ""), [GET])
     assert diagnosis.timeline.end == "not-accepted"
@@ -155,9 +174,11 @@ def test_silence_after_try_is_no_failure(bench):
 
 @pytest.mark.parametrize("kind", [TCP, UDP])
 def test_meshnets_proxy_says_why(bench, kind):
-    upstream = f'upstreams: {{far: {{url: "http://{SERVER[4]}:3128"}}}}\n'
+    scheme = "http" if kind == TCP else "socks5"
+    upstream = f'upstreams: {{far: {{url: "{scheme}://{SERVER[4]}:3128"}}}}\n'
     bench.up(upstream + "rules: [{from: {interfaces: [lan0]}, action: proxy, via: far}]")
-    bench.answer(bench.server, (SERVER[4], 3128), [b"CONNECT", response(403)])
+    refusal = [b"CONNECT", response(403)] if kind == TCP else [*SOCKS, b"\5\7\0\1" + bytes(6)]
+    bench.answer(bench.server, (SERVER[4], 3128), refusal)
     timeline = bench.watch(("203.0.113.9", 90), [b"hello"], kind).timeline
     reason = timeline.summary.partition("meshnet's proxy says: ")[2]
     assert timeline.result == "fails" and ("403" if kind == TCP else "UDP") in reason, timeline

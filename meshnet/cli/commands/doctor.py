@@ -109,7 +109,7 @@ def doctor(
     verbose = verbose or options["thorough"]
     output.print_notes(diagnosis.notes + (diagnosis.assumptions if verbose else ()))
     output.print_result(diagnosis, output_format, diagnosis.text(verbose=verbose))
-    is_undecided = options["to"] and not any(
+    is_undecided = diagnosis.question and not any(
         path.result != "unknown" or path.is_faultless for path in diagnosis.checked
     )
     if (diagnosis.with_severity("unknown") or is_undecided) and not diagnosis.with_severity("error"):

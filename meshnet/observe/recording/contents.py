@@ -37,8 +37,9 @@ MULTICAST_DNS_PORTS = (5353, 5355, 137)
 
 HANDSHAKE_DATAGRAM = re.compile(
     rb"(?s)[\xc0-\xcf]\0\0\0\x01|\x01\0\0\0.{144}\Z|\0\x01..\x21\x12\xa4\x42|\x16\xfe[\xfd\xff]"
+    rb"|[\x1b\x23\xdb\xe3]\0.{46}\Z"
 )
-"""The first message of QUIC, WireGuard, STUN or DTLS."""
+"""The first message of QUIC, WireGuard, STUN, DTLS or NTP."""
 
 
 def classify(packet: Sighting, payload: bytes) -> tuple[Content, ...]:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from meshnet.proxy.connection_log import ConnectionRecord, error_text
+from meshnet.proxy.health.reasons import note_reason
 from meshnet.proxy.ledger import Direction, Ledger
 from meshnet.proxy.original_destination import Endpoint, endpoint_from_sockaddr
 from meshnet.proxy.udp.conntrack import Original, Timeouts
@@ -131,6 +132,8 @@ class DatagramRelay(abc.ABC):
         self.report(flow)
 
     def report(self, flow: Flow) -> None:
+        if reason := flow.refusal_reason or flow.error:
+            note_reason("udp", flow.client, reason)
         self.ledger.finished[self.direction].add(flow.sent, flow.received)
         if self._report is not None:
             self._report(flow.to_record())
@@ -142,6 +145,7 @@ class DatagramRelay(abc.ABC):
     def fail(self, flow: Flow, error: OSError) -> None:
         """Note a lost datagram. The flow stays, because the next one may get through."""
         flow.error = error_text(error)
+        note_reason("udp", flow.client, flow.error)
         self.ledger.record_failure(f"{flow.client} -> {flow.destination}: {flow.error}")
         if self.direction == "inbound" and error.errno in UNREACHABLE_ERRNOS:
             self.ledger.outcomes.fail_to_reach(_target(flow), error)

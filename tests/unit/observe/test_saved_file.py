@@ -116,3 +116,9 @@ def test_snapshot_copied_from_a_bug_report(tmp_path):
 def test_version_2_opens():
     """The host captures one service, which has been restarted."""
     assert [finding.kind for finding in meshnet.doctor(VERSION_1.with_name("version-2.json"))] == ["stale-cgroup"]
+
+
+def test_a_recording_of_version_7_still_gives_its_timeline():
+    diagnosis = meshnet.doctor(VERSION_1.with_name("version-7-recording.json"))
+    assert diagnosis.timeline.end == "answered" and "haproxy connected onward: 127.0.0.1" in diagnosis.text()
+    assert diagnosis.checked[0].app_sees != "198.51.100.1"

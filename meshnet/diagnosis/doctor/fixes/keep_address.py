@@ -9,6 +9,7 @@ UNWRAP = (
 BEHIND_HAPROXY = f"put HAProxy with send-proxy-v2 before the tunnel, and end the tunnel at {UNWRAP}"
 
 UNWRAP_HERE = "meshnet unwrap{udp} --listen 127.0.0.1:PORT --to {target} --trust 127.0.0.1"
+UNWRAP_THERE = "meshnet unwrap{udp} --listen {listen} --to {target} --trust {source} beside the application"
 BEHIND_FRONT_PROXY = "let {program}, or a proxy in its place, send a PROXY header to a free PORT, and run {unwrap}"
 BEHIND_SIDECAR = (
     "use an Interception with inbound.originalSource: true, and run meshnet apply and meshnet sidecar with it"

@@ -10,6 +10,7 @@ from meshnet.diagnosis.doctor.fixes.keep_address import (
     BEHIND_SIDECAR,
     BEHIND_SOURCE_NAT,
     UNWRAP_HERE,
+    UNWRAP_THERE,
 )
 from meshnet.diagnosis.doctor.record.ending import Ending as Ending
 from meshnet.diagnosis.doctor.record.exchanges import PATIENCE_MILLISECONDS as PATIENCE_MILLISECONDS
@@ -246,9 +247,13 @@ def _address_note(chain: _Chain) -> str:
     if lost.exchange.first.source == first.exchange.first.source:
         return f"the client's address is lost by source NAT to {lost.source}. To keep it, {BEHIND_SOURCE_NAT}"
     proxy = lost.earlier[-1]
-    unwrap = UNWRAP_HERE.format(
-        udp=" --udp" * (last.exchange.first.transport == "udp"), target=shlex.quote(last.target)
-    )
+    if proxy.exchange.dialogue.is_for_proxy or proxy.is_resolver:  # the client asked it to connect in its own name
+        return ""
+    udp, target = " --udp" * (last.exchange.first.transport == "udp"), shlex.quote(last.target)
+    is_here = last.is_taken and not any(one.place for one in last.exchange.requests)
+    command = UNWRAP_HERE if is_here else UNWRAP_THERE
+    listen = format_endpoint(last.exchange.first.family, (0, 0)).removesuffix(":0")
+    unwrap = command.format(udp=udp, target=target, listen=shlex.quote(f"{listen}:PORT"), source=last.source)
     is_sidecar = proxy.listener_port != proxy.exchange.first.port == lost.exchange.first.port
     cure = BEHIND_SIDECAR if is_sidecar else BEHIND_FRONT_PROXY.format(program=proxy.program, unwrap=unwrap)
     return f"the client's address is lost at {proxy.server}, which connects from {lost.source}. To keep it, {cure}"
@@ -263,7 +268,8 @@ def _direction(hop: Hop) -> str:
 def _path(recording: Recording, chain: _Chain) -> CheckedPath:
     symptom, first, last, ending = recording.symptom, chain.hops[0], chain.hops[-1], chain.ending
     is_proxied = len(chain.hops) > 1 or (first.is_relay and bool(first.exchange.replies) and bool(chain.doubt))
-    address = None if ending.has_failed or ending.end == "unclear" else chain.address
+    has_arrived = last.is_taken or last.exchange.first.transport == "tcp" or bool(last.exchange.replies)
+    address = chain.address if has_arrived and ending.end in ("answered", "no-fault") else None
     return CheckedPath(
         symptom.family,
         _direction(first),

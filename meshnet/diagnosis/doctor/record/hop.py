@@ -11,7 +11,7 @@ from meshnet.diagnosis.doctor.record.exchanges import Exchange
 from meshnet.diagnosis.doctor.record.leg import Leg
 from meshnet.diagnosis.doctor.record.onward import HEADER_BYTES, Likeness, candidates, compare, deadline
 from meshnet.diagnosis.doctor.record.passage import format_endpoint
-from meshnet.diagnosis.known_proxies import is_relay
+from meshnet.diagnosis.known_proxies import is_relay, traits_of
 from meshnet.model.observed.sockets import Process
 
 SOON_MILLISECONDS = 1000
@@ -57,6 +57,10 @@ class Hop(Leg):
     def listener_port(self) -> int | None:
         ports = {one.port for one in self._listeners()}
         return ports.pop() if len(ports) == 1 and not self._tun_owner else None
+
+    @property
+    def is_resolver(self) -> bool:
+        return traits_of(self._taker()).is_resolver
 
     @cached_property
     def is_relay(self) -> bool:
@@ -131,7 +135,11 @@ class Hop(Leg):
         is_foreign = bool(sender and taker and sender.name != taker.name)
         is_named = self._is_named_by(other)
         is_rival = not is_owned and self._is_rival(other)
-        if is_rival and not (likeness.has_same_request and likeness.has_same_answer and self._may_hide_proxy(other)):
+        has_sidecar = any(
+            one.transparent or is_relay(one.process) for one in self._recording.places[self._end_place].sockets
+        )
+        is_copy = likeness.has_same_request and likeness.has_same_answer
+        if is_rival and not (self._may_hide_proxy(other) and (is_copy or (has_sidecar and not self.is_relay))):
             return None
         if not (is_named or likeness.has_same_request) and (
             is_foreign or not self._could_carry(other, likeness, is_owned)

@@ -230,7 +230,8 @@ class Judge:
         is_whole = self._is_whole(status)
         if is_whole or (is_whole is None and not self._was_reset()):
             return None
-        if dialogue.server.end and dialogue.has_server_closed_first:
+        is_aborted = any(one.flags & RST for one in dialogue.client.packets) or self._has_given_up()
+        if dialogue.server.end and (dialogue.has_server_closed_first or not is_aborted):
             return Ending("cut-short", f"{text}, but {_verb(dialogue.server.end)} the connection before the body ended")
         is_unwatched = (self._is_sampled or not self._recording.is_complete) and not dialogue.client.end
         if is_unwatched or not self._has_waited(dialogue.server.data[-1]):
@@ -275,8 +276,6 @@ class Judge:
         if sealed and any(one.time > sealed[0].time for one in dialogue.tls_answers):
             has_said_goodbye = any(one.kind == "tls-close" for one in (*dialogue.answers, *dialogue.requests))
             return ANSWERED if has_said_goodbye else self._after_answer()
-        if dialogue.tls_answers and not sealed:
-            return Ending("no-fault", f"{self._server} sent data, but got no request", outcome="connected")
         if finished is None:
             text = f"{self._client} never finished the TLS handshake with {self._server}"
             is_over = dialogue.client.end or dialogue.server.end or self._has_waited(dialogue.answers[-1].packet)

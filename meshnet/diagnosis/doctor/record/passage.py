@@ -139,7 +139,11 @@ class Passage:
             owners = {one.process for one in sockets if one.transparent}
             is_certain = len(owners) == 1 and self._exchange.replies
             return [one for one in sockets if one.transparent and is_certain]
-        return [one for one in sockets if one.port == port and one.address in (None, address)]
+        # Without a trace, only the owner of the accepted socket shows that TPROXY chose another listener.
+        owner = self._owner(self._end_place, (address, port), (self._entry or self._first).sender)
+        dialled = [one for one in sockets if one.port == port and one.address in (None, address)]
+        transparent = [one for one in sockets if one.transparent and owner and one.process == owner]
+        return dialled if not transparent or any(one.process == owner for one in dialled) else transparent
 
     def _is_own(self, address: int) -> bool:
         family = self._first.family
