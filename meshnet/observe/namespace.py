@@ -19,7 +19,7 @@ from meshnet.kernel.links import read_sysctl
 from meshnet.kernel.netns import Namespace, NamespaceRef
 from meshnet.model.errors import MeshnetError, UnsupportedError, describe_error
 from meshnet.model.host_spec import HostSpec
-from meshnet.model.observed.health import MissingSender, ProxyHealth
+from meshnet.model.observed.health import MAX_MISSING_SENDERS, MissingSender, ProxyHealth
 from meshnet.model.observed.inbound_listener import InboundListener
 from meshnet.model.observed.network import NetworkConfig
 from meshnet.model.observed.passed_rules import PassedRule, unchecked
@@ -29,7 +29,9 @@ from meshnet.observe.cgroups import read_cgroups
 from meshnet.observe.container_host import TUNNEL_KINDS, read_container_host
 from meshnet.observe.host import conntrack_usage, read_network_config
 from meshnet.observe.lost_rules import read_lost_rules
+from meshnet.observe.missing_interfaces import missing_interfaces
 from meshnet.observe.processes import Programs, add_envoy, add_envoy_file
+from meshnet.observe.proxies import unwrap
 from meshnet.observe.proxies.discover import add_proxy_configurations
 from meshnet.observe.seal_drops import read_seal_drops
 from meshnet.observe.stored_listeners import open_listeners
@@ -104,12 +106,14 @@ def observe_namespace(
     inherits_mark = read_sysctl(namespace, "net.ipv4.tcp_fwmark_accept").strip() != "0"
     programs, cgroups = add_proxy_configurations(programs), read_cgroups(dumps, programs.processes)
     stored = _read_store(namespace)
+    listeners = dict.fromkeys((*programs.envoy_listeners, *unwrap.stored_listeners(stored, programs.sockets)))
+    programs = replace(programs, envoy_listeners=tuple(listeners))
     usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace, stored, dumps)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
     wireguard, stored_listeners = read_wireguard(namespace), open_listeners(stored, programs.sockets)
     with namespace.entered():
-        missing_senders = read_missing_senders(stored)
+        missing_senders = (*read_missing_senders(stored), *missing_interfaces(stored, dumps.interfaces))
     observation = Observation(
         namespace.ref,
         dumps,
@@ -124,7 +128,7 @@ def observe_namespace(
         stored_listeners,
         read_seal_drops(stored, dumps),
         read_health(namespace, stored),
-        missing_senders,
+        missing_senders[:MAX_MISSING_SENDERS],
     )
     return replace(observation, passed_rules=_passed_rules(namespace, stored, observation))
 

@@ -142,8 +142,15 @@ class Passage:
         # Without a trace, only the owner of the accepted socket shows that TPROXY chose another listener.
         owner = self._owner(self._end_place, (address, port), (self._entry or self._first).sender)
         dialled = [one for one in sockets if one.port == port and one.address in (None, address)]
-        transparent = [one for one in sockets if one.transparent and owner and one.process == owner]
-        return dialled if not transparent or any(one.process == owner for one in dialled) else transparent
+        if owner is None or any(one.process == owner for one in dialled):
+            return dialled
+        ports = self._tproxy_ports()
+        return [one for one in sockets if one.process == owner and one.port in ports] or dialled
+
+    def _tproxy_ports(self) -> set[int]:
+        tables = self._snapshot.loaded_rules.ruleset(self._first.family).tables
+        rules = (rule for table in tables for chain in table.chains for rule in chain.rules)
+        return {target.port for rule in rules for target in targets(rule) if isinstance(target, Tproxy)}
 
     def _is_own(self, address: int) -> bool:
         family = self._first.family
