@@ -19,7 +19,7 @@ lab=(nftables openssl nginx-light libnginx-mod-stream haproxy go-mmproxy squid r
 # upstream proxies for the sandbox, and the proxies that the guides configure.
 test=(ipset conntrack util-linux procps tcpdump python3-dev gcc libc6-dev libxtables-dev
     containernetworking-plugins podman conmon containerd runc busybox-static curl e2fsprogs chromium
-    tinyproxy-bin microsocks dante-server openssh-client dnsmasq-base bind9-dnsutils v2ray mitmproxy redsocks socat sslh)
+    tinyproxy-bin microsocks dante-server openssh-client dnsmasq-base bind9-dnsutils v2ray mitmproxy redsocks socat sslh dnsperf)
 pack=(gcc libc6-dev binutils zlib1g-dev)
 systems=(debootstrap debian-archive-keyring systemd-container)
 containers=(docker.io openssh-server tini netavark aardvark-dns wireguard-go wireguard-tools)
