@@ -106,28 +106,28 @@ bench: cni-binary
 	$(PYTHON) -I scripts/bench.py
 
 bench-datapath: setup
-	$(PYTHON) scripts/bench_datapath.py
+	$(PYTHON) -I scripts/bench.py datapath
 
 bench-lists: setup
-	$(PYTHON) scripts/bench_lists.py
+	$(PYTHON) -I scripts/bench.py lists
 
 bench-names: setup
-	$(PYTHON) scripts/bench_names.py
+	$(PYTHON) -I scripts/bench.py names
 
 bench-record: setup
-	$(PYTHON) scripts/bench_record.py
+	$(PYTHON) -I scripts/bench.py record
 
 bench-rules: setup
-	$(PYTHON) scripts/bench_rules.py
+	$(PYTHON) -I scripts/bench.py rules
 
 bench-seal: setup
-	$(PYTHON) scripts/bench_seal.py
+	$(PYTHON) -I scripts/bench.py seal
 
 bench-watch: setup
-	$(PYTHON) scripts/bench_watch.py
+	$(PYTHON) -I scripts/bench.py watch
 
 bench-proxy: setup
-	$(PYTHON) scripts/bench_proxy.py $(BENCH)
+	$(PYTHON) -I scripts/bench.py proxy $(BENCH)
 
 # A wheel in dist/, for machines without a checkout.
 wheel: setup-demo

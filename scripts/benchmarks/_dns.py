@@ -15,8 +15,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
+
+from benchmarks._harness import cpu_seconds
+from benchmarks._load import (
+    set_realtime_priority,
+)
 
 from meshnet.kernel.netns import Namespace
 from meshnet.proxy.runtime.launch import module_command
@@ -26,7 +31,7 @@ from meshnet.testbed.network import Network
 from meshnet.testbed.process import start
 
 CLIENT, LAN, WAN, RESOLVER = "10.111.0.2", "10.111.0.1", "198.51.100.2", "198.51.100.1"
-RATE, SECONDS, ROUNDS, NAMES, PORTS = 5000, 1, 5, 1000, 50
+RATE, SECONDS, NAMES, PORTS = 5000, 1, 1000, 50
 ZONES = {"Cached": "cached.test", "Synthetic": "synthetic.test", "Denied": "denied.test", "Forwarded": "new.test"}
 KINDS = ("meshnet", "dnsmasq")
 
@@ -45,14 +50,14 @@ rules:
 """
 
 
-def describe(cpu_seconds: Callable[[int], float], prioritise: Callable[[int], None]) -> str:
+def describe(rounds: int) -> str:
     """Return a table of the median CPU time for each kind of name, and of the queries that got no valid answer."""
     costs, losses, serial = collections.defaultdict(list), collections.Counter(), itertools.count()
     with contextlib.ExitStack() as stack:
-        routers = {kind: stack.enter_context(_router(kind, prioritise)) for kind in KINDS}
+        routers = {kind: stack.enter_context(_router(kind)) for kind in KINDS}
         for (ports, load), (label, zone) in itertools.product(LOADS.items(), ZONES.items()):
             print(f"DNS: {label}, {ports}", file=sys.stderr)
-            for turn, kind in itertools.product(range(ROUNDS + 1), KINDS):
+            for turn, kind in itertools.product(range(rounds + 1), KINDS):
                 client, address, pids = routers[kind]
                 numbers = serial if label == "Forwarded" else itertools.cycle(range(NAMES))
                 names = [f"h{number}.{zone}" for number in itertools.islice(numbers, RATE * SECONDS)]
@@ -71,7 +76,7 @@ def describe(cpu_seconds: Callable[[int], float], prioritise: Callable[[int], No
 
 
 @contextlib.contextmanager
-def _router(kind: str, prioritise: Callable[[int], None]) -> Iterator[tuple[Namespace, str, list[int]]]:
+def _router(kind: str) -> Iterator[tuple[Namespace, str, list[int]]]:
     """Yield the client's namespace, the address that it asks, and the processes that answer."""
     with Network((4,)) as network, contextlib.ExitStack() as stack:
         client, router, internet = (network.add_host() for _ in range(3))
@@ -85,7 +90,7 @@ def _router(kind: str, prioritise: Callable[[int], None]) -> Iterator[tuple[Name
         else:
             address, pids = RESOLVER, stack.enter_context(_up(router))
         for pid in (resolver, *pids):
-            prioritise(pid)
+            set_realtime_priority(pid)
         yield client, address, pids
 
 

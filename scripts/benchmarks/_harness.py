@@ -1,4 +1,4 @@
-"""Time a command, and install the checkout and the last release so that they start in the same way."""
+"""Measure processes, and install the checkout and the last release so that they start in the same way."""
 
 import compileall
 import os
@@ -33,6 +33,16 @@ def time_command(*argv: str | Path, stdin: str = "", expect: str = "", **variabl
     if result.returncode or expect not in output:
         sys.exit(f"bench: unexpected result of {' '.join(map(str, argv))} (exit code {result.returncode}):\n{output}")
     return timing
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of all threads of a running process."""
+    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+
+
+def status_kib(pid: int, field: str = "VmRSS") -> int:
+    """Return a size from the status of a process, by default its resident memory."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0])
 
 
 def install_release(directory: Path, release: str = RELEASE, commit: str = RELEASE_COMMIT) -> Path:

@@ -7,10 +7,7 @@ Connection rates come from the median connection time, and each result is the me
 
 from __future__ import annotations
 
-import contextlib
-import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -19,20 +16,25 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))
+from benchmarks._load import (
+    ECHO_PORT,
+    SINK_PORT,
+    build_load_generator,
+    pin_client,
+    run_load,
+    running_server,
+)
+from benchmarks._router import REMOTE
 
-from meshnet.kernel.netns import NamespaceRef  # noqa: E402
-from meshnet.model.cidr import Cidr, parse_cidr  # noqa: E402
-from meshnet.model.ports import PortRange  # noqa: E402
-from meshnet.model.spec import Inbound, Marks, Outbound, Spec  # noqa: E402
-from meshnet.model.value import replace  # noqa: E402
-from meshnet.reconciler.session import Session  # noqa: E402
-from meshnet.testbed.network import Network  # noqa: E402
+from meshnet.kernel.netns import NamespaceRef
+from meshnet.model.cidr import Cidr, parse_cidr
+from meshnet.model.ports import PortRange
+from meshnet.model.spec import Inbound, Marks, Outbound, Spec
+from meshnet.model.value import replace
+from meshnet.reconciler.session import Session
+from meshnet.testbed.network import Network
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from meshnet.kernel.netns import Namespace
 
 LENGTHS = (0, 10, 100, 1_000, 10_000)
@@ -43,29 +45,21 @@ TITLES = {
     "out": "outbound, to the last excluded CIDR: connections/s",
     "stream": "one inbound stream to that port: Mbit/s",
 }
-CLIENT, POD, REMOTE = "10.111.0.1", "10.111.0.2", "203.0.113.9"
-ECHO_PORT, SINK_PORT = 45001, 45003
+CLIENT, POD = "10.111.0.1", "10.111.0.2"
 ROUNDS, SECONDS = 5, 0.3
 """The number of measurements per case, and the duration of each."""
 
 
-def main() -> None:
+def run(rounds: int) -> bool:
     with tempfile.TemporaryDirectory() as directory:
-        print(format_tables(run_benchmark(build_load_generator(Path(directory)))))
-
-
-def build_load_generator(directory: Path) -> str:
-    """Compile the load generator into ``directory`` and return its path."""
-    binary = directory / "load"
-    source = ROOT / "scripts" / "datapath" / "load.c"
-    subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", str(binary), str(source)), check=True)
-    return str(binary)
+        print(format_tables(run_benchmark(build_load_generator(Path(directory)), rounds)))
+    return True
 
 
 Results = dict[tuple[str, str, int], float]
 
 
-def run_benchmark(load_binary: str) -> Results:
+def run_benchmark(load_binary: str, rounds: int) -> Results:
     """Run all rounds and return the median rates, keyed by (metric, rule set, list length)."""
     samples: dict[tuple[str, str, int], list[float]] = {}
     with Network((4,)) as network:
@@ -74,51 +68,15 @@ def run_benchmark(load_binary: str) -> Results:
         network.route(pod, via={4: CLIENT})
         network.assign(client, "lo", {4: REMOTE})
         with running_server(load_binary, client), running_server(load_binary, pod):
-            for number in range(ROUNDS):
+            for number in range(rounds):
                 pairs = list(product(LENGTHS, RULE_SETS))
                 Random(number).shuffle(pairs)
                 for length, rule_set in pairs:
-                    print(f"round {number + 1} of {ROUNDS}: {length} entries, {rule_set}", file=sys.stderr)
+                    print(f"round {number + 1} of {rounds}: {length} entries, {rule_set}", file=sys.stderr)
                     install_rules(pod, rule_set, length)
                     for metric, rate in measure_rates(load_binary, client, pod).items():
                         samples.setdefault((metric, rule_set, length), []).append(rate)
     return {key: statistics.median(values) for key, values in samples.items()}
-
-
-def pin_client() -> None:
-    """Pin the calling process to the first CPU."""
-    pin_to_cpu(min(os.sched_getaffinity(0)))
-
-
-def pin_server() -> None:
-    """Pin the calling process to the last CPU, away from the client."""
-    pin_to_cpu(max(os.sched_getaffinity(0)))
-
-
-def pin_to_cpu(cpu: int) -> None:
-    """Pin the calling process to one CPU, with real-time priority if permitted."""
-    os.sched_setaffinity(0, {cpu})
-    with contextlib.suppress(PermissionError):
-        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(10))
-
-
-@contextlib.contextmanager
-def running_server(load_binary: str, namespace: Namespace) -> Iterator[None]:
-    """Run the load generator's server in a namespace for the duration of the block."""
-    with namespace.entered():
-        server = subprocess.Popen(
-            (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)),
-            stdout=subprocess.PIPE,
-            text=True,
-            preexec_fn=pin_server,
-        )
-    try:
-        assert server.stdout is not None
-        assert server.stdout.readline() == "ready\n"
-        yield
-    finally:
-        server.kill()
-        server.wait()
 
 
 def install_rules(pod: Namespace, rule_set: str, length: int) -> None:
@@ -158,16 +116,8 @@ def measure_rates(load_binary: str, client: Namespace, pod: Namespace) -> dict[s
         ("out", pod, "connect", REMOTE, ECHO_PORT),
         ("stream", client, "stream", POD, SINK_PORT),
     ):
-        with namespace.entered():
-            argv = (load_binary, mode, address, str(port), str(SECONDS))
-            process = subprocess.run(
-                argv, capture_output=True, text=True, check=True, timeout=60, preexec_fn=pin_client
-            )
-        if mode == "stream":
-            results[metric] = float(process.stdout)
-        else:
-            _, median_microseconds, _ = process.stdout.split()
-            results[metric] = 1e6 / float(median_microseconds)
+        figures = run_load(namespace, load_binary, mode, address, port, SECONDS, prepare=pin_client)
+        results[metric] = figures[0] if mode == "stream" else 1e6 / figures[1]
         time.sleep(0.05)
     return results
 
@@ -184,7 +134,3 @@ def format_tables(results: Results) -> str:
             )
         parts.append("\n".join(lines))
     return "\n\n".join(parts)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Benchmark ``meshnet watch``: repairs, the gap of a reject rule, idling, and floods of events.
 
-``meshnet apply`` repairs the same damage for comparison. Exits with 1 if a budget is exceeded.
+``meshnet apply`` repairs the same damage for comparison.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 
-from bench_lists import LENGTH, build_router, random_list
+from benchmarks._harness import status_kib
+from benchmarks._router import LENGTH, build_router, random_list
 
 from meshnet.testbed.network import Network
 
@@ -41,7 +42,7 @@ CASES = (
 )
 
 
-def main() -> int:
+def run(rounds: int) -> bool:
     print(
         "| Backend | CIDRs | Gap, ms (longest) | CPU of a repair, ms | Gap with `apply`, ms | Idle CPU | Memory, MB "
         f"| CPU of {EVENTS:,} events, ms | Growth, MB |\n|---|{'---:|' * 8}"
@@ -55,25 +56,25 @@ def main() -> int:
             spec.with_name("list.txt").write_text(random_list(Random(1), length))
             _, router, _ = build_router(network)
             with router.entered():
-                results.append(measure(spec, backend, length, damage))
-                run(*MESHNET, "remove")
-    return 0 if all(results) else 1
+                results.append(measure(spec, backend, length, damage, rounds))
+                run_program(*MESHNET, "remove")
+    return all(results)
 
 
-def measure(spec: Path, backend: str, length: int, damage: tuple[str, ...]) -> bool:
+def measure(spec: Path, backend: str, length: int, damage: tuple[str, ...], rounds: int) -> bool:
     apply = (*MESHNET, "apply", str(spec), "--backend", backend)
-    rounds = ROUNDS if length < LENGTH else 3
-    run(*apply)
-    by_hand = [gap(damage, lambda: run(*apply)) for _ in range(3)]
+    rounds = rounds if length < LENGTH else min(rounds, 3)
+    run_program(*apply)
+    by_hand = [gap(damage, lambda: run_program(*apply)) for _ in range(3)]
     with watching() as watch:
         gaps, before = [], settled_cpu(watch.pid)
         for _ in range(rounds):
             gaps.append(gap(damage))
             after = settled_cpu(watch.pid)
         repair_cpu, started = (after - before) / rounds, time.monotonic()
-        before = cpu_seconds(watch.pid)
+        before = cpu_with_children(watch.pid)
         time.sleep(IDLE_SECONDS)
-        idle = (cpu_seconds(watch.pid) - before) / (time.monotonic() - started)
+        idle = (cpu_with_children(watch.pid) - before) / (time.monotonic() - started)
         flood(EVENTS // 10)
         before, memory = settled_cpu(watch.pid), megabytes(watch.pid)
         flood(EVENTS)
@@ -106,7 +107,7 @@ def gap(damage: tuple[str, ...], repair: Callable[[], None] | None = None) -> fl
     if not is_rejected():
         sys.exit("the reject rule doesn't work")
     started = time.monotonic()
-    run(*damage)
+    run_program(*damage)
     if repair:
         repair()
     while not is_rejected():
@@ -130,11 +131,11 @@ def flood(events: int) -> None:
     for number in range(events // 100):
         lines = [f"link add veth{number} up type veth peer name peer{number}"]
         lines += [f"addr add 172.17.{host}.1/24 dev veth{number}" for host in range(16)]  # each has three routes
-        run("ip", "-batch", "-", text="\n".join([*lines, f"link del veth{number}\n"]))
-        run("iptables-nft-restore", "-n", text="*nat\n:DOCKER -\n" + "-A DOCKER -j RETURN\n" * 10 + "COMMIT\n")
+        run_program("ip", "-batch", "-", text="\n".join([*lines, f"link del veth{number}\n"]))
+        run_program("iptables-nft-restore", "-n", text="*nat\n:DOCKER -\n" + "-A DOCKER -j RETURN\n" * 10 + "COMMIT\n")
 
 
-def run(*argv: str, text: str = "") -> None:
+def run_program(*argv: str, text: str = "") -> None:
     subprocess.run(argv, input=text, text=True, capture_output=True, check=True, timeout=120)
 
 
@@ -145,14 +146,14 @@ def settled_cpu(pid: int) -> float:
         if has_child(pid):
             quiet_since = time.monotonic()
         time.sleep(0.2)
-    return cpu_seconds(pid)
+    return cpu_with_children(pid)
 
 
 def has_child(pid: int) -> bool:
     return subprocess.run(("pgrep", "--parent", str(pid)), capture_output=True, check=False).returncode == 0
 
 
-def cpu_seconds(pid: int) -> float:
+def cpu_with_children(pid: int) -> float:
     """Return the CPU time of a process, and of its children that have ended."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     process_clock = ~pid << 3 | 2  # as clock_getcpuclockid(3)
@@ -160,8 +161,4 @@ def cpu_seconds(pid: int) -> float:
 
 
 def megabytes(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return status_kib(pid) * 1024 / 1e6

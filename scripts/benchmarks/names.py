@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import os
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench_datapath import ECHO_PORT, REMOTE, SINK_PORT, build_load_generator, pin_server, running_server
-from bench_lists import BACKENDS, build_router
+from benchmarks._load import (
+    ECHO_PORT,
+    SINK_PORT,
+    build_load_generator,
+    pin_server,
+    run_load,
+    running_server,
+)
+from benchmarks._router import BACKENDS, REMOTE, build_router, run_meshnet
 
 from meshnet.kernel.netns import Namespace
 from meshnet.proxy.runtime.launch import module_command
@@ -27,6 +32,7 @@ from meshnet.proxy.wire import dns_message as dns
 from meshnet.testbed import servers
 from meshnet.testbed.network import Network
 
+OPTIONS = ("addresses", "list")
 ROUNDS, SECONDS, NAMES, LIST_LENGTH = 41, 0.03, 10_000, 1_000_000
 RESOLVER, SITES = "10.111.2.2", ipaddress.ip_network("10.200.0.0/16")
 HEADER = "apiVersion: meshnet/v1\nkind: Host\n"
@@ -41,19 +47,22 @@ CONNTRACK = "table inet floor { chain track { type filter hook forward priority 
 FORMATS = {"Plain": "%s", "Adblock": "||%s^", "Hosts file": "0.0.0.0 %s"}
 
 
-def main() -> None:
-    parts = {"addresses": measure_addresses, "list": measure_list}
+def run(rounds: int, *options: str) -> bool:
     with tempfile.TemporaryDirectory() as directory, Network() as network:
-        for name in sys.argv[1:] or parts:
-            parts[name](Path(directory), network)
+        for option in options or OPTIONS:
+            if option == "addresses":
+                measure_addresses(Path(directory), network, rounds)
+            else:
+                measure_list(Path(directory), network)
+    return True
 
 
-def measure_addresses(folder: Path, network: Network) -> None:
+def measure_addresses(folder: Path, network: Network, rounds: int) -> None:
     load = build_load_generator(folder)
     (folder / "spec.yaml").write_text(ALLOWLIST)
     print(f"| | Connections/s | Bytes/s | Added to a lookup, ms | Refused of {NAMES:,} |\n|---|{'---:|' * 4}")
     with site(network, load) as (plain_client, plain_router):
-        run(plain_router, "nft", CONNTRACK)
+        run_program(plain_router, "nft", CONNTRACK)
         floor, _ = visit_names(plain_client)
         for backend in BACKENDS:
             with site(network, load) as (client, router), up(router, f"{folder}/spec.yaml", "--backend", backend):
@@ -62,7 +71,7 @@ def measure_addresses(folder: Path, network: Network) -> None:
                     look_up("load.example")
                 loads = (("connect", ECHO_PORT), ("stream", SINK_PORT))
                 connections, volume = (
-                    share(client, plain_client, load, kind, REMOTE, str(port)) for kind, port in loads
+                    share(client, plain_client, rounds, load, kind, REMOTE, str(port)) for kind, port in loads
                 )
             print(f"| {backend} | {connections:.0%} | {volume:.0%} | {(seconds - floor) * 1000:.2f} | {refused} |")
 
@@ -71,7 +80,7 @@ def measure_addresses(folder: Path, network: Network) -> None:
 def site(network: Network, load: str) -> Iterator[tuple[Namespace, Namespace]]:
     """Yield a client and its router. Behind that is a server with an address of its own for each name."""
     client, router, server = build_router(network)
-    run(server, "ip", "route", "add", "local", str(SITES), "dev", "lo")
+    run_program(server, "ip", "route", "add", "local", str(SITES), "dev", "lo")
     hosts = f"{REMOTE} load.example\n" + "".join(f"{SITES[number + 1]} n{number}.example\n" for number in range(NAMES))
     with tempfile.NamedTemporaryFile("w") as file:
         print(hosts, file=file, flush=True)
@@ -130,12 +139,11 @@ def look_up(name: str) -> str:
         return dns.answered_addresses(sock.recv(512))[0]
 
 
-def share(client: Namespace, plain_client: Namespace, *argv: str) -> float:
+def share(client: Namespace, plain_client: Namespace, rounds: int, *argv: str) -> float:
     def rate(host: Namespace) -> float:
-        with host.entered():
-            return float(subprocess.check_output((*argv, str(SECONDS)), timeout=60, preexec_fn=pin_server).split()[0])
+        return run_load(host, *argv, SECONDS, prepare=pin_server)[0]
 
-    return statistics.median(rate(client) / rate(plain_client) for _ in range(ROUNDS))
+    return statistics.median(rate(client) / rate(plain_client) for _ in range(rounds))
 
 
 def measure_list(folder: Path, network: Network) -> None:
@@ -152,19 +160,10 @@ def measure_list(folder: Path, network: Network) -> None:
 
 def cost(router: Namespace, *arguments: str) -> str:
     """Return the cells for a command's CPU time and peak memory."""
-    with router.entered():
-        process = subprocess.Popen(module_command("meshnet", *arguments), stdout=subprocess.DEVNULL)
-    _, status, usage = os.wait4(process.pid, 0)
-    process.returncode = os.waitstatus_to_exitcode(status)
-    if process.returncode not in (0, 1):  # status reports that no proxy runs
-        raise subprocess.CalledProcessError(process.returncode, arguments)
-    return f"{usage.ru_utime + usage.ru_stime:.1f} | {usage.ru_maxrss * 1024 / 1e6:.0f}"
+    usage = run_meshnet(router, *arguments, exit_codes=(0, 1))  # status reports that no proxy runs
+    return f"{usage.cpu_seconds:.1f} | {usage.peak_kib * 1024 / 1e6:.0f}"
 
 
-def run(host: Namespace, *argv: str) -> None:
+def run_program(host: Namespace, *argv: str) -> None:
     with host.entered():
         subprocess.run(argv, check=True, timeout=60)
-
-
-if __name__ == "__main__":
-    main()

@@ -2,22 +2,26 @@
 
 Three equal routers take turns: one with the checkout's rules, and two with the release's. The second of those shows the
 noise. Clients and servers share one CPU at real-time priority, so a rate is the inverse of the CPU time of all packets
-at both ends. Each result is the median ratio of neighbouring measurements. Exits with 1 if the budget is exceeded.
+at both ends. Each result is the median ratio of neighbouring measurements.
 """
 
 from __future__ import annotations
 
 import statistics
-import subprocess
-import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
-from bench_datapath import ECHO_PORT, REMOTE, build_load_generator, pin_server, running_server
-from bench_lists import BACKENDS, LENGTH, build_router, random_list
 from benchmarks._harness import install_checkout, install_release
+from benchmarks._load import (
+    ECHO_PORT,
+    build_load_generator,
+    pin_server,
+    run_load,
+    running_server,
+)
+from benchmarks._router import BACKENDS, LENGTH, REMOTE, build_router, random_list, run_meshnet
 
 from meshnet.kernel.netns import Namespace
 from meshnet.testbed.network import Network
@@ -40,7 +44,7 @@ Hosts = tuple[Namespace, Namespace, Namespace]
 """A client, a router and a server."""
 
 
-def main() -> int:
+def run(rounds: int) -> bool:
     costs = []
     with tempfile.TemporaryDirectory() as directory, Network() as network, ExitStack() as servers:
         folder = Path(directory)
@@ -53,29 +57,23 @@ def main() -> int:
         for backend, length in ((backend, length) for backend in BACKENDS for length in (10, LENGTH)):
             (folder / "list.txt").write_text(random_list(Random(1), length))
             for programs, (_, router, _) in routers:
-                run_meshnet(programs, router, "apply", f"{folder}/spec.yaml", "--backend", backend)
-            row = [compare(load, metric, [hosts for _, hosts in routers]) for metric in METRICS]
+                run_meshnet(router, "apply", f"{folder}/spec.yaml", "--backend", backend, python=programs / "python")
+            row = [compare(load, metric, [hosts for _, hosts in routers], rounds) for metric in METRICS]
             cells = (f"{cost:+.1%} ({noise:+.1%})" for cost, noise in row)
             print(f"| {backend}, {length:,} CIDRs | {' | '.join(cells)} |", flush=True)
             costs += (cost for cost, _ in row)
             for programs, (_, router, _) in routers:
-                run_meshnet(programs, router, "remove")
-    return 0 if max(costs) < MAX_COST else 1
+                run_meshnet(router, "remove", python=programs / "python")
+    return max(costs) < MAX_COST
 
 
-def run_meshnet(programs: Path, router: Namespace, *arguments: str) -> None:
-    with router.entered():
-        argv = (programs / "python", "-I", "-m", "meshnet", *arguments)
-        subprocess.run(argv, capture_output=True, check=True, timeout=120)
-
-
-def compare(load: str, metric: str, routers: list[Hosts]) -> tuple[float, float]:
+def compare(load: str, metric: str, routers: list[Hosts], rounds: int) -> tuple[float, float]:
     """Return how much more time the second and the third router need than the first, as fractions."""
-    rounds = []
-    for number in range(ROUNDS):
+    samples = []
+    for number in range(rounds):
         order = Random(number).sample(range(len(routers)), len(routers))
-        rounds.append({index: measure(load, metric, routers[index]) for index in order})
-    sealed, control = (statistics.median(times[index] / times[0] for times in rounds) - 1 for index in (1, 2))
+        samples.append({index: measure(load, metric, routers[index]) for index in order})
+    sealed, control = (statistics.median(times[index] / times[0] for times in samples) - 1 for index in (1, 2))
     return sealed, control
 
 
@@ -83,13 +81,6 @@ def measure(load: str, metric: str, hosts: Hosts) -> float:
     """Return the microseconds of one short connection, or of one request on an open connection."""
     client, router, _ = hosts
     sender, kind = metric.split()
-    arguments = ("connect" if kind == "connections" else "requests", REMOTE, str(ECHO_PORT), str(SECONDS))
-    with (client if sender == "Forwarded" else router).entered():
-        argv = (load, *arguments)
-        result = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60, preexec_fn=pin_server)
-    figures = [float(figure) for figure in result.stdout.split()]
+    arguments = ("connect" if kind == "connections" else "requests", REMOTE, ECHO_PORT, SECONDS)
+    figures = run_load(client if sender == "Forwarded" else router, load, *arguments, prepare=pin_server)
     return figures[1] if kind == "connections" else 1e6 / figures[0]
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,7 +1,7 @@
 """Benchmark what ``doctor --watch`` costs a router that forwards at full speed.
 
 Three equal routers take turns: doctor watches one, and the third shows the noise. Client and server share one CPU at
-real-time priority. Each result is the median ratio of neighbouring measurements. Exits with 1 if a budget is exceeded.
+real-time priority. Each result is the median ratio of neighbouring measurements.
 """
 
 from __future__ import annotations
@@ -17,8 +17,16 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 
-from bench_datapath import ECHO_PORT, REMOTE, SINK_PORT, build_load_generator, pin_server, running_server
-from bench_lists import build_router
+from benchmarks._harness import status_kib
+from benchmarks._load import (
+    ECHO_PORT,
+    SINK_PORT,
+    build_load_generator,
+    pin_server,
+    run_load,
+    running_server,
+)
+from benchmarks._router import REMOTE, build_router
 
 from meshnet.kernel.netns import Namespace
 from meshnet.testbed.network import Network
@@ -34,7 +42,7 @@ CASES = {
 """The load generator's mode and port, and the port that doctor watches."""
 
 
-def main() -> int:
+def run(rounds: int) -> bool:
     is_within_budget = True
     with tempfile.TemporaryDirectory() as directory, Network() as network, ExitStack() as servers:
         load, routers = build_load_generator(Path(directory)), [build_router(network) for _ in range(3)]
@@ -45,15 +53,15 @@ def main() -> int:
         print("| Traffic | Loss of throughput (noise) | Doctor's memory |\n|---|---:|---:|")
         for title, (mode, port, watched_port) in CASES.items():
             with watching(routers[1][1], watched_port) as pid:
-                rounds = [
+                samples = [
                     {index: rate(load, routers[index][0], mode, port) for index in Random(seed).sample(range(3), 3)}
-                    for seed in range(ROUNDS)
+                    for seed in range(rounds)
                 ]
-                megabytes = peak_megabytes(pid)
-            cost, noise = (1 - statistics.median(rates[index] / rates[0] for rates in rounds) for index in (1, 2))
+                megabytes = status_kib(pid, "VmHWM") // 1024
+            cost, noise = (1 - statistics.median(rates[index] / rates[0] for rates in samples) for index in (1, 2))
             print(f"| {title} | {cost:+.1%} ({noise:+.1%}) | {megabytes} MB |", flush=True)
             is_within_budget &= megabytes < MAX_MEGABYTES and (mode != "stream" or cost < MAX_COST)
-    return 0 if is_within_budget else 1
+    return is_within_budget
 
 
 @contextmanager
@@ -79,16 +87,4 @@ def wait_for_capture(router: Namespace) -> None:
 
 
 def rate(load: str, client: Namespace, mode: str, port: int) -> float:
-    with client.entered():
-        argv = (load, mode, REMOTE, str(port), str(SECONDS))
-        result = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60, preexec_fn=pin_server)
-    return float(result.stdout.split()[0])
-
-
-def peak_megabytes(pid: int) -> int:
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) // 1024
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return run_load(client, load, mode, REMOTE, port, SECONDS, prepare=pin_server)[0]

@@ -1,4 +1,4 @@
-/* Load generator and server for bench_datapath.py and bench_proxy.py.
+/* Load generator and server for the benchmarks.
  *
  *   load serve ECHO-PORT SINK-PORT       the echo port sends one byte and then echoes; the sink port discards all data,
  *                                        or sends without end if it gets a D

@@ -4,7 +4,7 @@ Each proxy has one thread and connects to the server from the client's address. 
 proxy's, in user and kernel mode. The client, server and proxy share the CPUs and have real-time priority, so other load
 on the machine has little effect.
 
-The last table has the embedded proxy's memory use over 100,000 UDP flows. `--udp` skips TCP, and `--tcp` skips UDP.
+`--tcp` and `--udp` select one transport. UDP includes the embedded proxy's memory use over 100,000 flows.
 
 With `--dns`, compare the DNS answers of `meshnet up` with dnsmasq. This also runs without an option.
 
@@ -36,28 +36,34 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))
+from benchmarks import _dns, _upstream
+from benchmarks._harness import cpu_seconds, status_kib
+from benchmarks._load import (
+    build_load_generator,
+    run_load,
+    set_realtime_priority,
+)
+from benchmarks._peers import FRONT_PROXY_SPEC, start_peer, start_unwrappers
 
-from meshnet.kernel.netlink.conntrack import delete_entries, list_entries  # noqa: E402
-from meshnet.kernel.netns import NamespaceRef  # noqa: E402
-from meshnet.model.spec import Inbound, InboundMode, Outbound, Spec, port  # noqa: E402
-from meshnet.model.value import replace  # noqa: E402
-from meshnet.proxy.envoy.bootstrap import EnvoyOptions  # noqa: E402
-from meshnet.proxy.settings import settings_from_spec  # noqa: E402
-from meshnet.reconciler.session import Session  # noqa: E402
-from meshnet.spec.load import load_text  # noqa: E402
-from meshnet.testbed.network import Network  # noqa: E402
-from meshnet.testbed.process import start  # noqa: E402
-from meshnet.testbed.servers import ADMIN_SOCKET, ProxyKind, start_proxy  # noqa: E402
-from scripts.benchmarks import _dns, _upstream  # noqa: E402
-from scripts.benchmarks._peers import FRONT_PROXY_SPEC, start_peer, start_unwrappers  # noqa: E402
+from meshnet.kernel.netlink.conntrack import delete_entries, list_entries
+from meshnet.kernel.netns import NamespaceRef
+from meshnet.model.spec import Inbound, InboundMode, Outbound, Spec, port
+from meshnet.model.value import replace
+from meshnet.proxy.envoy.bootstrap import EnvoyOptions
+from meshnet.proxy.settings import settings_from_spec
+from meshnet.reconciler.session import Session
+from meshnet.spec.load import load_text
+from meshnet.testbed.network import Network
+from meshnet.testbed.process import start
+from meshnet.testbed.servers import ADMIN_SOCKET, ProxyKind, start_proxy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from meshnet.kernel.netns import Namespace
 
+DEFAULT_OPTIONS = ("--tcp", "--udp", "--dns", "--upstream")
+OPTIONS = (*DEFAULT_OPTIONS, "--unwrap", "--stalled", "--endurance")
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 ECHO_PORT, SINK_PORT = 8080, 8081
 ROUNDS, SECONDS = 5, 0.5
@@ -92,33 +98,34 @@ DATAGRAM_SIZES = (100, 1200)
 FLOW_SOURCES, FLOWS_PER_SOURCE = [f"10.111.0.{number}" for number in range(11, 16)], 20_000
 
 
-def main() -> None:
-    options = ("--tcp", "--udp", "--dns", "--unwrap", "--upstream", "--stalled", "--endurance")
-    if sys.argv[1:] not in ([], *([option] for option in options)):
-        sys.exit(f"usage: bench_proxy.py [{' | '.join(options)}]")
+def run(rounds: int, *options: str) -> bool:
     with tempfile.TemporaryDirectory() as directory:
-        if "--stalled" in sys.argv:
-            report_stalled()
-        elif "--dns" in sys.argv:
-            report_dns()
-        elif "--unwrap" in sys.argv:
+        for option in options or DEFAULT_OPTIONS:
+            report(option, build_load_generator(Path(directory), "datagrams" if option == "--udp" else "load"), rounds)
+    return True
+
+
+def report(option: str, load_binary: str, rounds: int) -> None:
+    match option:
+        case "--tcp":
+            report_tcp(load_binary, PROXIES, METRICS, rounds)
+        case "--udp":
+            with served_pod(load_binary, ECHO_PORT) as (client, pod):
+                print(format_table(measure_udp(load_binary, client, pod, rounds)), end="\n\n")
+                report_udp_memory(load_binary, client, pod)
+        case "--dns":
+            print(_dns.describe(rounds), end="\n\n")
+        case "--upstream":
+            report_upstream(load_binary, rounds)
+        case "--unwrap":
             os.environ["PROXY_HEADER"] = "1"
-            report_tcp(build("load", directory), UNWRAPPERS, (PARALLEL, *METRICS))
-        elif "--upstream" in sys.argv:
-            report_upstream(build("load", directory))
-        elif "--endurance" in sys.argv:
-            with served_pod(load_binary := build("load", directory), ECHO_PORT, SINK_PORT) as (client, pod):
+            report_tcp(load_binary, UNWRAPPERS, (PARALLEL, *METRICS), rounds)
+            del os.environ["PROXY_HEADER"]
+        case "--stalled":
+            report_stalled()
+        case "--endurance":
+            with served_pod(load_binary, ECHO_PORT, SINK_PORT) as (client, pod):
                 report_memory(load_binary, client, pod, apply(Inbound(), pod))
-        else:
-            if "--udp" not in sys.argv:
-                report_tcp(build("load", directory), PROXIES, METRICS)
-            if "--tcp" not in sys.argv:
-                with served_pod(load_binary := build("datagrams", directory), ECHO_PORT) as (client, pod):
-                    print(format_table(measure_udp(load_binary, client, pod)), end="\n\n")
-                    report_udp_memory(load_binary, client, pod)
-            if not sys.argv[1:]:
-                report_dns()
-                report_upstream(build("load", directory))
 
 
 @contextlib.contextmanager
@@ -157,12 +164,6 @@ def tcp_proxy(kind: str, pod: Namespace) -> Iterator[tuple[list[int], int]]:
         yield [child.pid], FRONT_PORT_OFFSET
 
 
-def build(name: str, directory: str) -> str:
-    source = ROOT / "scripts" / "datapath" / f"{name}.c"
-    subprocess.run(("gcc", "-O2", "-Wall", "-Werror", "-o", f"{directory}/{name}", str(source)), check=True)
-    return f"{directory}/{name}"
-
-
 def apply(inbound: Inbound, pod: Namespace) -> EnvoyOptions:
     spec = Spec(families=(4,), inbound=inbound, outbound=Outbound(mode="none"))
     with Session(NamespaceRef("path", f"/proc/self/fd/{pod.fd}")) as session:
@@ -177,7 +178,7 @@ def apply_udp(mode: InboundMode, pod: Namespace) -> EnvoyOptions:
     return options
 
 
-def measure_udp(load_binary: str, client: Namespace, pod: Namespace) -> dict[str, dict[str, float]]:
+def measure_udp(load_binary: str, client: Namespace, pod: Namespace, rounds: int) -> dict[str, dict[str, float]]:
     """Envoy can't serve UDP with TPROXY, so both modes are compared with its REDIRECT rate."""
     runs: list[tuple[ProxyKind, InboundMode]] = [
         ("embedded", "redirect"),
@@ -185,9 +186,9 @@ def measure_udp(load_binary: str, client: Namespace, pod: Namespace) -> dict[str
         ("embedded", "tproxy"),
     ]
     rates = collections.defaultdict(list)
-    for number in range(ROUNDS):
+    for number in range(rounds):
         for kind, mode in runs[:: 1 if number % 2 else -1]:
-            print(f"UDP round {number + 1} of {ROUNDS}: {kind}, {mode}", file=sys.stderr)
+            print(f"UDP round {number + 1} of {rounds}: {kind}, {mode}", file=sys.stderr)
             with start_proxy(kind, apply_udp(mode, pod), pod) as proxy:
                 set_realtime_priority(proxy.child.pid)
                 for size in DATAGRAM_SIZES:
@@ -209,7 +210,7 @@ def report_udp_memory(load_binary: str, client: Namespace, pod: Namespace) -> No
         for source in FLOW_SOURCES:
             rate = measure_rate(client, load_binary, "flows", POD, str(ECHO_PORT), source, str(FLOWS_PER_SOURCE))
             stats = proxy.child.stats()
-            figures = (stats["udp_accepted_inbound"], stats["udp_open"], resident_kib(proxy.child.pid), rate)
+            figures = (stats["udp_accepted_inbound"], stats["udp_open"], status_kib(proxy.child.pid), rate)
             print("|", " | ".join(f"{figure:,.0f}" for figure in figures), "|", flush=True)
 
 
@@ -225,20 +226,16 @@ def proxied_pod(load_binary: str, kind: str) -> Iterator[tuple[Namespace, list[i
         yield client, pids, POD, offset
 
 
-def report_dns() -> None:
-    print(_dns.describe(cpu_seconds, set_realtime_priority), end="\n\n")
-
-
-def report_upstream(load_binary: str) -> None:
-    report_tcp(load_binary, _upstream.KINDS, (PARALLEL, *METRICS))
+def report_upstream(load_binary: str, rounds: int) -> None:
+    report_tcp(load_binary, _upstream.KINDS, (PARALLEL, *METRICS), rounds)
     print(_upstream.describe_long_list(load_binary, SINK_PORT))
 
 
-def report_tcp(load_binary: str, kinds: dict[str, str], metrics: tuple[Metric, ...]) -> None:
+def report_tcp(load_binary: str, kinds: dict[str, str], metrics: tuple[Metric, ...], rounds: int) -> None:
     rates, costs = (collections.defaultdict(lambda: collections.defaultdict(list)) for _ in range(2))
-    for number in range(ROUNDS):
+    for number in range(rounds):
         for kind in list(kinds)[:: 1 if number % 2 else -1]:
-            print(f"round {number + 1} of {ROUNDS}: {kind}", file=sys.stderr)
+            print(f"round {number + 1} of {rounds}: {kind}", file=sys.stderr)
             # A new pod each time, so that no proxy meets another's sockets in TIME-WAIT.
             with proxied_pod(load_binary, kind) as (client, pids, address, offset):
                 for pid in pids:
@@ -259,7 +256,7 @@ def report_stalled() -> None:
     rows = collections.defaultdict(dict)
     for kind, direction in itertools.product(PROXIES, ("downloads", "uploads")):
         with new_pod() as (client, pod), tcp_proxy(kind, pod) as ([pid], offset), contextlib.ExitStack() as stack:
-            before = resident_kib(pid)
+            before = status_kib(pid)
             with pod.entered():
                 server = stack.enter_context(socket.create_server(("", SINK_PORT)))
             server.settimeout(10)
@@ -271,7 +268,7 @@ def report_stalled() -> None:
                 senders.append(inside if direction == "downloads" else outside)
             fill(senders)
             rows[f"Stalled {direction}, MB in sockets"][kind] = socket_bytes(pid, pod) / 1e6
-            rows[f"Stalled {direction}, MB in the process"][kind] = max(1, resident_kib(pid) - before) * 1024 / 1e6
+            rows[f"Stalled {direction}, MB in the process"][kind] = max(1, status_kib(pid) - before) * 1024 / 1e6
     print(format_table(rows))
 
 
@@ -297,25 +294,21 @@ def socket_bytes(pid: int, pod: Namespace) -> int:
     return sum(map(int, itertools.chain(*sizes)))
 
 
-def cpu_seconds(pid: int) -> float:
-    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
-
-
 def report_memory(load_binary: str, client: Namespace, pod: Namespace, options: EnvoyOptions) -> None:
     """Print the embedded proxy's memory use over many short connections, then with many open at once."""
     count = raise_file_limit()
     settings = replace(options.settings, max_connections=count, max_per_client=count)
     with start_proxy("embedded", replace(options, settings=settings), pod) as proxy:
         while (served := proxy.counts().inbound) < TOTAL_CONNECTIONS:
-            print(f"{served:,} connections: {resident_kib(proxy.child.pid):,} KiB", flush=True)
+            print(f"{served:,} connections: {status_kib(proxy.child.pid):,} KiB", flush=True)
             measure_rate(client, load_binary, "connect", POD, str(ECHO_PORT), "5")
-        print(f"{served:,} connections: {resident_kib(proxy.child.pid):,} KiB")
+        print(f"{served:,} connections: {status_kib(proxy.child.pid):,} KiB")
         with client.entered():
             command = (load_binary, "requests", POD, str(ECHO_PORT), "10", str(count))
             requests = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         while requests.poll() is None:
             time.sleep(5)
-            print(f"{proxy.child.stats()['open']:,} open: {resident_kib(proxy.child.pid):,} KiB", flush=True)
+            print(f"{proxy.child.stats()['open']:,} open: {status_kib(proxy.child.pid):,} KiB", flush=True)
         print(f"requests/s on {count:,} connections: {requests.communicate()[0]}", end="")
 
 
@@ -329,31 +322,9 @@ def raise_file_limit() -> int:
     return min(OPEN_CONNECTIONS, (files - 100) // 2)
 
 
-def resident_kib(pid: int) -> int:
-    """Return the resident memory of a process in KiB."""
-    text = Path(f"/proc/{pid}/status").read_text()
-    return int(text.partition("VmRSS:")[2].split()[0])
-
-
-def set_realtime_priority(pid: int) -> None:
-    """Give all threads of a process real-time priority, if permitted."""
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(PermissionError):
-            os.sched_setscheduler(int(thread.name), os.SCHED_FIFO, os.sched_param(10))
-
-
 def measure_rate(client: Namespace, *command: str) -> float:
     """Run a load generator command in the client's namespace, and return the rate it prints."""
-    with client.entered():
-        result = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=60,
-            preexec_fn=lambda: set_realtime_priority(os.getpid()),
-        )
-    return float(result.stdout.split()[0])
+    return run_load(client, *command, prepare=lambda: set_realtime_priority(os.getpid()))[0]
 
 
 def format_table(rows: dict[str, dict[str, float]]) -> str:
@@ -367,7 +338,3 @@ def format_table(rows: dict[str, dict[str, float]]) -> str:
         others = (f"{row[kind]:,.0f} ({row[kinds[0]] / row[kind]:.2f})" for kind in kinds[1:])
         lines.append(f"| {label} | {row[kinds[0]]:,.0f} | {' | '.join(others)} |")
     return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    main()

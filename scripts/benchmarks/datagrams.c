@@ -1,4 +1,4 @@
-/* UDP load generator and echo server for bench_proxy.py.
+/* UDP load generator and echo server for the benchmarks.
  *
  *   datagrams serve PORT
  *   datagrams echo ADDRESS PORT SECONDS SIZE     keeps one datagram in flight on each of 64 flows; prints datagrams/s,

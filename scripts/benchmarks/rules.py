@@ -1,20 +1,17 @@
 """Benchmark ``apply`` and ``status`` for Host specs of up to 1,000 rules. A spec of one rule is the floor.
 
-The router has 20 listening services, because the warnings check each of them. Exits with 1 if a budget is exceeded.
+The router has 20 listening services, because the warnings check each of them.
 """
 
 from __future__ import annotations
 
 import contextlib
-import resource
 import socket
 import statistics
-import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
-from bench_lists import BACKENDS, build_router, run_meshnet
+from benchmarks._router import BACKENDS, build_router, run_meshnet
 
 from meshnet.kernel.netns import Namespace
 from meshnet.testbed.network import Network
@@ -49,7 +46,7 @@ def forwards(size: int) -> list[str]:
     ]
 
 
-def main() -> int:
+def run(rounds: int) -> bool:
     longest = 0.0
     with tempfile.TemporaryDirectory() as directory, Network() as network, contextlib.ExitStack() as stack:
         _, router, _ = build_router(network)
@@ -60,31 +57,20 @@ def main() -> int:
         print("|---|---|" + "---:|" * len(SIZES))
         for rules in (mixed, exemptions, forwards):
             for backend in BACKENDS:
-                times = [measure(Path(directory), router, rules, size, backend) for size in SIZES]
+                times = [measure(Path(directory), router, rules(size), backend, rounds) for size in SIZES]
                 cells = (", ".join(f"{seconds:.1f}" for seconds in cell) for cell in times)
                 print(f"| {rules.__name__} | {backend} | {' | '.join(cells)} |")
                 longest = max(longest, *times[-1])
-    return 0 if longest <= MAX_SECONDS else 1
+    return longest <= MAX_SECONDS
 
 
-def measure(folder: Path, router: Namespace, rules: Callable[[int], list[str]], size: int, backend: str) -> list[float]:
+def measure(folder: Path, router: Namespace, rules: list[str], backend: str, rounds: int) -> list[float]:
     """Return the median CPU time of the first ``apply``, of the same ``apply`` again, and of ``status``."""
     spec = folder / "spec.yaml"
-    spec.write_text(HEADER + "".join(f"- {rule}\n" for rule in rules(size)))
+    spec.write_text(HEADER + "".join(f"- {rule}\n" for rule in rules))
     apply = ("apply", str(spec), "--backend", backend)
-    rounds = []
-    for _ in range(ROUNDS):
-        rounds.append([cpu_seconds(router, *command) for command in (apply, apply, ("status",))])
+    samples = []
+    for _ in range(rounds):
+        samples.append([run_meshnet(router, *command).cpu_seconds for command in (apply, apply, ("status",))])
         run_meshnet(router, "remove")
-    return [statistics.median(times) for times in zip(*rounds, strict=True)]
-
-
-def cpu_seconds(router: Namespace, *arguments: str) -> float:
-    """Return the CPU time of a command and its tools. Unlike the elapsed time, it hardly depends on other work."""
-    before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-    run_meshnet(router, *arguments)
-    return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return [statistics.median(times) for times in zip(*samples, strict=True)]
