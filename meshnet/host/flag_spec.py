@@ -14,6 +14,7 @@ from meshnet.model.errors import InvalidValue, SpecError, UsageError
 from meshnet.model.host_spec import HostSpec, ListFile
 from meshnet.model.ports import PortRange
 from meshnet.model.proxy_address import ProxyAddress, parse_proxy_url
+from meshnet.model.resolver_address import parse_resolver_flag
 from meshnet.model.spec import Source
 from meshnet.model.value import replace
 from meshnet.proxy.policy.access import Rule, parse_rules
@@ -50,6 +51,7 @@ class Flags:
     name: str | None = None
     is_logged: bool = False
     real_addresses: bool | None = None
+    resolver: str | None = None
 
     @property
     def passwords(self) -> dict[str, str]:
@@ -98,6 +100,8 @@ def build_spec(flags: Flags) -> HostSpec:
         "rules": rules,
         **_upstreams(flags),
     }
+    if resolver := parse_resolver_flag(flags.resolver, has_proxy=flags.proxy is not None):
+        document.setdefault("names", {})["resolver"] = resolver
     if flags.real_addresses:
         document.setdefault("names", {})["addresses"] = "real"
     root = to_node(document)

@@ -46,6 +46,7 @@ FEATURES = f"""
     test_trace::test_inbound_packet
     test_trace::test_long_lists
     test_udp_ports
+    test_names::test_allowed_names_get_true_answers_and_search_lists_work
     test_up::test_a_lan_goes_through_a_socks_server_without_udp
     test_up::test_an_allowlist_lets_nothing_else_out
     test_up::test_one_user_goes_through_a_proxy_with_dns

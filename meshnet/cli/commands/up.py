@@ -36,6 +36,11 @@ WATCHER_EVENTS = ("watching", "waiting")
 @click.option("--from-interface", "interfaces", multiple=True, metavar="NAME", help="Take the traffic of this LAN.")
 @click.option("--from-container", "containers", multiple=True, metavar="NAME", help="Take this container's traffic.")
 @click.option("--proxy", metavar="URL", help="Connect through this proxy: http://, https:// or socks5://.")
+@click.option(
+    "--resolver",
+    metavar="ADDRESS",
+    help="Ask this DNS server through --proxy.  [default: the client's or the host's, if public]",
+)
 @click.option("--password-file", metavar="FILE", help="Read the password for the user in --proxy from FILE.")
 @access_options
 @click.option(

@@ -28,3 +28,8 @@ class Cache(Generic[Key, Value]):
             for oldest in list(islice(self._sizes, len(self._sizes) // 8 + 1)):
                 self._free_bytes += self._sizes.pop(oldest)
                 del self._values[oldest]
+
+    def clear(self) -> None:
+        self._free_bytes += sum(self._sizes.values())
+        self._values.clear()
+        self._sizes.clear()

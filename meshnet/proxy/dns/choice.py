@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import socket
 from dataclasses import dataclass
 
 from meshnet.model.cidr import LOOPBACK, PRIVATE_CIDRS
-from meshnet.model.decision import Decision, Verdict, decide
+from meshnet.model.decision import TRANSPORTS, Decision, Verdict, decide
 from meshnet.model.name_policy import SenderGroup
 from meshnet.model.own_proxy import DNS_PORT
 from meshnet.model.ports import Transport
@@ -21,8 +22,11 @@ from meshnet.proxy.way_out import OWN_WAY, WayOut
 Servers = tuple[Endpoint, ...]
 
 MAX_ADJACENT_RESOLVERS = 3
+ANY_REMOTE = Endpoint("192.0.0.8", DNS_PORT)
+"""An address that no host has (RFC 7600), for asking the kernel about the default route."""
+
 ONLY_LOCAL_RESOLVERS = (
-    "this host's resolver would not use the sender's route; let the sender reach a resolver, or set names.resolver"
+    "this host's resolver would not use the sender's route; add a `direct` rule for the address of its resolver"
 )
 
 
@@ -38,8 +42,11 @@ class Asker:
 
     def direct_resolver(self) -> Endpoint | None:
         """Return the resolver if the client may reach it directly. Otherwise a query must not carry data there."""
-        decision = self._decide(self.transport)
-        return self.resolver if decision.verdict is not Verdict.REJECT and not decision.via else None
+        return self.resolver if self.may_use(self.transport) else None
+
+    def may_use(self, transport: Transport) -> bool:
+        decision = self._decide(transport)
+        return decision.verdict is not Verdict.REJECT and not decision.via
 
     def public_resolver(self) -> Endpoint | None:
         """Return the resolver if the client may reach it, and if it is the same one when seen from an upstream."""
@@ -65,18 +72,25 @@ class Asker:
         return decide(self.group, None, locate(self.resolver.host), DNS_PORT, transport)
 
 
-def direct_servers(way: WayOut, asked: Endpoint | None, configured: Endpoint | None) -> Servers:
-    """Return the servers for a name that the proxy connects to directly. Raises OSError.
+def direct_source(asker: Asker, way: WayOut) -> Source:
+    """Return where to look up a name that the proxy connects to directly. Raises OSError."""
+    transports = [one for one in TRANSPORTS if way != OWN_WAY and asker.may_use(one)]
+    if asker.resolver is None or not transports:
+        return running_resolver().source(_host_servers(way), way, host_files().transport)
+    transport: Transport = "udp" if "udp" in transports else "tcp"
+    return running_resolver().source((asker.resolver,), way, transport, may_use_tcp="tcp" in transports)
 
-    A resolver on this host passes names on by its own route. A sender with another route gets it only by asking it.
-    """
+
+def _host_servers(way: WayOut) -> Servers:
+    """Return this host's servers, without a local one that would pass names on by another route than the sender's."""
     servers = host_files().servers
     if way == OWN_WAY:
         return servers
-    if chosen := asked or configured:
-        return (chosen,)
     if remote := tuple(server for server in servers if not is_on_this_host(server.host)):
         return remote
+    target = socket.SOCK_DGRAM, ANY_REMOTE
+    if way.confinement is None and way.route_key(*target) == OWN_WAY.route_key(*target):
+        return servers
     raise NoResolver(ONLY_LOCAL_RESOLVERS)
 
 
@@ -88,17 +102,15 @@ def upstream_servers(asked: Endpoint | None, configured: Endpoint | None) -> Ser
 
 
 @functools.lru_cache(maxsize=256)
-def forwarding_source(asker: Asker, way: WayOut, configured: Endpoint | None, _second: int) -> Source:
+def forwarding_source(asker: Asker, way: WayOut, _second: int) -> Source:
     """Return where to pass a query on to. Raises OSError."""
     asked = asker.direct_resolver()
-    return running_resolver().source((asked,) if asked else direct_servers(way, None, configured), way, asker.transport)
+    return running_resolver().source((asked,) if asked else _host_servers(way), way, asker.transport)
 
 
 @functools.lru_cache(maxsize=256)
-def lookup_source(asker: Asker, way: WayOut, configured: Endpoint | None, _second: int) -> Source:
-    """Return where to look up a name that the proxy will connect to. Raises OSError."""
-    servers = direct_servers(way, asker.direct_resolver(), configured)
-    return running_resolver().source(servers, way, host_files().transport)
+def lookup_source(asker: Asker, way: WayOut, _second: int) -> Source:
+    return direct_source(asker, way)
 
 
 @functools.lru_cache(maxsize=256)
@@ -107,6 +119,11 @@ def servers_for_query(asker: Asker, configured: Endpoint | None, is_for_address:
     servers = upstream_servers(asker.public_resolver(), configured)
     proxied = None if servers or is_for_address else asker.proxied_resolver()
     return (proxied,) if proxied else servers
+
+
+def forget() -> None:
+    for choose in (forwarding_source, lookup_source, servers_for_query):
+        choose.cache_clear()
 
 
 def is_on_this_host(host: str) -> bool:

@@ -16,7 +16,7 @@ from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NoSuchName, NotCarried, UpstreamDown
 from meshnet.proxy.dns.host_files import HostFiles, host_files
 from meshnet.proxy.dns.libc_names import ask_libc
-from meshnet.proxy.dns.resolver import Done, Result, running_resolver
+from meshnet.proxy.dns.resolver import Done, Result, Source, running_resolver
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire import dns_message as wire
@@ -102,28 +102,31 @@ class CachingResolver:
         self.search = search
         self._cache: Cache[object, NameAddresses] = Cache(MAX_CACHE_ENTRIES * ENTRY_BYTES)
 
+    def forget(self) -> None:
+        self._cache.clear()
+
     async def resolve(
-        self, host: str, way: WayOut = OWN_WAY, client: str = "", servers: tuple[Endpoint, ...] = ()
+        self, host: str, way: WayOut = OWN_WAY, client: str = "", source: Source | None = None
     ) -> tuple[str, ...]:
         """Return the real addresses of ``host`` in order of preference. Raises LookupFailed.
 
-        ``servers`` are asked instead of this host's.
+        ``source`` is asked instead of this host's servers.
         """
-        return await required_addresses(host, self.find(host, way, client, servers))
+        return await required_addresses(host, self.find(host, way, client, source))
 
-    async def find(self, host: str, way: WayOut, client: str, servers: tuple[Endpoint, ...] = ()) -> NameAddresses:
+    async def find(self, host: str, way: WayOut, client: str, source: Source | None = None) -> NameAddresses:
         """Return what is known about a name or an address. Raises LookupFailed if the resolver fails."""
         files = host_files()
-        key = host, way, servers, files.version
+        key = host, way, source, files.version
         answer = self._cache.get(key)
         if answer is None or answer.expires <= time.monotonic():
-            answer = await self._find_anew(files, host, way, client, servers or files.servers)
+            answer = await self._find_anew(files, host, way, client, source)
             answer = answer._replace(addresses=_by_preference(answer.addresses, way))
             self._cache.put(key, answer)
         return answer
 
     async def _find_anew(
-        self, files: HostFiles, host: str, way: WayOut, client: str, servers: tuple[Endpoint, ...]
+        self, files: HostFiles, host: str, way: WayOut, client: str, source: Source | None
     ) -> NameAddresses:
         name, now = normalise_host_name(host), time.monotonic()
         addresses = files.fixed_addresses(name) if name else _literal(host)
@@ -133,7 +136,7 @@ class CachingResolver:
             addresses = await ask_libc(name if self.search else f"{name}.", client)
             return NameAddresses(addresses, bool(addresses), now + (CACHE_TTL_SECONDS if addresses else 0))
         resolver = running_resolver()
-        source = resolver.source(servers, way, files.transport)
+        source = source or resolver.source(files.servers, way, files.transport)
         return await _search(
             partial(resolver.ask_in_full, source, client), files.candidates(name) if self.search else [name]
         )

@@ -10,6 +10,7 @@ import functools
 import time
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from meshnet.model.errors import NotAllowed
 from meshnet.model.ports import Transport
@@ -39,13 +40,17 @@ Result = Reply | LookupFailed
 Done = Callable[[Result], None]
 
 
+@dataclass(eq=False)
 class Source:
     """Servers that give the same answers, in order of preference, and the route to them."""
 
-    def __init__(self, servers: tuple[Endpoint, ...], way: WayOut, transport: Transport, tunnel: Tunnel | None) -> None:
-        self.servers, self.way, self.transport, self.tunnel = servers, way, transport, tunnel
-        self.heard_at: dict[Endpoint, float] = {}
-        self.silent_until: dict[Endpoint, float] = {}
+    servers: tuple[Endpoint, ...]
+    way: WayOut
+    transport: Transport
+    tunnel: Tunnel | None
+    may_use_tcp: bool
+    heard_at: dict[Endpoint, float] = field(default_factory=dict)
+    silent_until: dict[Endpoint, float] = field(default_factory=dict)
 
     def in_order(self, now: float) -> tuple[Endpoint, ...]:
         return tuple(sorted(self.servers, key=lambda server: self.silent_until.get(server, now) > now))
@@ -66,10 +71,16 @@ class Resolver:
         self._timer: asyncio.TimerHandle | None = None
 
     def source(
-        self, servers: tuple[Endpoint, ...], way: WayOut, transport: Transport = "udp", tunnel: Tunnel | None = None
+        self,
+        servers: tuple[Endpoint, ...],
+        way: WayOut,
+        transport: Transport = "udp",
+        tunnel: Tunnel | None = None,
+        *,
+        may_use_tcp: bool = True,
     ) -> Source:
         """Return the one source with these properties. It is hashed by identity, which is much faster."""
-        key = servers, way, transport, tunnel
+        key = servers, way, transport, tunnel, may_use_tcp
         return self._sources.get(key) or self._sources.setdefault(key, Source(*key))
 
     def ask(self, source: Source, message: bytes, question_size: int, client: str, done: Done) -> None:
@@ -94,6 +105,9 @@ class Resolver:
             self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
         exchange.ask_next_server(now)
 
+    def forget(self) -> None:
+        self._cache.clear()
+
     def refuse(self, client: str) -> TooManyLookups:
         self.on_share_reached(client)
         return TooManyLookups("it already waits for its share of lookups")
@@ -106,9 +120,10 @@ class Resolver:
     def ask_in_full(self, source: Source, client: str, message: bytes, done: Done) -> None:
         """Like ``ask`` for a message that is only a question, but repeat it over TCP if the reply is truncated."""
         question_size = len(message) - HEADER.size
+        can_switch = source.transport == "udp" and source.may_use_tcp
 
         def on_result(result: Result) -> None:
-            if isinstance(result, Reply) and result.is_truncated and source.transport == "udp":
+            if isinstance(result, Reply) and result.is_truncated and can_switch:
                 self.ask(self.source(source.servers, source.way, "tcp"), message, question_size, client, done)
             else:
                 done(result)

@@ -62,12 +62,19 @@ class Upstream(NamedTuple):
         is_private = not parent or zone in LOCAL_ZONES or name.endswith(".home.arpa")
         if is_private and self.resolver is None:  # unless a rule lists it, it may stem from a client's search list
             return group.is_sandbox or not parent or bool(group.listing(name))
-        return zone in HIDDEN_ZONES
+        return is_outside_dns(name)
+
+
+def is_outside_dns(name: str) -> bool:
+    return name.rpartition(".")[2] in HIDDEN_ZONES
 
 
 class UpstreamLookups:
     def __init__(self) -> None:
         self._routes: Cache[object, _Route] = Cache(MAX_ROUTES * ENTRY_BYTES)
+
+    def forget(self) -> None:
+        self._routes.clear()
 
     def ask(
         self, upstream: Upstream, servers: Servers, way: WayOut, client: str, message: bytes, size: int, done: Done

@@ -21,7 +21,7 @@ from meshnet.model.proxy_address import ProxyAddress
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.dns import choice
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
-from meshnet.proxy.dns.choice import Asker, Servers
+from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.failures import NoResolver, NotCarried, UpstreamDown
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.site import ReportRefusal, Site
@@ -141,54 +141,55 @@ class Lookups(Site):
 
     async def addresses(self, route: Route, name: str, way: WayOut) -> tuple[str, ...]:
         """Return the name's addresses, or none if only its upstream can know them. Raises OSError."""
-        upstream, client = self._upstream(route.via), route.client.host
-        if upstream is None and (way is OWN_WAY or name in host_files().hosts):
-            return await self.direct.resolve(name, way, client)
-        if upstream is not None and upstream.hides(route.group, name):
-            return ()
+        if upstream := self._upstream(route.via):
+            return () if upstream.hides(route.group, name) else await self._ask_upstream(route, name, way, upstream)
+        if way is OWN_WAY or name in host_files().hosts:
+            return await self.direct.resolve(name, way, route.client.host)
+        for asker in self._likely_askers(route, name, way):
+            with contextlib.suppress(NoResolver):
+                source = choice.direct_source(asker, way)
+                addresses = await self.direct.resolve(name, way, asker.client, source)
+                if usable := self._credible(route, source.servers[0], source.transport, addresses):
+                    return usable
+        raise NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
+
+    async def _ask_upstream(self, route: Route, name: str, way: WayOut, upstream: Upstream) -> tuple[str, ...]:
         problem = NO_RESOLVER
-        for servers in self._server_choices(route, name, way, upstream):
-            try:
-                if upstream is None:
-                    addresses = await self.direct.resolve(name, way, client, servers)
-                else:
-                    addresses = await self.through_upstream.resolve(upstream, servers, way, client, name)
-            except NotCarried as error:
-                problem = str(error) if servers else problem
+        for asker in self._likely_askers(route, name, way):
+            if not (servers := choice.upstream_servers(asker.public_resolver(), upstream.resolver)):
                 continue
-            if not servers or self._is_trusted(servers[0]):
-                return addresses
-            if harmless := tuple(one for one in addresses if not _is_opened_by_name(route, one)):
-                return harmless
-        if upstream is None:
-            raise NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
+            try:
+                addresses = await self.through_upstream.resolve(upstream, servers, way, asker.client, name)
+            except NotCarried as error:
+                problem = str(error)
+                continue
+            if usable := self._credible(route, servers[0], "tcp", addresses):
+                return usable
         self.report_unchecked(upstream, problem)
         return ()
 
-    def _server_choices(self, route: Route, name: str, way: WayOut, upstream: Upstream | None) -> list[Servers]:
-        """Return the client's resolver, this host's, and the one that was last asked for the name.
+    def _likely_askers(self, route: Route, name: str, way: WayOut) -> list[Asker]:
+        """Return the client with its own resolver, with none, and with the one that was last asked for the name.
 
         The last is for a client that asks from its address in the other family.
         """
         own, latest = map(self._noted_resolver, _note_keys(route.group, route.client.host, way.sender, name))
-        choices = []
-        for resolver in (own, None, latest):
-            asker = Asker(route.group, route.client.host, resolver, "udp")
-            if upstream is not None:
-                choices.append(choice.upstream_servers(asker.public_resolver(), upstream.resolver))
-                continue
-            with contextlib.suppress(NoResolver):
-                choices.append(choice.direct_servers(way, asker.direct_resolver(), self.configured_resolver))
-        return list(dict.fromkeys(choices))
+        return [Asker(route.group, route.client.host, one, "udp") for one in dict.fromkeys((own, None, latest))]
 
     def _noted_resolver(self, key: str) -> Endpoint | None:
         note = self.names.read_note(key)
         family = {8: socket.AF_INET, 20: socket.AF_INET6}.get(len(note))
         return Endpoint(socket.inet_ntop(family, note[4:]), DNS_PORT, int.from_bytes(note[:4])) if family else None
 
-    def _is_trusted(self, server: Endpoint) -> bool:
+    def _credible(
+        self, route: Route, server: Endpoint, transport: Transport, addresses: tuple[str, ...]
+    ) -> tuple[str, ...]:
+        """Return the addresses that a server can be believed for."""
+        asker = Asker(route.group, route.client.host, server, transport)
         is_named = server in host_files().servers or server in self._router.plan.resolvers.values()
-        return is_named or choice.is_on_this_host(server.host)
+        if is_named or (asker.direct_resolver() and not asker.chose_resolver(None)):
+            return addresses
+        return tuple(one for one in addresses if not _is_opened_by_name(route, one))
 
 
 def _is_opened_by_name(route: Route, host: str) -> bool:

@@ -87,6 +87,7 @@ class Worker:
             earlier = updates.sockets
             plan, router.names = updates.use_plan(fds)
             router.use(plan)
+            answerer.forget()
             follow_admissions()
             proxy.listen_on(updates.streams())
             if relay is not None:
