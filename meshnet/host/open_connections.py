@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from typing import Literal
 
+from meshnet.compiler.intent.real_addresses import with_admitted
 from meshnet.compiler.meaning import predict_intent
 from meshnet.kernel import cgroups, links
 from meshnet.kernel.netfilter.admitted_sets import read_admitted
@@ -17,7 +18,7 @@ from meshnet.kernel.netlink.conntrack import TCP, UDP, Ends, Entry
 from meshnet.kernel.netlink.neighbours import sender_mac
 from meshnet.kernel.netlink.rtnetlink import InterfaceAddress, route_to
 from meshnet.model import labels
-from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family
+from meshnet.model.cidr import LOOPBACK, Family
 from meshnet.model.flow import Flow, Prediction
 from meshnet.model.intent import Intent
 from meshnet.model.observed.sockets import Connection, ListeningSocket, Process
@@ -55,8 +56,9 @@ class OpenConnections:
     """
 
     def __init__(self, session: Session, intent: Intent | None, installed: Callable[[], Plan]) -> None:
-        self._session, self._intent, self._installed = session, intent, installed
+        self._session, self._installed = session, installed
         self._entries = session.kernel.connections()
+        self._intent = intent and with_admitted(intent, read_admitted)
         self._route_to, self._sender_mac = cache(route_to), cache(sender_mac)
         specs = intent.captures if intent else ()
         self._selectors = [one.selector for spec in specs for one in (*spec.proxy, *spec.captures)]
@@ -106,7 +108,7 @@ class OpenConnections:
         for entry in entries:
             is_open = entry.open if entry.protocol == TCP else bool(entry.status & SEEN_REPLY)
             has_ended = entry.translated and entry.reply_port == conntrack_create.CLOSED_PORT != entry.port
-            if not is_open or has_ended or self._is_still_admitted(entry):
+            if not is_open or has_ended:
                 continue
             key = _key(entry)
             client, server = self._sockets.get(key), self._sockets.get((entry.family, entry.protocol, entry.reply))
@@ -136,14 +138,6 @@ class OpenConnections:
                 verdict = self._predict(family, protocol, (peer, own))
                 if verdict.disposition not in PROXIES:
                     yield Straggler("proxied", verdict, None, (inode, other[0]) if other else (inode,))
-
-    def _is_still_admitted(self, entry: Entry) -> bool:
-        _, (server, _) = entry.original
-        return _is_admitted(entry) and server.to_bytes(ADDRESS_BITS[entry.family] // 8) in self._admitted
-
-    @cached_property
-    def _admitted(self) -> set[bytes]:
-        return read_admitted()
 
     def _is_proxied(self, entry: Entry, server: Connection | None) -> bool:
         if entry.has_label(labels.TPROXY) or self._is_redirected(entry):

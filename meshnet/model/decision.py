@@ -125,12 +125,15 @@ def decide_answer(sender: SenderGroup, name: str, address: Address) -> Decision:
     """Return whether the sender can get a real address of a name, by deciding for every port and transport."""
     listing = sender.listing(name)
     rules = [rule for spec in sender.specs for rule in spec.rules if rule in listing or rule.takes_address(address)]
+    is_ordinary = address.place == "remote" and not _is_localhost(address)
+    is_listed = any(one.lists_address(address) for rule in rules for one in (rule, *rule.overrides))
+    key = (listing, address.family) if is_ordinary and not is_listed else None
+    if key in sender.decisions:
+        known: Decision = sender.decisions[key]
+        return known
     decisions = [decide(sender, name, address, *use, address.family, is_answer=True) for use in _uses(rules)]
-    order = (Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
-    decision = min(decisions, key=lambda one: order.index(one.verdict))
-    if decision.verdict is not Verdict.ADMIT:
-        return decision
-    return decision._replace(sets=tuple(dict.fromkeys(key for one in decisions for key in one.sets)))
+    decision = _prevailing(decisions, Verdict.RELAY, Verdict.ADMIT, Verdict.KERNEL, Verdict.REJECT)
+    return _remember(sender, key, decision) if key and not decision.refusal else decision
 
 
 def leaves_to_kernel(sender: SenderGroup, address: Address) -> bool:
@@ -244,11 +247,15 @@ def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Addre
 def _decide_answered(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
     """The kernel sees only the address, and must still treat the connection as each spec treats the name."""
     decisions = [_admission(spec.rules, target, address) for spec in specs]
-    order = (Verdict.RELAY, Verdict.REJECT, Verdict.ADMIT, Verdict.KERNEL)
+    return _prevailing(decisions, Verdict.RELAY, Verdict.REJECT, Verdict.ADMIT, Verdict.KERNEL)
+
+
+def _prevailing(decisions: Sequence[Decision], *order: Verdict) -> Decision:
+    """Return the decision whose verdict comes first in ``order``. An ADMIT gets the sets of all."""
     decision = min(decisions, key=lambda one: order.index(one.verdict))
     if decision.verdict is not Verdict.ADMIT:
         return decision
-    return decision._replace(sets=tuple(key for one in decisions for key in one.sets))
+    return decision._replace(sets=tuple(dict.fromkeys(key for one in decisions for key in one.sets)))
 
 
 def _admission(rules: Rules, target: _Target, address: Address) -> Decision:

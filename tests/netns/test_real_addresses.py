@@ -47,7 +47,7 @@ def kernel_sets(office):
 
 def admitted(office):
     with office.router.entered():
-        return read_admitted()
+        return set().union(*read_admitted().values())
 
 
 def name_server(office, *options):
@@ -124,6 +124,16 @@ def test_the_end_of_an_entry_cuts_no_flow(office, backend):
     assert office.visit("a.test", host=office.router, uid=USER) == WAN[4]
 
 
+def test_two_allowlists_admit_only_what_both_allow(office):
+    allowlist(office, allow("a.test"))
+    second = office.write("second.yaml", (office.folder / "office.yaml").read_text().replace("office", "second"))
+    first = allowlist(office, allow("a.test, other.test"))
+    office.up(first)
+    assert office.visit("other.test") == PHONE[4]
+    office.up(second)
+    assert (office.visit("a.test"), office.fetch(OTHER[4])) == (PHONE[4], "refused")
+
+
 def test_an_answer_admits_nothing_that_is_near_or_rejected(office):
     rejects = f"{FROM_LAN}, to: {{cidrs: [%s]}}, action: reject"
     guard = office.write("guard.yaml", f"{HEADER.replace('office', 'guard')}rules: [{{{rejects % OTHER[4]}}}]")
@@ -133,6 +143,26 @@ def test_an_answer_admits_nothing_that_is_near_or_rejected(office):
     assert office.visit("a.test") == office.visit("other.test") == "refused"
     assert not admitted(office)
     assert office.visit("a.test", family=6) == PHONE[6]
+
+
+def test_only_connections_that_are_no_longer_allowed_are_reset(office):
+    office.up(allowlist(office, allow("a.test, other.test")))
+    connections = []
+    for name, port in (("a.test", 81), ("a.test", 82), ("other.test", 81)):
+        address = office.resolve(name)
+        listener, client = office.socket(office.internet, address), office.socket(office.phone, address)
+        listener.bind((address, port))
+        listener.listen()
+        client.connect((address, port))
+        connections.append((client, office.stack.enter_context(listener.accept()[0])))
+    spec = allowlist(office, f"{FROM_LAN}, to: {{ports: [82]}}, action: reject", allow("a.test"))
+    assert office.meshnet("apply", spec, "--reset-connections").code == 0
+    for client, _ in connections:
+        client.send(b"x")
+    assert connections[0][1].recv(1) == b"x"
+    for client, _ in connections[1:]:
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
 
 
 def test_a_name_that_the_kernel_cannot_tell_apart_is_relayed(office):
@@ -193,4 +223,6 @@ def test_explain_and_verify_know_the_sets(office, backend):
     assert result("a.test") == result("a.test", source=[spec]) == "direct"
     office.resolve("a.test")
     assert result(SERVER[4]) == "direct"
-    assert (verified := office.meshnet("verify", spec)).code == 0, verified.out + verified.err
+    assert (verified := office.meshnet("verify", spec, "--pid", str(up.process.pid))).code == 0, (
+        verified.out + verified.err
+    )

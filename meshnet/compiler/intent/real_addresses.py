@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cache
 
 from meshnet.compiler.intent.sender_groups import EVERYONE, Key, SpecPolicy
 from meshnet.compiler.intent.sender_overlap import common_senders
-from meshnet.model.captures import Capture, Destinations
+from meshnet.model.captures import Addresses, Capture, Destinations
+from meshnet.model.cidr import Family
+from meshnet.model.intent import Intent
 from meshnet.model.name_policy import NameRule
-from meshnet.model.ranges import subtract_ranges
+from meshnet.model.names import admitted_set_name
+from meshnet.model.ranges import Ranges, merge_ranges, subtract_ranges
 from meshnet.model.value import replace
 
 KEY_LENGTH = 12
@@ -45,6 +49,25 @@ def admitting_captures(rule: NameRule, written: Sequence[Capture]) -> Iterator[C
     places = Destinations(admitted=rule.admits)
     for one in written:
         yield replace(one, selector=replace(one.selector, transports=transports, destinations=places, ports=rule.ports))
+
+
+def with_admitted(intent: Intent, read_sets: Callable[[], Mapping[str, Collection[bytes]]]) -> Intent:
+    """Return the intent with the present members of its sets as listed addresses, for predictions about a live host."""
+    members = cache(read_sets)
+
+    @cache
+    def ranges(key: str, family: Family) -> Ranges:
+        numbers = map(int.from_bytes, members().get(admitted_set_name(key, family), ()))
+        return merge_ranges((number, number) for number in numbers)
+
+    def filled(capture: Capture) -> Capture:
+        if not (key := capture.selector.destinations and capture.selector.destinations.admitted):
+            return capture
+        places = Destinations(Addresses(ranges(key, 4), ranges(key, 6)))
+        return replace(capture, selector=replace(capture.selector, destinations=places))
+
+    lists = (replace(spec, captures=tuple(map(filled, spec.captures))) for spec in intent.captures)
+    return replace(intent, captures=tuple(lists))
 
 
 def _share_senders(spec: SpecPolicy, first: Key, second: Key) -> bool:

@@ -62,10 +62,10 @@ def find_sets(netlink: Netlink) -> dict[str, AdmittedSet]:
     return sets
 
 
-def read_admitted() -> set[bytes]:
-    """Return the addresses in all sets of the current namespace."""
+def read_admitted() -> dict[str, set[bytes]]:
+    """Return the addresses in each set of the current namespace."""
     with Netlink(NETFILTER, "admitted addresses") as netlink:
-        return {address for one in find_sets(netlink).values() for address in one.addresses()}
+        return {name: one.addresses() for name, one in find_sets(netlink).items()}
 
 
 class _NftSet:
