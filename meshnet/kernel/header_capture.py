@@ -67,7 +67,7 @@ class HeaderCapture:
 
     def select(self, muted: Collection[PortPair] = (), *, is_narrow: bool = False) -> None:
         """Pass all flows, or with ``is_narrow`` the one in question. Of ``muted`` ones, pass only the start and end."""
-        self._muted = frozenset(muted)
+        self._muted = {first << 16 | second for ports in muted for first, second in (ports, ports[::-1])}
         duplicates = [[Test(WORD, INTERFACE, LOOPBACK_INDEX), Test(WORD, PACKET_TYPE, socket.PACKET_OUTGOING)]]
         flooded = [[Test(WORD, PACKET_TYPE, socket.PACKET_OTHERHOST)]] if self._place else []
         program = _clauses(duplicates + flooded, 0)
@@ -75,7 +75,7 @@ class HeaderCapture:
             data = [[Test(BYTE, PROTOCOL_OFFSET[family], protocol)] for protocol in (TCP, UDP)]
             if is_narrow:
                 data = list(_data(self._symptom)) if family == self._symptom.family else []
-            program += _compile(family, _clauses(list(_handshakes(family))) + _mute(family, muted) + _clauses(data))
+            program += _compile(family, _mute(family, self._muted) + _clauses([*_handshakes(family), *data]))
         self._attach(program)
 
     def has_lost_packets(self) -> bool:
@@ -85,8 +85,7 @@ class HeaderCapture:
     def read(self, classify: Callable[[Sighting, bytes], tuple[Content, ...]] = lambda *_: ()) -> Iterator[Sighting]:
         """Yield waiting packets. Call this in the capture's namespace, where Python looks up the interfaces' names."""
         for frame in self._ring.read():
-            headers = parse_headers(frame.data, full_length=frame.length)
-            if headers is None or self._is_muted(headers):
+            if self._is_muted(frame.data) or not (headers := parse_headers(frame.data, full_length=frame.length)):
                 continue
             milliseconds, microseconds = divmod(max(frame.nanoseconds - self._origin, 0) // 1000, 1000)
             yield replace(
@@ -99,8 +98,14 @@ class HeaderCapture:
                 contents=classify(headers, payload_of(frame.data, headers)) if headers.size else (),
             )
 
-    def _is_muted(self, packet: Sighting) -> bool:
-        return packet.ports in self._muted and not (packet.flags & (SYN | FIN | RST) or packet.error)
+    def _is_muted(self, packet: bytes) -> bool:
+        """Recognise a muted flow's packets that were already in the ring, without the cost of parsing them."""
+        family = 4 if packet[0] >> 4 == 4 else 6
+        start = 4 * (packet[0] & 15) if family == 4 else 40
+        if int.from_bytes(packet[start : start + 4]) not in self._muted:
+            return False
+        flags = int.from_bytes(packet[start + FLAGS_OFFSET : start + FLAGS_OFFSET + 1])
+        return packet[PROTOCOL_OFFSET[family]] == UDP or not flags & (SYN | FIN | RST)
 
     def _link_name(self, index: int) -> str:
         if index not in self._links:
@@ -137,13 +142,16 @@ def _data(symptom: Symptom) -> Iterator[list[Test]]:
         yield from ([protocol, *tests] for tests in ([port + host] if is_tcp else [port, host]))
 
 
-def _mute(family: Family, flows: Collection[PortPair]) -> list[Instruction]:
-    """Return code that discards the packets of these flows, unless they have a FIN."""
-    words = [first << 16 | second for ports in flows for first, second in (ports, ports[::-1])]
+def _mute(family: Family, words: Collection[int]) -> list[Instruction]:
+    """Return code that discards the packets with these pairs of ports, unless they start or end a connection."""
     code = [(TRANSPORT_WORD, 0, 0, SOURCE_PORT_OFFSET)]
     code += [step for word in words for step in ((EQUALS, 0, 1, word), (RETURN, 0, 0, 0))]
     is_tcp = [(BYTE, 0, 0, PROTOCOL_OFFSET[family]), (EQUALS, 0, 2, TCP)]
-    return [*is_tcp, (TRANSPORT_BYTE, 0, 0, FLAGS_OFFSET), (HAS_BITS, len(code), 0, FIN), *code] if flows else []
+    return (
+        [*is_tcp, (TRANSPORT_BYTE, 0, 0, FLAGS_OFFSET), (HAS_BITS, len(code), 0, SYN | FIN | RST), *code]
+        if words
+        else []
+    )
 
 
 def _clauses(clauses: list[list[Test]], size: int = HEADER_BYTES + CLASSIFIED_BYTES) -> list[Instruction]:

@@ -33,7 +33,7 @@ MAX_PACKETS, MAX_RULES_PER_PACKET, EVENTS_PER_READ = 2000, 300, 2000
 NEW_TABLE, NEW_CHAIN, NEW_RULE = (tracing.NFT << 8 | number for number in (0, 3, 6))
 CREATE_AND_APPEND, OWNED, TUN_TYPE = 0xC00, 2, 0xFFFE
 HOOKS: dict[Point, int] = {"user": 3, "output": 3, "prerouting": 0}
-NETWORK_HEADER, TRANSPORT_HEADER, REGISTER, EQUAL, NOT_EQUAL = 1, 2, 1, 0, 1
+NETWORK_HEADER, TRANSPORT_HEADER, VERDICT_REGISTER, REGISTER, EQUAL, ACCEPT = 1, 2, 0, 1, 0, 1
 META_INTERFACE_TYPE, META_UID, META_TRACE, META_PROTOCOL, TRACE_OUT_INTERFACE = 8, 10, 12, 16, 12
 """From linux/netfilter/nf_tables.h. The attributes of each message and expression are numbered in the same file."""
 
@@ -108,10 +108,14 @@ def _batch(table: str, symptom: Symptom) -> bytes:
     name = text_attribute(1, table)
     bodies = [(NEW_TABLE, name + _number(2, OWNED))]
     for priority, (chain, hook) in enumerate(HOOKS.items(), tracing.TRACE_PRIORITY):
+        selectors = list(_selectors(symptom, chain))
+        if not selectors:
+            continue
         hook_attribute = attribute(4 | NESTED, _number(1, hook) + attribute(2, struct.pack("!i", priority)))
         bodies.append((NEW_CHAIN, name + text_attribute(3, chain) + hook_attribute + text_attribute(7, "filter")))
-        for selector in _selectors(symptom, chain):
-            rule = _handshake(symptom) + selector + _turn_tracing_on()
+        transport = _meta(META_PROTOCOL, bytes([TCP if symptom.transport == "tcp" else UDP]))
+        rules = [transport + selector + _turn_tracing_on() for selector in selectors]
+        for rule in [_skip_without_syn()] * (symptom.transport == "tcp") + rules:
             bodies.append((NEW_RULE, name + text_attribute(2, chain) + attribute(4 | NESTED, rule)))
     header = client.nfgenmsg(client.PROTOCOL_FAMILY[symptom.family])
     flags = [client.REQUEST | CREATE_AND_APPEND] * len(bodies)
@@ -146,13 +150,13 @@ def _selectors(symptom: Symptom, chain: Point) -> Iterator[bytes]:
     yield b"" if chain == "output" else _meta(META_INTERFACE_TYPE, struct.pack("=H", TUN_TYPE))
 
 
-def _handshake(symptom: Symptom) -> bytes:
-    if symptom.transport == "udp":
-        return _meta(META_PROTOCOL, bytes([UDP]))
+def _skip_without_syn() -> bytes:
+    """Return a rule that lets nearly all packets leave the chain at once."""
     registers = _number(1, REGISTER) + _number(2, REGISTER) + _number(3, 1)
     only_syn = _expression("bitwise", registers + _data(4, bytes([SYN])) + _data(5, b"\0"))
-    has_syn = _load(TRANSPORT_HEADER, FLAGS_OFFSET, 1) + only_syn + _compare(b"\0", NOT_EQUAL)
-    return _meta(META_PROTOCOL, bytes([TCP])) + has_syn
+    verdict = attribute(2 | NESTED, attribute(2 | NESTED, _number(1, ACCEPT)))
+    accept = _expression("immediate", _number(1, VERDICT_REGISTER) + verdict)
+    return _load(TRANSPORT_HEADER, FLAGS_OFFSET, 1) + only_syn + _compare(b"\0") + accept
 
 
 def _turn_tracing_on() -> bytes:
@@ -173,8 +177,8 @@ def _load(header: int, offset: int, size: int) -> bytes:
     return _expression("payload", _number(1, REGISTER) + _number(2, header) + _number(3, offset) + _number(4, size))
 
 
-def _compare(value: bytes, operator: int = EQUAL) -> bytes:
-    return _expression("cmp", _number(1, REGISTER) + _number(2, operator) + _data(3, value))
+def _compare(value: bytes) -> bytes:
+    return _expression("cmp", _number(1, REGISTER) + _number(2, EQUAL) + _data(3, value))
 
 
 def _expression(name: str, attributes: bytes) -> bytes:

@@ -12,6 +12,7 @@ from collections import Counter
 from meshnet.model.observed.recording import MAX_SPANS, PortPair, Span
 
 FLOW_PACKETS_PER_SECOND, PACKETS_PER_SECOND, MAX_MUTED = 400, 10_000, 24
+BYTES_PER_COUNT = 6000  # a merged packet counts as several, so that a fast transfer is noticed early
 FIRST_PAUSE, LONGEST_PAUSE, NARROW_MILLISECONDS = 500, 8000, 3000
 
 
@@ -26,9 +27,9 @@ class Budget:
         self._counts: Counter[PortPair] = Counter()
         self._second = self._total = self._narrow_until = 0
 
-    def count(self, ports: PortPair, now: int) -> bool:
+    def count(self, ports: PortPair, now: int, size: int = 0) -> bool:
         """Count a packet, and return whether the capture's filter must change."""
-        self._counts[ports] += 1
+        self._counts[ports] += 1 + size // BYTES_PER_COUNT
         self._total += 1
         has_room = len(self.muted) < MAX_MUTED and len(self.pauses) < MAX_SPANS
         if self._counts[ports] > FLOW_PACKETS_PER_SECOND and has_room:

@@ -43,7 +43,7 @@ from meshnet.observe.recording.containers import open_bridged_namespaces
 from meshnet.observe.recording.contents import classify, without_hashes
 from meshnet.observe.recording.reasons import read_reasons
 
-MAX_PENDING, NEWEST_KEPT = 16_000, 1000
+MAX_PENDING, NEWEST_KEPT = 12_000, 1000
 SAMPLE_SECONDS, SAMPLES_PER_ATTEMPT, LAST_PACKETS_SECONDS = 0.25, 10, 0.2
 
 
@@ -153,7 +153,7 @@ class _Recorder:
             capture.select(self._budget.muted, is_narrow=self._budget.is_narrow)
 
     def _add(self, packet: Sighting, now: int) -> None:
-        if self._budget.count(packet.ports, now):
+        if self._budget.count(packet.ports, now, packet.size):
             self._change_filters()
         self._sightings.append(packet)
         self._notice(packet)
