@@ -63,7 +63,8 @@ def route_name(specs: Iterable[tuple[AnySpec, Facts]], flow: Flow, name: str) ->
 
 def _route_in_group(policy: Policy, spec: HostSpec, group: SenderGroup, flow: Flow, name: str) -> NameRoute:
     query = decide_query(group, name)
-    if query.treatment is Treatment.FORWARD or group.keeps_local_name(name, query):
+    is_untouched = query.treatment is Treatment.FORWARD and flow.family in query.families
+    if is_untouched or group.keeps_local_name(name, query):
         summary = f"{name} is passed on to the resolver, so only its address counts"
         return NameRoute(NameVerdict(name, "resolved", summary, spec.name))
     if flow.transport != "icmp":

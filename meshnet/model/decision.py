@@ -239,9 +239,19 @@ def _decide_resolved(specs: Sequence[SpecRules], target: _Target, address: Addre
     decision = _combine(matches, target, subject, Verdict.RELAY)._replace(direct_through=())
     is_meant = address.place == "remote" or decision.via or (decision.rule and decision.rule.takes_address(address))
     if is_meant:
-        return decision
+        return _with_fallback(specs, target, address, decision)
     place = "this host" if address.place == "own" else "link-local or multicast"
     return Decision(Verdict.REJECT, decision.rule, refusal=f"{subject} is {place}")
+
+
+def _with_fallback(specs: Sequence[SpecRules], target: _Target, address: Address, decision: Decision) -> Decision:
+    """If a rule lists the name only for some interfaces, return the upstream that takes it on the other routes."""
+    rule = decision.rule
+    if rule is None or not rule.interfaces or rule not in target.listing:
+        return decision
+    others = tuple(one for one in target.listing if one is not rule)
+    later = _decide_resolved(specs, target._replace(listing=others), address)
+    return later._replace(direct_through=rule.interfaces + later.direct_through) if later.via else decision
 
 
 def _decide_answered(specs: Sequence[SpecRules], target: _Target, address: Address) -> Decision:
@@ -310,17 +320,26 @@ def _treatment(sender: SenderGroup, listing: Rules) -> NameDecision:
     families = tuple(key for key, some in by_family.items() if not all(one and one.action == "reject" for one in some))
     if not families:
         return NameDecision(Treatment.REJECT, max(filter(None, by_family[4]), key=lambda rule: rule.takes_every_port))
-    rules = [rule for family in families for rule in by_family[family] if rule]
+    decision = _open_treatment(sender, listing, [rule for family in families for rule in by_family[family] if rule])
+    # The kernel closes a family for a name that no rule lists, so its answer can stay true.
+    is_listed = any(rule in listing for rules in by_family.values() for rule in rules)
+    return (
+        decision._replace(families=families) if is_listed or decision.treatment is not Treatment.FORWARD else decision
+    )
+
+
+def _open_treatment(sender: SenderGroup, listing: Rules, rules: Sequence[NameRule]) -> NameDecision:
+    """Return the treatment of a name that isn't rejected, given the rules that decide its uses."""
     if rule := next((rule for rule in rules if rule.via), None):
-        return NameDecision(Treatment.UPSTREAM, rule, families)
+        return NameDecision(Treatment.UPSTREAM, rule)
     listed = [rule for rule in rules if rule in listing]
     needing_proxy = [rule for rule in rules if rule.action == "proxy"]
     if not needing_proxy and (admitting := next((rule for rule in listed if rule.admits), None)):
-        return NameDecision(Treatment.FORWARD_IF_DIRECT, admitting, families)
+        return NameDecision(Treatment.FORWARD_IF_DIRECT, admitting)
     needing_proxy += (rule for rule in listed if rule.action == "reject" or rule.interfaces)
     if needing_proxy or sender.is_sandbox:
-        return NameDecision(Treatment.LOOK_UP, next(iter(needing_proxy), None), families)
-    return NameDecision(Treatment.FORWARD_IF_DIRECT, listed[0], families) if listed else NameDecision(Treatment.FORWARD)
+        return NameDecision(Treatment.LOOK_UP, next(iter(needing_proxy), None))
+    return NameDecision(Treatment.FORWARD_IF_DIRECT, listed[0]) if listed else NameDecision(Treatment.FORWARD)
 
 
 def _may_take_name(rule: NameRule, listing: Rules, looks_up: bool) -> bool:

@@ -37,6 +37,7 @@ FEATURES = f"""
     test_localhost_replies
     test_meaning::test_application_and_sidecar_query_dns_from_the_same_port
     test_new_links
+    test_one_policy
     test_port_clash::test_port_of_a_closed_connection
     test_real_addresses::test_the_end_of_an_entry_cuts_no_flow
     test_real_addresses::test_the_journal_is_shared_and_bounded

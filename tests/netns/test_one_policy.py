@@ -170,6 +170,25 @@ def test_an_interface_exempts_a_lan_from_an_upstream(office):
     assert office.fetch(SERVER[4]) == RELAY[4]
 
 
+def test_an_interface_exempts_a_name_from_an_upstream(office):
+    office.socks()
+    add_vpn(office, BY_LAN)
+    office.up(
+        spec(office, "vpn", LAN, "to: {domains: [a.test], interfaces: [wg0]}, action: direct", f"{NAMES}, via: far")
+    )
+    assert office.visit("a.test") == TUNNEL[4]
+    routes(office, "del")
+    assert office.visit("a.test") == RELAY[4]
+
+
+def test_a_name_has_no_address_in_the_family_in_which_it_is_rejected(office):
+    office.up(
+        spec(office, "a", LAN, "to: {cidrs: [0.0.0.0/0]}, action: direct", "to: {domains: [a.test]}, action: reject")
+    )
+    assert [office.resolve("a.test", family) for family in FAMILIES] == [SERVER[4], None]
+    assert office.resolve("b.test", 6) == SERVER[6]
+
+
 @pytest.mark.on_guests
 @pytest.mark.parametrize("backend", ["nftables", "iptables-nft", "iptables-legacy"])
 def test_a_lan_is_confined_in_the_kernel(office, backend):

@@ -57,6 +57,8 @@ class Question(Responder):
             self._reply_to_reverse(reverse)
         elif self.query.record_type in wire.TRANSFER_TYPES:
             self.send(wire.build_reply(self.query, rcode=wire.REFUSED))
+        elif self._is_family_closed():
+            self._reply_without_records(wire.NO_ERROR, SHORT_TTL_SECONDS)
         elif treatment is Treatment.FORWARD or self._stays_local(reverse):
             self._forward(self._pass_on, is_untouched=True)
         elif own := self._own_addresses():
@@ -65,6 +67,12 @@ class Question(Responder):
             self._reject(port)
         else:
             self._answer_allowed()
+
+    def _is_family_closed(self) -> bool:
+        """Return whether the resolver's answer would have addresses of a family in which the name is rejected."""
+        family, decision = FAMILY_OF_TYPE.get(self.query.record_type), self.decision
+        is_forwarded = decision.treatment in (Treatment.FORWARD, Treatment.FORWARD_IF_DIRECT)
+        return is_forwarded and family is not None and family not in decision.families
 
     def _decide_unusual_name(self) -> NameDecision:
         """Decide for a name that is no host name. It must not smuggle one past the rules that they treat otherwise."""

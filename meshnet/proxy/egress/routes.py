@@ -109,11 +109,16 @@ class Router:
             return Route(group, client, destination, transport, name, host, decision)
         sender = self._routing.identify(group, client, destination, transport)
         if decision.direct_through:
-            with contextlib.suppress(OSError):  # only the upstream may have a route there
-                if has_interface(decision.direct_through, self._routing.exit(sender, destination, transport).device):
-                    decision = decision._replace(via="")
+            decision = self._by_route(decision, sender, destination, transport)
         way = self.way(group, sender, name, is_indirect=bool(decision.via))
         return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way))  # for speed
+
+    def _by_route(self, decision: Decision, sender: Sender | None, target: Endpoint, transport: Transport) -> Decision:
+        """Return the decision without its upstream if the sender's route exempts the target from that."""
+        with contextlib.suppress(OSError):  # only the upstream may have a route there
+            if has_interface(decision.direct_through, self._routing.exit(sender, target, transport).device):
+                return decision._replace(via="")
+        return decision
 
     def way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
         if sender is None and not group.specs_with_interfaces:
@@ -181,8 +186,11 @@ class Router:
             return Decision(Verdict.REJECT, refusal=RESOLVER_LOOP)
         if host.startswith("::ffff:"):  # it would be judged and routed in one family, and used in the other
             return Decision(Verdict.REJECT, refusal=f"its address {host} is IPv4-mapped")
-        destination = route.destination
-        return decide(route.group, route.name, locate(host), destination.port, route.transport, destination.family)
+        port, transport = route.destination.port, route.transport
+        decision = decide(route.group, route.name, locate(host), port, transport, route.destination.family)
+        if decision.direct_through:
+            return self._by_route(decision, route.way.sender, Endpoint(host, port), transport)
+        return decision
 
     def has_same_upstream(self, route: Route, name: str) -> bool:
         """Return whether the client could reach a name through the route's upstream, whatever its address."""
