@@ -196,7 +196,7 @@ def diff(
     with Session(as_namespace_ref(netns, pid), backend) as session:
         update = applied_specs.beside(session, spec)
         refusal = _emptied_list(update, spec)
-        warnings = (f"apply would refuse: {refusal.message}",) if refusal else ()
+        warnings: tuple[str, ...] = (f"apply would refuse: {refusal.message}",) if refusal else ()
         changes = update.changes()
         if not changes.empty and update.lacks_only_clash_rules():
             changes, warnings = ChangeSet((), ()), (*warnings, f"the last apply {CLASH_WARNING}")

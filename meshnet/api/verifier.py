@@ -6,14 +6,15 @@ from collections.abc import Callable, Iterable, Iterator
 
 from meshnet.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.compiler.passes.port_clash import redirects_arrivals
-from meshnet.compiler.pipeline import compile_specs, resolve, translate
+from meshnet.compiler.pipeline import compile_policy, compile_specs, resolve, translate
 from meshnet.host import applied_specs
+from meshnet.host.health.supervised import connect_workers
 from meshnet.host.probe_counts import record_probes
 from meshnet.host.warnings.this_host import missed_clients
 from meshnet.kernel import early_demux
 from meshnet.kernel.netns import Namespace
 from meshnet.kernel.release import EARLY_DEMUX_FIX, linux_version
-from meshnet.model.errors import BusyError, StoreError, ToolError, UnsupportedError
+from meshnet.model.errors import BusyError, StoreError, ToolError, UnsupportedError, describe_error
 from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.model.rule_id import RuleId, find_rule_ids
 from meshnet.model.spec import Spec
@@ -22,12 +23,15 @@ from meshnet.observe.namespace import read_namespace
 from meshnet.probe.cases.subject import Subject, without_cgroups
 from meshnet.probe.checks.clashing_clients import check_backend_clash, check_redirect_clash
 from meshnet.probe.checks.interface_settings import check_settings
+from meshnet.probe.checks.own_proxy import check_proxy, groups_with_rules
 from meshnet.probe.checks.replies import check_backend_routes, check_reply_links, check_return_path
 from meshnet.probe.checks.source_nat import check_source_nat
 from meshnet.probe.listen import ListenerConfig
-from meshnet.probe.live import verify_by_tracing
+from meshnet.probe.live import UNREACHED, verify_by_tracing
+from meshnet.probe.results import SkippedInterface
 from meshnet.probe.verify import ProbeResult, UntouchedRule, Verification
 from meshnet.probe.verify import verify as send_probes
+from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION
 from meshnet.reconciler import requirements
 from meshnet.reconciler.kernel_support.early_demux import REMEDY
 from meshnet.reconciler.session import Session
@@ -46,6 +50,7 @@ class Verifier:
         self._session, self._spec, self._peer, self._progress = session, spec, peer, progress
         self._notices: list[str] = []
         self._specs = self._active_specs()
+        self._policy = compile_policy(self._specs, session.facts_of(self._specs))
         self._subject = self._build_subject()
         self._drift = self._find_drift()
 
@@ -101,7 +106,12 @@ class Verifier:
             resolved, families = resolve(spec, facts)
             return Subject(spec.name, intent, families, resolved, has_hosts)
         self._notices += [f"IPv{one} is disabled, so it is not probed" for one in {4, 6}.difference(facts.families)]
-        return Subject(spec.name, intent, facts.families, None, has_hosts)
+        groups = (
+            (name, one) for name in self._policy.proxies for one in groups_with_rules(self._policy, name, spec.name)
+        )
+        return Subject(
+            spec.name, intent, facts.families, None, has_hosts, tuple((name, one.port) for name, one in groups)
+        )
 
     def _find_drift(self) -> tuple[str, ...]:
         try:
@@ -126,7 +136,31 @@ class Verifier:
         for port, kinds in sorted(missing.items()):
             detail = "" if len(kinds) == sum(port == one[2] for one in used) else f" for {', '.join(sorted(kinds))}"
             self._notices.append(f"no proxy listens on port {port}{detail}, so a test listener stood in")
-        return result
+        return self._with_dry_runs(result)
+
+    def _with_dry_runs(self, traced: Verification) -> Verification:
+        """Add what the running proxies do with the probes that reached them. Only they see the rules for names."""
+        parts = [self._ask_proxy(server, traced.probes) for server in self._subject.servers]
+        self._notices += (notice for part in parts for notice in part.notices)
+        dry_runs = [probe for part in parts for probe in part.probes]
+        tested = {SkippedInterface("", UNREACHED, one.spec_field) for one in dry_runs if one.spec == self._spec.name}
+        skipped = (one for part in (traced, *parts) for one in part.not_probed if one not in tested)
+        return Verification((*traced.probes, *dry_runs), tuple(dict.fromkeys(skipped)))
+
+    def _ask_proxy(self, server: str, traced: tuple[ProbeResult, ...]) -> Verification:
+        try:
+            with connect_workers(self._session.namespace, server) as reports:
+                if not reports:
+                    reason = "is not running. Start it with `meshnet up` or the unit"
+                elif any(report.get("dry_runs") != DRY_RUN_VERSION for report in reports.values()):
+                    reason = "is from another version of meshnet. Restart it"
+                else:
+                    return check_proxy(self._policy, server, self._spec.name, traced, list(reports))
+        except OSError as error:
+            reason = f"does not answer: {describe_error(error)}"
+        except (ValueError, TypeError, LookupError):
+            reason = "gave no valid answer"
+        return Verification((), (SkippedInterface("", f"the proxy of {server} {reason}", "names and upstreams"),))
 
     def _probe_pod(self, has_clash_rules: bool) -> Verification:
         subject = self._subject

@@ -23,7 +23,7 @@ from meshnet.probe.verify import ProbeResult, SkippedInterface, Verification
 from meshnet.probe.verify_traced import trace_probes
 from meshnet.rules.ruleset import RuleSet
 
-UNREACHED = "another rule decides first, or no probe can have its interface, address or cgroup"
+UNREACHED = "another rule decides first, or no probe can have its name, interface, address or cgroup"
 
 
 def verify_by_tracing(
@@ -57,6 +57,7 @@ def verify_by_tracing(
             owns_inbound=subject.intent.sidecar.inbound.active,
             unknown_interface=testbed.layout.main.interface if testbed.veths[MAIN_LINK].temporary else "",
         )
+        probes = tuple(filter(testbed.can_route, probes))
         strays = subject.strays(probe for probe in probes if not judge.is_unforwarded(probe.flow))
         probes += tuple(filter(testbed.routes_stray, strays))
         unrouted = skipped_strays(testbed, strays)
@@ -64,6 +65,7 @@ def verify_by_tracing(
     skipped = [SkippedInterface(name, reason) for name, reason in testbed.layout.skipped_interfaces]
     skipped += [SkippedInterface("", UNREACHED, field) for field in unreached]
     skipped += unrouted
+    skipped += [SkippedInterface(name, f"it can't have an IPv{family} route") for family, name in testbed.unrouted]
     judged = []
     for probe, result in zip(probes, results, strict=True):
         gap = None if result.ok else _find_obstacle(probe, result, testbed, judge, has_drift)

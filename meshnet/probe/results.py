@@ -16,7 +16,7 @@ class ProbeResult:
     """The predicted and observed outcome of a probe. ``spec_field`` is the field that the prediction is based on.
 
     ``blocked_by`` names the firewall's chain that stopped the probe. If a rule of a ``Host`` decides, ``spec`` is its
-    name, and ``port`` the port of its proxy.
+    name, and ``port`` the port of its proxy. For a dry run in meshnet's own proxy, ``route`` is what that should do.
     """
 
     name: str
@@ -27,6 +27,7 @@ class ProbeResult:
     blocked_by: str = ""
     spec: str = ""
     port: int | None = None
+    route: str = ""
 
     @property
     def family(self) -> Family:
@@ -82,14 +83,15 @@ class Verification:
         failed = [probe for probe in self.probes if not probe.ok]
         rows = []
         for probe in self.probes if verbose else failed:
-            predicted = f"port {probe.port}" if probe.port else probe.predicted
+            predicted = f"port {probe.port}" if probe.port else probe.route or probe.predicted
             observed, verdict = (predicted, "yes") if probe.ok else (probe.observed, "NO")
             rows.append((probe.name, f"IPv{probe.family}", predicted, observed, verdict))
         lines = [table(("flow", "", "predicted", "observed", "ok"), rows), ""] if rows or verbose else []
         for probe in failed:
             port = f" on port {probe.port}" if probe.port else ""
             place = f" in {probe.blocked_by}" if probe.blocked_by else ""
-            lines.append(f"failed: {probe.flow}: expected {probe.predicted}{port}, got {probe.observed}{place}")
+            subject, expected = (probe.name, probe.route) if probe.route else (probe.flow, probe.predicted)
+            lines.append(f"failed: {subject}: expected {expected}{port}, got {probe.observed}{place}")
             lines.append(f"        expected because of {probe.spec_field}{probe.spec and f' in {probe.spec}'}")
         blocked = Counter((one.blocked_by, one.port is None) for one in self.probes if one.blocked_by and one.ok)
         for (chain, is_direct), count in blocked.items():

@@ -41,10 +41,14 @@ def trace_probes(
     ``progress`` is called with (probes done, total).
     """
     results: dict[tuple[Flow, str], ProbeResult] = {}
-    for family in dict.fromkeys(probe.flow.family for probe in probes):
-        ports = source_ports(time.time(), {listener.port for listener in judge.sockets})
-        in_family = [probe for probe in probes if probe.flow.family == family]
-        by_id = {testbed.prepare(probe, ports): probe for probe in in_family}
+    ports = source_ports(time.time(), {listener.port for listener in judge.sockets})
+    # Policy rules can't tell forwarded probes apart that differ only in their exit, so each exit has a round.
+    rounds: dict[tuple[Family, int], list[Probe]] = {}
+    for probe in probes:
+        rounds.setdefault((probe.flow.family, testbed.layout.index_of(probe.flow.exit)), []).append(probe)
+    for (family, _), in_round in rounds.items():
+        testbed.reset_routes()
+        by_id = {testbed.prepare(probe, ports): probe for probe in in_round}
         rules = sink.sink_rules(family, [(probe.flow.source, probe_id) for probe_id, probe in by_id.items()])
         tracer = Tracer(family, incoming=None, outgoing=None, inet_rule_numbers=rule_numbers(family))
         with testbed.pod.entered(), sink.probe_table(family, rules), tracer:

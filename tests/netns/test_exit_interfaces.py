@@ -197,13 +197,13 @@ def other_program(vpn, hook, rule):
 @pytest.mark.slow
 @every_backend
 @pytest.mark.parametrize("interface", ["lan0", "wg0"], ids=["existing", "missing"])
-def test_verify_probes_only_an_interface_that_it_creates(vpn, interface):
+def test_verify_probes_the_interface(vpn, interface):
     applied = host(confinement(interface))
     vpn.wire.apply(applied)
     result = meshnet.verify(applied, netns=vpn.wire.netns)
     assert result.ok, [probe for probe in result.probes if not probe.ok]
     probed = {probe.spec_field for probe in result.probes if probe.flow.interface == interface}
-    assert ("rules[1]" in probed, bool(result.not_probed)) == (interface == "wg0", interface == "lan0")
+    assert "rules[1]" in probed and not result.not_probed
 
 
 @pytest.mark.slow

@@ -98,6 +98,7 @@ def jail(name, uid):
     return host(f"name: {name}\nrules: [{{from: {{users: [{uid}]}}, action: reject}}]")
 
 
+@pytest.mark.on_guests
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("action", ["tproxy", "redirect"])
 @pytest.mark.parametrize("next_spec", ["same", "other"])

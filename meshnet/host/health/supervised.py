@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -75,8 +76,8 @@ def read_names(namespace: Namespace, name: str, specs: Iterable[str] = ()) -> di
     rules: dict[str, RuleNames] = {}
     with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):
         reports = [(server, report) for server in {name, *specs} for report in _ask(namespace, server)]
-        counted = ((server, *item) for server, report in reports for item in report["rules"].items())
-        for server, label, usage in counted:
+        counted = ((server, item) for server, report in reports for item in report["rules"].items())
+        for server, (label, usage) in counted:
             origin, owner = unqualified(label)
             if (owner or server) != name:
                 continue
@@ -138,18 +139,25 @@ def _upstream_faults(spec: HostSpec, reports: Sequence[Any]) -> Iterator[Fault]:
 
 
 def _ask(namespace: Namespace, name: str) -> list[Any]:
-    """Return the report of each worker. Only a socket that root opened counts. Raises OSError or ValueError."""
-    reports, deadline, prefix = [], time.monotonic() + TIMEOUT_SECONDS, f"{PREFIX}{HEALTH_PREFIX}{name}/"
-    with namespace.entered():
+    """Return the report of each worker. Raises OSError or ValueError."""
+    with connect_workers(namespace, name) as reports:
+        return list(reports.values())
+
+
+@contextlib.contextmanager
+def connect_workers(namespace: Namespace, name: str) -> Iterator[dict[socket.socket, Any]]:
+    """Yield a connection to each worker of a spec, with its report. Only a socket that root opened counts."""
+    reports, deadline, prefix = {}, time.monotonic() + TIMEOUT_SECONDS, f"{PREFIX}{HEALTH_PREFIX}{name}/"
+    with namespace.entered(), contextlib.ExitStack() as stack:
         for suffix in filter(re.compile("[0-9a-f]{16}").fullmatch, abstract_names(prefix)):
             try:
                 connection, uid = connect_abstract(prefix + suffix)
             except (ConnectionRefusedError, FileNotFoundError):  # it has just ended
                 continue
-            with connection:
-                if uid == 0:
-                    connection.settimeout(max(0.0, deadline - time.monotonic()))
-                    reports.append(json.loads(connection.recv(MAX_REPORT_BYTES)))
-    if any(report["version"] != REPORT_VERSION for report in reports):
-        raise ValueError("unknown version")
-    return reports
+            stack.enter_context(connection)
+            if uid == 0:
+                connection.settimeout(max(0.0, deadline - time.monotonic()))
+                reports[connection] = json.loads(connection.recv(MAX_REPORT_BYTES))
+        if any(report["version"] != REPORT_VERSION for report in reports.values()):
+            raise ValueError("unknown version")
+        yield reports

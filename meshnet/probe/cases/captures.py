@@ -24,7 +24,7 @@ from meshnet.probe.cases.samples import FIRST_APP_ID, PREFERRED_PORTS
 Values = dict[Key, Any]
 
 KEYS: dict[str, tuple[Key, ...]] = {
-    "in": ("link", "source", "mac", "destination", "port"),
+    "in": ("link", "source", "mac", "destination", "port", "exit"),
     "out": ("link", "uid", "gid", "cgroup", "mark", "destination", "port"),
 }
 ALL_TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp", "icmp")
@@ -69,6 +69,12 @@ def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
     return selected_interfaces(intent, name, "in")
 
 
+def exit_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
+    """Return the ``to.interfaces`` of the spec called ``name``, for local and for forwarded traffic."""
+    selectors = (capture.selector for spec in intent.captures if spec.name == name for capture in spec.captures)
+    return (*selected_interfaces(intent, name, "out"), *(one for selector in selectors for one in selector.exits or ()))
+
+
 def _without(intent: Intent, capture: Capture) -> Intent:
     def others(captures: tuple[Capture, ...]) -> tuple[Capture, ...]:
         return tuple(other for other in captures if other is not capture)
@@ -93,6 +99,7 @@ class _Generator:
         ids = range(FIRST_APP_ID, FIRST_APP_ID + VALUES_PER_KEY)
         ordinary: dict[Key, Any] = {
             "link": [MAIN_LINK],
+            "exit": [MAIN_LINK],
             "source": [NEIGHBOUR],
             "mac": [OTHER_MAC],
             "uid": ids,
@@ -201,7 +208,8 @@ class _Generator:
             neighbour = link.neighbour.get(family, link.peer[family])
             source = neighbour if values["source"] == NEIGHBOUR else values["source"]
             flow = Flow("in", family, transport, source, destination, port, link.interface)
-            return replace(flow, forwarded=not is_own, mac=values["mac"])
+            way_out = "" if is_own else self._layout.links[values["exit"]].interface
+            return replace(flow, forwarded=not is_own, mac=values["mac"], exit=way_out)
         source = LOCALHOST[family].network if LOOPBACK[family].contains(family, destination) else link.pod[family]
         flow = Flow("out", family, transport, source, destination, port, "lo" if is_own else link.interface)
         return replace(flow, uid=values["uid"], gid=values["gid"], mark=values["mark"], cgroup=values["cgroup"])
@@ -215,6 +223,8 @@ class _Generator:
         match key:
             case "link":
                 return f"on {self._layout.links[value].interface}"
+            case "exit":
+                return f"out of {self._layout.links[value].interface}"
             case "source" | "destination":
                 return f"{'from' if key == 'source' else 'to'} {format_address(self._family, value)}"
             case "cgroup":

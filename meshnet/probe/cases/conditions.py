@@ -14,7 +14,7 @@ from meshnet.model.spec import MAX_ID
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.samples import matches_interface, sample
 
-Key = Literal["link", "source", "mac", "uid", "gid", "cgroup", "mark", "destination", "port"]
+Key = Literal["link", "exit", "source", "mac", "uid", "gid", "cgroup", "mark", "destination", "port"]
 
 SAMPLED_RANGES = 4
 MAX_MISSES = 3
@@ -32,11 +32,12 @@ class Condition:
 
 
 def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -> dict[Key, Condition]:
-    """Return a condition for each key that a selector has. A "link" is an index into ``layout.links``."""
+    """Return a condition for each key that a selector has. "link" and "exit" are indexes into ``layout.links``."""
     conditions: dict[Key, Condition] = {}
-    if (patterns := selector.interfaces) is not None:
-        matching = [index for index, link in enumerate(layout.links) if matches_interface(patterns, link.interface)]
-        conditions["link"] = _one_of(matching, range(len(layout.links)))
+    if selector.interfaces is not None:
+        conditions["link"] = _on_links(selector.interfaces, layout)
+    if selector.exits is not None:
+        conditions["exit"] = _on_links(selector.exits, layout)
     if selector.sources is not None:
         conditions["source"] = _within(selector.sources.ranges(family), lambda one: layout.is_free(family, one))
     if selector.macs is not None:
@@ -58,6 +59,11 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
 
 def _one_of(values: Sequence[Any], others: Iterable[Any]) -> Condition:
     return Condition(set(values).__contains__, sample(values), [one for one in others if one not in values][:1])
+
+
+def _on_links(patterns: Sequence[str], layout: NetworkLayout) -> Condition:
+    matching = [index for index, link in enumerate(layout.links) if matches_interface(patterns, link.interface)]
+    return _one_of(matching, range(len(layout.links)))
 
 
 def _next_mac(mac: str) -> str:

@@ -64,6 +64,10 @@ class NetworkLayout:
     def main(self) -> PodLink:
         return self.links[0]
 
+    def index_of(self, interface: str) -> int:
+        """Return the index of an interface's link, or else that of the main one."""
+        return next((index for index, link in enumerate(self.links) if link.interface == interface), 0)
+
     def is_own(self, family: Family, address: int) -> bool:
         is_assigned = address == self.main.pod[family] or (family, address) in self.own_addresses
         return is_assigned or LOOPBACK[family].contains(family, address)

@@ -15,7 +15,7 @@ from meshnet.model.intent import Intent
 from meshnet.model.names import is_mac
 from meshnet.model.spec import Interfaces, Spec
 from meshnet.model.value import replace
-from meshnet.probe.cases.captures import capture_probes, client_interfaces, selected_interfaces
+from meshnet.probe.cases.captures import capture_probes, client_interfaces, exit_interfaces
 from meshnet.probe.cases.flows import Probe, generate_probes
 from meshnet.probe.cases.layout import NetworkLayout
 from meshnet.probe.cases.strays import stray_probes
@@ -41,28 +41,48 @@ def without_cgroups(intent: Intent, missing: tuple[str, ...]) -> Intent:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """``interception`` is the resolved spec, or None for a ``Host``. ``has_hosts`` also counts the other specs."""
+    """``interception`` is the resolved spec, or None for a ``Host``. ``has_hosts`` also counts the other specs.
+
+    ``proxy_ports`` has each (spec, port) at which one of meshnet's own proxies applies this spec's rules.
+    """
 
     name: str
     intent: Intent
     families: tuple[Family, ...]
     interception: Spec | None = None
     has_hosts: bool = False
+    proxy_ports: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def servers(self) -> list[str]:
+        return list(dict.fromkeys(name for name, _ in self.proxy_ports))
 
     def testbed(self, pod: Namespace, peer: Namespace | None) -> ProbeTestbed:
         if self.interception:
             return ProbeTestbed(pod, self.interception, self.families, peer)
-        # As for excluded interfaces, no probe may leave through one that is in use.
-        exits = Interfaces(exclude=selected_interfaces(self.intent, self.name, "out"))
-        sidecar = replace(self.intent.sidecar, interfaces=exits)
-        return ProbeTestbed(pod, sidecar, self.families, peer, client_interfaces(self.intent, self.name))
+        sidecar = replace(self.intent.sidecar, interfaces=Interfaces())
+        clients = tuple(one for name in (self.name, *self.servers) for one in client_interfaces(self.intent, name))
+        return ProbeTestbed(pod, sidecar, self.families, peer, clients, exit_interfaces(self.intent, self.name))
 
     def probes(self, layout: NetworkLayout) -> tuple[tuple[Probe, ...], tuple[str, ...]]:
         """Return the probes, and the fields of the spec that none can reach."""
         if self.interception is None:
-            return capture_probes(self.intent, self.name, layout)
+            probes, unreached = capture_probes(self.intent, self.name, layout)
+            flows = {probe.flow for probe in probes}
+            return (*probes, *(one for one in self._to_other_proxies(layout) if one.flow not in flows)), unreached
         probes = generate_probes(self.interception, layout)
         return (tuple(self._beside_hosts(probe, layout) for probe in probes) if self.has_hosts else probes), ()
+
+    def _to_other_proxies(self, layout: NetworkLayout) -> Iterable[Probe]:
+        """Return a probe for each way into another spec's proxy, which judges by this spec's rules too."""
+        probes: dict[object, Probe] = {}
+        for server in (name for name in self.servers if name != self.name):
+            for probe in capture_probes(self.intent, server, layout)[0]:
+                if probe.predicted.spec == server and (server, probe.predicted.port) in self.proxy_ports:
+                    probes.setdefault(
+                        (probe.predicted, probe.flow.family), with_fields(probe, name=f"{server}, {probe.name}")
+                    )
+        return probes.values()
 
     def strays(self, probes: Iterable[Probe]) -> tuple[Probe, ...]:
         """Return the stray segments for the flows of some of these probes."""

@@ -10,59 +10,34 @@ import errno
 import socket
 import string
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from meshnet.kernel import links, netns
 from meshnet.kernel.netlink import conntrack, flow_routes, link_state
 from meshnet.kernel.netlink.interfaces import read_interfaces
-from meshnet.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.kernel.netns import Namespace
 from meshnet.model.cidr import ADDRESS_BITS, LOOPBACK, Family, format_address, parse_address
-from meshnet.model.errors import ToolError, UsageError
+from meshnet.model.errors import MeshnetError, ToolError, UsageError
 from meshnet.model.names import PROBE_NETWORKS
 from meshnet.model.spec import Spec
 from meshnet.model.text import printable
-from meshnet.probe.cases.flows import MAIN_LINK, Probe
+from meshnet.probe.cases.flows import Probe
 from meshnet.probe.cases.layout import NetworkLayout, PodLink
 from meshnet.probe.cases.samples import matches_interface
 from meshnet.probe.listen import ADDRESS_FAMILY
 from meshnet.probe.traffic.cgroup_socket import own_cgroup
+from meshnet.probe.traffic.veths import OUTSIDE4 as OUTSIDE4
+from meshnet.probe.traffic.veths import OUTSIDE6 as OUTSIDE6
+from meshnet.probe.traffic.veths import VethPair as VethPair
+from meshnet.probe.traffic.veths import find_existing_veth
+from meshnet.probe.traffic.veths import first_outside_address as first_outside_address
 
 VETH_BASES = {family: text.partition("/")[0] for family, text in PROBE_NETWORKS.items()}
 """Base addresses for temporary veth pairs: the benchmarking range (RFC 2544) and a unique local range."""
 
-OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
 INTERFACE_NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
 STRICT_RP_FILTER = 1
 PROBE_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6)
-
-
-@dataclass(frozen=True, slots=True)
-class VethPair:
-    """A link between the pod and the peer, with the details needed to send raw frames from the peer's end.
-
-    ``temporary`` is true if the testbed created the pair and must delete it. ``stand_in`` names the pod's end if
-    it only passes frames on to ``link.interface``, an interface that already existed. If that ``is_strict``, its
-    rp_filter needs the route back to a probe's source to use it too.
-    """
-
-    link: PodLink
-    peer_interface: str
-    pod_mac: str
-    peer_mac: str
-    temporary: bool
-    stand_in: str = ""
-    is_strict: bool = False
-
-    @property
-    def device(self) -> str:
-        return self.stand_in or self.link.interface
-
-
-def first_outside_address(family: Family) -> int:
-    """Return the first of the made-up addresses that represent hosts on the internet."""
-    _, address = parse_address(OUTSIDE4 if family == 4 else OUTSIDE6)
-    return address
 
 
 def has_strict_rp_filter(pod: Namespace, interface: str) -> bool:
@@ -94,7 +69,8 @@ def _is_free(probe: Probe, port: int) -> bool:
 class ProbeTestbed:
     """A context manager that connects a pod to a peer namespace for probing, and undoes its changes on exit.
 
-    ``clients`` are interfaces on which probes arrive, besides the spec's. Their probes must end in a ``sink``.
+    ``clients`` are interfaces on which probes arrive, besides the spec's, and ``exits`` those to which they are routed.
+    Their probes must end in a ``sink``. ``unrouted`` has each (family, exit) that can't have a route.
     """
 
     def __init__(
@@ -104,9 +80,11 @@ class ProbeTestbed:
         families: tuple[Family, ...],
         peer: Namespace | None,
         clients: tuple[str, ...] = (),
+        exits: tuple[str, ...] = (),
     ) -> None:
-        self._clients = clients
-        self._guests = (*spec.interfaces.all_guests, *clients)
+        self._clients, self._exits = (*clients, *exits), exits
+        self._guests = (*spec.interfaces.all_guests, *self._clients)
+        self.unrouted: list[tuple[Family, str]] = []
         self.pod = pod
         self.spec = spec
         self.families = families
@@ -124,7 +102,7 @@ class ProbeTestbed:
             self.veths.append(
                 self._create_veth(self._unused_interface_name(), index=0)
                 if self._existing_peer is None
-                else self._find_existing_veth()
+                else find_existing_veth(self.pod, self.peer, self.families)
             )
             # Create the interfaces that the spec mentions, and remember any that had to be skipped.
             skipped = tuple(self._create_spec_interfaces())
@@ -137,14 +115,7 @@ class ProbeTestbed:
             own_addresses = frozenset((address.family, address.number) for address in own if address.is_global)
             pod_links = tuple(veth.link for veth in self.veths)
             self.layout = NetworkLayout(self.families, pod_links, skipped, used_addresses, own_cgroup(), own_addresses)
-            with self.pod.entered():
-                flow_routes.clear()
-                for table, veth in zip(flow_routes.TABLES, self.veths, strict=False):
-                    for family in self.families:
-                        if veth.is_strict and family == 4:
-                            flow_routes.add_table(family, table, veth.link.interface, None)
-                        else:
-                            flow_routes.add_table(family, table, veth.device, veth.link.peer[family])
+            self.reset_routes()
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -162,6 +133,30 @@ class ProbeTestbed:
         self._policy_rules, self.veths = set(), []
         if self._existing_peer is None:
             self.peer.close()
+
+    def reset_routes(self) -> None:
+        """Give each link its table, and forget the flows that were prepared."""
+        self._policy_rules, self.unrouted = set(), []
+        with self.pod.entered():
+            flow_routes.clear()
+            for table, veth in zip(flow_routes.TABLES, self.veths, strict=False):
+                for family in self.families:
+                    self._add_table(family, table, veth)
+
+    def _add_table(self, family: Family, table: int, veth: VethPair) -> None:
+        interface = veth.link.interface
+        if (veth.is_strict and family == 4) or (veth.stand_in and matches_interface(self._exits, interface)):
+            try:
+                flow_routes.add_table(family, table, interface, None)
+            except MeshnetError:  # many VPNs have no IPv6
+                self.unrouted.append((family, interface))
+            else:
+                return
+        flow_routes.add_table(family, table, veth.device, veth.link.peer[family])
+
+    def can_route(self, probe: Probe) -> bool:
+        flow = probe.flow
+        return (flow.family, flow.exit if flow.direction == "in" else flow.interface) not in self.unrouted
 
     def _is_from_probe(self, entry: conntrack.Entry) -> bool:
         family, (source, destination) = entry.family, entry.original
@@ -204,8 +199,9 @@ class ProbeTestbed:
         else:
             proxy_ports = self.spec.inbound.port  # a redirected probe's reply is routed before NAT is undone
             reply_ports = [((flow.port, flow.port), port), ((proxy_ports.first, proxy_ports.last), port)]
+            exit_table = flow_routes.TABLES[self.layout.index_of(flow.exit)]
             routes = [
-                (flow_routes.TABLES[MAIN_LINK], flow.source, flow.destination, [(own_port, flow.port)]),  # forwarded
+                (exit_table, flow.source, flow.destination, [(own_port, flow.port)]),  # forwarded
                 (table, flow.destination, flow.source, reply_ports),
             ]
         made_up = (veth.link.pod[family], veth.link.peer[family]) if veth.temporary else ()
@@ -329,47 +325,3 @@ class ProbeTestbed:
             links.delete_link(self.pod, name)
             raise
         return VethPair(link, peer_interface, pod_mac, peer_mac, temporary=True)
-
-    def _find_existing_veth(self) -> VethPair:
-        """Find the existing link between the pod and the caller's peer namespace.
-
-        Raises UsageError if no link connects them in all IP families.
-        """
-        candidates = {family: self._find_address_pair(family) for family in self.families}
-        missing_families = [family for family, pair in candidates.items() if pair is None]
-        address_pairs = {family: pair for family, pair in candidates.items() if pair is not None}
-        interface_pairs = {(pod_end.link, peer_end.link) for pod_end, peer_end in address_pairs.values()}
-        if missing_families or len(interface_pairs) != 1:
-            families = " and ".join(f"IPv{family}" for family in missing_families or address_pairs)
-            raise UsageError(
-                f"peer namespace {self.peer.ref} is not directly connected to this one over {families}",
-                hint="pass a directly connected namespace as --peer, or omit --peer to use a temporary one",
-            )
-        pod_end, peer_end = next(iter(address_pairs.values()))
-        link = PodLink(
-            pod_end.link,
-            pod={family: address.number for family, (address, _) in address_pairs.items()},
-            peer={family: address.number for family, (_, address) in address_pairs.items()},
-            remote_address={family: first_outside_address(family) for family in address_pairs},
-        )
-        return VethPair(
-            link,
-            peer_end.link,
-            links.mac_address(self.pod, pod_end.link),
-            links.mac_address(self.peer, peer_end.link),
-            temporary=False,
-        )
-
-    def _find_address_pair(self, family: Family) -> tuple[InterfaceAddress, InterfaceAddress] | None:
-        """Return a (pod address, peer address) pair on the same subnet, or None if there is none."""
-        pod_addresses, peer_addresses = (
-            [address for address in links.addresses(namespace) if address.family == family and address.is_global]
-            for namespace in (self.pod, self.peer)
-        )
-        pairs = (
-            (pod, peer)
-            for pod in pod_addresses
-            for peer in peer_addresses
-            if not pod.on_loopback and not peer.on_loopback
-        )
-        return next(((pod, peer) for pod, peer in pairs if pod.subnet == peer.subnet and pod != peer), None)

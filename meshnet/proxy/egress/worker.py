@@ -22,6 +22,7 @@ from meshnet.proxy.dns.real_answers import RealAnswers
 from meshnet.proxy.dns.resolver import running_resolver
 from meshnet.proxy.dns.synthetic_addresses import HOLD_MINUTES, NameTable
 from meshnet.proxy.egress.datagrams import EgressRelay
+from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION, DryRuns
 from meshnet.proxy.egress.plan import Plan
 from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.egress.streams import EgressProxy
@@ -100,10 +101,12 @@ class Worker:
             await asyncio.gather(proxy.serve(updates.streams()), *([relay.serve(updates.datagrams())] if relay else []))
 
         def build_report() -> bytes:
-            return json.dumps({"version": REPORT_VERSION, **router.usage.report()}).encode()
+            return json.dumps(
+                {"version": REPORT_VERSION, "dry_runs": DRY_RUN_VERSION, **router.usage.report()}
+            ).encode()
 
         follow_admissions()
-        PrivateReports(self.health_socket, build_report).start()
+        PrivateReports(self.health_socket, build_report, DryRuns(router).serve).start()
         commands: Commands = {ADD_LISTENERS: updates.add_listeners, USE_PLAN: use_plan}
         await obey(control, serve_all(), log, proxy.ledger, proxy.drain, commands)
 

@@ -1,6 +1,6 @@
 """Send a proxy's outcomes to whoever connects to its abstract Unix socket. ``host/health/reports.py`` reads them.
 
-The socket needs no port and no file, and disappears with its process. Nothing is ever read from a client.
+The socket needs no port and no file, and disappears with its process. Only root may send it anything.
 """
 
 from __future__ import annotations
@@ -40,10 +40,18 @@ def open_health_socket(name: str) -> socket.socket | None:
 
 
 class Reports:
-    """Sends the result of ``build`` to each client. Root then also gets the reasons for recent failures."""
+    """Sends the result of ``build`` to each client. Root then also gets the reasons for recent failures.
 
-    def __init__(self, listener: socket.socket | None, build: Callable[[], bytes]) -> None:
-        self._listener, self._build = listener, build
+    After that, ``follow_up`` gets root's socket, which is closed when it returns.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket | None,
+        build: Callable[[], bytes],
+        follow_up: Callable[[socket.socket], None] = lambda _: None,
+    ) -> None:
+        self._listener, self._build, self._follow_up = listener, build, follow_up
 
     def may_read(self, _client: socket.socket, /) -> bool:
         return True
@@ -68,6 +76,7 @@ class Reports:
                     client.send(report(), socket.MSG_DONTWAIT)
                 if _is_root(client):
                     client.send(reasons(), socket.MSG_DONTWAIT)
+                    self._follow_up(client)
 
 
 class PrivateReports(Reports):

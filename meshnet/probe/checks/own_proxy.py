@@ -1,0 +1,106 @@
+"""Continue the probes that reached meshnet's own proxy, as dry runs in each of its workers.
+
+A real connection would make the proxy look the name up and connect, and so send something to the outside.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator, Sequence
+
+from meshnet.compiler.intent.policy import Policy
+from meshnet.model.confinement import has_interface
+from meshnet.model.flow import Disposition
+from meshnet.model.name_policy import FAMILIES, SenderGroup
+from meshnet.model.own_proxy import Upstream
+from meshnet.model.proxy_address import parse_proxy_url
+from meshnet.model.text import printable
+from meshnet.probe.cases.proxied import TREATMENTS, DryRun, GroupCases
+from meshnet.probe.results import ProbeResult, SkippedInterface, Verification
+from meshnet.proxy.egress.dry_runs import DIRECT, MAX_MESSAGE_BYTES, REJECTED, Answer
+from meshnet.proxy.local_addresses import locate
+from meshnet.proxy.upstream.quick_connect import literal_endpoint
+
+ANSWER_SECONDS = 10.0
+MAX_TEXT = 300
+
+
+def groups_with_rules(policy: Policy, server: str, name: str) -> list[SenderGroup]:
+    """Return the groups of one spec's proxy to which some rule of the spec called ``name`` applies."""
+    groups = policy.proxies[server].groups()
+    return [one for one in groups if name == server or any(rule.spec == name for rules in one.others for rule in rules)]
+
+
+def check_proxy(
+    policy: Policy, server: str, name: str, traced: Sequence[ProbeResult], workers: Sequence[socket.socket]
+) -> Verification:
+    """Test the proxy of ``server`` with the senders of ``name``, in their namespace. Raises OSError or ValueError."""
+    upstreams = {via: upstream for via, (_, upstream) in policy.upstreams(server).items()}
+    results: list[ProbeResult] = []
+    skipped: list[SkippedInterface] = []
+    refusals: dict[tuple[int, int], str] = {}
+    for worker in workers:
+        worker.settimeout(ANSWER_SECONDS)
+        worker.recv(MAX_MESSAGE_BYTES)  # the reasons for its recent failures, which follow its report
+    for group in groups_with_rules(policy, server, name):
+        arrived = [one.flow for one in traced if one.ok and (one.spec, one.port) == (server, group.port)]
+        if not arrived:
+            skipped.append(SkippedInterface("", "no probe of its senders got there", f"the proxy on port {group.port}"))
+        for flows in filter(None, ([flow for flow in arrived if flow.family == family] for family in FAMILIES)):
+            for run in GroupCases(group, flows, upstreams, policy.hosts[server].names.cidrs, locate).dry_runs():
+                answers = [_ask(worker, run) for worker in workers]
+                answer = next((one for one in answers if _fault(run, one)), answers[0])
+                results.append(_result(run, answer, server))
+                skipped += _gaps(run, answer, group, upstreams.get(run.via))
+                if answer.refusal and run.route != REJECTED:
+                    refusals.setdefault((group.port, run.flow.family), answer.refusal)
+    notices = (f"the proxy refuses some allowed traffic for now: {refusal}" for refusal in refusals.values())
+    return Verification(tuple(results), tuple(dict.fromkeys(skipped)), notices=tuple(dict.fromkeys(notices)))
+
+
+def _ask(worker: socket.socket, run: DryRun) -> Answer:
+    worker.send(json.dumps(run.question).encode())
+    answer = Answer(*(printable(str(part), MAX_TEXT) for part in json.loads(worker.recv(MAX_MESSAGE_BYTES))))
+    return answer._replace(route=TREATMENTS.get(answer.route, answer.route))
+
+
+def _fault(run: DryRun, answer: Answer) -> str:
+    """Return what the proxy did instead of the prediction, or "". A confined sender may be refused, but not escape."""
+    if answer.route == DIRECT and has_interface(run.direct_through, answer.device):
+        return ""
+    if answer.route != run.route:
+        return answer.route
+    if answer.refusal:
+        return "" if run.limits else f"refused: {answer.refusal}"
+    is_confined = all(any(has_interface(rule.interfaces, answer.device) for rule in rules) for rules in run.limits)
+    return "" if is_confined or answer.routing_error else f"{answer.route}, on {answer.device or 'any interface'}"
+
+
+def _result(run: DryRun, answer: Answer, server: str) -> ProbeResult:
+    predicted: Disposition = "rejected" if run.route == REJECTED else "outbound-proxy"
+    field, spec = (run.rule.origin, run.rule.spec or server) if run.rule else ("rules", server)
+    sender = run.question.arrival or f"uid {run.question.uid}"
+    limits = () if run.route == REJECTED or answer.routing_error else run.limits
+    interfaces = (" or ".join(name for rule in rules for name in rule.interfaces) for rules in limits)
+    route = ", only on ".join((run.route, *interfaces))
+    observed = _fault(run, answer) or predicted
+    return ProbeResult(
+        f"in the proxy, from {sender}: {run.title}", run.flow, predicted, field, observed, spec=spec, route=route
+    )
+
+
+def _gaps(run: DryRun, answer: Answer, group: SenderGroup, upstream: Upstream | None) -> Iterator[SkippedInterface]:
+    """Yield what a dry run can't show."""
+    if run.question.name and run.route != REJECTED:
+        yield SkippedInterface("", "no resolver is asked, so each name is given made-up addresses", "lookups")
+    if run.rule and run.rule.admits:
+        yield SkippedInterface("", "only a real lookup admits a name's addresses in the kernel", "names.addresses")
+    if run.limits and answer.routing_error:
+        reason = f"the proxy has no route to bind its socket to, as for {answer.routing_error}"
+        yield SkippedInterface("", reason, "to.interfaces")
+    if upstream:
+        url, field = parse_proxy_url(upstream.url), f"upstream {run.via}"
+        yield SkippedInterface("", "nothing is sent to it. `meshnet status` shows whether it works", field)
+        if group.specs_with_interfaces and literal_endpoint(url.host, url.port) is None:
+            yield SkippedInterface("", f"the interface that leads to {url.host} is unknown without a lookup", field)

@@ -1,0 +1,179 @@
+"""Let ``verify`` ask a running worker what it does with a connection. Only root can ask, on the health socket.
+
+The worker routes it like a real one, and opens the onward socket, but neither looks a name up nor connects. Nothing is
+counted or logged, and the table of names stays as it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import socket
+from functools import cached_property
+from typing import NamedTuple, cast
+
+from meshnet.kernel.netlink.sender_routes import Origin
+from meshnet.model.decision import decide_query
+from meshnet.model.errors import NotAllowed
+from meshnet.model.name_policy import Domains, DomainUnion, SenderGroup
+from meshnet.model.own_proxy import DNS_PORT
+from meshnet.model.packed_domains import PackedDomains
+from meshnet.model.ports import Transport
+from meshnet.proxy.connection_log import error_text
+from meshnet.proxy.dns.synthetic_addresses import NameTable
+from meshnet.proxy.egress.lookups import Lookups
+from meshnet.proxy.egress.routes import Router
+from meshnet.proxy.egress.usage import Usage
+from meshnet.proxy.original_destination import Endpoint
+from meshnet.proxy.sender_routing import Sender, SenderRouting
+from meshnet.proxy.upstream.quick_connect import literal_endpoint
+from meshnet.proxy.way_out import WayOut
+
+DRY_RUN_VERSION = 1
+MAX_MESSAGE_BYTES = 8192
+REJECTED, DIRECT = "rejected", "relayed directly"
+
+
+class Question(NamedTuple):
+    """A connection from ``client`` that reached ``proxy_port``. It is to ``address``, or to a ``name`` that has it.
+
+    With ``is_lookup``, the client only asks the resolver at ``address`` for the name. With ``rule``, the answer is the
+    ``list_digest`` of that rule. A local client has a ``uid``, and another one the interface of its ``arrival``.
+    """
+
+    proxy_port: int
+    client: str
+    uid: int
+    arrival: str
+    address: str
+    port: int
+    transport: Transport
+    name: str = ""
+    is_lookup: bool = False
+    rule: str = ""
+
+
+class Answer(NamedTuple):
+    """The onward socket is bound to ``device``. Or there is none, because of a ``refusal`` or for lack of a route."""
+
+    route: str
+    device: str = ""
+    refusal: str = ""
+    routing_error: str = ""
+
+
+def list_digest(group: SenderGroup, label: str) -> str:
+    """Return a short text that changes with any of a rule's domains."""
+    parts = [_content(rule.domains) for rule in group.rules_with_domains if rule.label == label]
+    return f"list {hashlib.sha256(repr(parts).encode()).hexdigest()[:12]}"
+
+
+def _content(domains: Domains) -> object:
+    if isinstance(domains, DomainUnion):
+        return list(map(_content, domains.parts))
+    if isinstance(domains, PackedDomains):
+        return domains.digest, domains.subdomains
+    return sorted(cast("frozenset[str]", domains))
+
+
+class DryRuns:
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @cached_property
+    def _routing(self) -> _KnownSender:
+        return _KnownSender()
+
+    def serve(self, client: socket.socket) -> None:
+        """Answer a client's questions until it closes, on a copy of its socket."""
+        task = asyncio.create_task(self._converse(client.dup()))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _converse(self, client: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        with client, contextlib.suppress(OSError, ValueError, TypeError):
+            client.setblocking(False)
+            while message := await loop.sock_recv(client, MAX_MESSAGE_BYTES):
+                client.send(json.dumps(await self._answer(Question(*json.loads(message)))).encode())
+                await asyncio.sleep(0)  # real connections go on meanwhile
+
+    async def _answer(self, question: Question) -> Answer:
+        group = self._router.plan.groups.get(question.proxy_port)
+        if group is None:
+            return Answer(f"the proxy has no rules for port {question.proxy_port}")
+        if question.rule:
+            return Answer(list_digest(group, question.rule))
+        router = _DryRouter(self._router, self._routing, question)
+        try:
+            return router.try_lookup(group) if question.is_lookup else await router.try_connection(group)
+        except NotAllowed:
+            return Answer(REJECTED)
+        except OSError as error:
+            return Answer(f"refused: {error_text(error)}")
+
+
+class _KnownSender(SenderRouting):
+    """The client has no socket that could be examined."""
+
+    sender: Sender | None = None
+
+    def identify(self, group: SenderGroup, client: Endpoint, original: Endpoint, transport: Transport) -> Sender | None:
+        del client, original, transport
+        return self.sender if group.specs_with_interfaces and self._selective_rules() else None
+
+
+class _KnownAddress(NamedTuple):
+    address: str
+
+    async def addresses(self, *_: object) -> tuple[str, ...]:
+        return (self.address,)
+
+
+class _DryRouter(Router):
+    """The running router, without the parts that count, remember or send."""
+
+    def __init__(self, running: Router, routing: _KnownSender, question: Question) -> None:
+        vars(self).update(vars(running))
+        self.usage, self.names = Usage(), NameTable(cidrs=running.plan.synthetic)
+        self.lookups = cast("Lookups", _KnownAddress(question.address))
+        self._routing, self._question, self._client = routing, question, Endpoint(question.client, 0)
+        source = int.from_bytes(self._client.packed) if question.arrival else None
+        routing.sender = Sender(Origin(question.uid, question.arrival, source), self._client.family)
+
+    def try_lookup(self, group: SenderGroup) -> Answer:
+        name, resolver = self._question.name, Endpoint(self._question.address, DNS_PORT)
+        way = self.way(group, self._routing.identify(group, self._client, resolver, "udp"), name, is_indirect=True)
+        return _open_socket(decide_query(group, name).treatment.name, way, "udp", resolver)
+
+    async def try_connection(self, group: SenderGroup) -> Answer:
+        question = self._question
+        host = (
+            self.names.assign_addresses(question.name)[self._client.family == 6] if question.name else question.address
+        )
+        route = self.route(group, self._client, Endpoint(host, question.port), question.transport)
+        if route.refusal:
+            return Answer(REJECTED)
+        route, addresses = await self.resolve(route)
+        if (upstream := self.upstream(route.via)) is None:
+            return _open_socket(DIRECT, route.way, question.transport, Endpoint(addresses[0], question.port))
+        target = literal_endpoint(upstream.host, upstream.port)
+        return _open_socket(f"via {upstream}", route.way, "tcp", target) if target else Answer(f"via {upstream}")
+
+
+def _open_socket(route: str, way: WayOut, transport: Transport, target: Endpoint) -> Answer:
+    try:
+        with contextlib.closing(
+            way.socket(socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM, target)
+        ) as sock:
+            return Answer(
+                route, os.fsdecode(sock.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0"))
+            )
+    except NotAllowed as refusal:
+        return Answer(route, refusal=refusal.rule)
+    except OSError as error:
+        return Answer(route, routing_error=f"{target.host}: {error_text(error)}")
