@@ -80,6 +80,11 @@ test-containers: setup-containers
 test-kernels: setup-kernels
 	$(PYTHON) -m tests.kernels --kernels '$(KERNELS)' $(GUEST)
 
+# Every test-* target and benchmark on the current commit, with one table. It resumes; RELEASE=--help lists the options.
+.PHONY: release-check
+release-check:
+	@python3 scripts/release_check.py $(RELEASE)
+
 fuzz: setup
 	$(PYTHON) -m tests.netns.fuzz $(SEED) $(FLOWS)
 

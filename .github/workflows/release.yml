@@ -1,5 +1,5 @@
 # On a version tag, builds the wheel, the chart, and for both architectures the executable, the Debian package, the
-# plugin and the image. It attaches them to a draft release. Nothing is pushed to a registry.
+# plugin and the image. If the tests pass, it attaches them to a draft release. Nothing is pushed to a registry.
 name: release
 
 on:
@@ -10,6 +10,45 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: debian:12
+      options: --privileged --user root
+    steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends bzip2 ca-certificates curl git make python3
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # benchmarks compare with earlier releases
+      - run: git config --global --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      # Another attempt continues where the last one ended.
+      - uses: actions/cache/restore@v4
+        with:
+          path: build/release-check
+          key: release-check-${{ github.sha }}-
+          restore-keys: release-check-${{ github.sha }}-
+      # test-cluster needs cgroup v1, which these runners lack.
+      - run: make release-check RELEASE='--skip test-cluster' >>"$GITHUB_STEP_SUMMARY"
+        timeout-minutes: 345
+      - uses: actions/cache/save@v4
+        if: always()
+        with:
+          path: build/release-check
+          key: release-check-${{ github.sha }}-${{ github.run_id }}-${{ github.run_attempt }}
+      - run: tar -czf release-check.tar.gz -C build release-check
+        if: always()
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: release-check
+          path: release-check.tar.gz
+          overwrite: true
+
   wheel:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -81,7 +120,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: [wheel, image, package]
+    needs: [check, wheel, image, package]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
