@@ -81,6 +81,7 @@ nav:
       - Names and upstreams: reference/names.md
       - Lists of domains: reference/domain-lists.md
       - Real addresses: reference/real-addresses.md
+      - What programs notice behind meshnet: reference/differences.md
       - Client addresses from headers: reference/headers.md
       - Docker, podman and Tailscale: reference/containers.md
       - What inject adds: reference/inject.md
