@@ -20,7 +20,7 @@ from everyday_network import FOLDER, GREETING, PROXIES, SECOND
 PACKAGES = """
 nftables iproute2 procps openssl curl wget git openssh-client openssh-server python3-pip nodejs npm golang-go
 default-jdk-headless gcc libc6-dev musl-tools chromium chrony stun-client stun-server iputils-ping nginx-light vsftpd
-dnsmasq-base dante-server tinyproxy-bin
+dnsmasq-base shadowsocks-libev tinyproxy-bin
 """
 MANUAL = Path(__file__).resolve().parents[2] / "docs/reference/differences.md"
 

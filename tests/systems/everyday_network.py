@@ -77,8 +77,6 @@ FILES = {
     "sshd.conf": f"HostKey {FOLDER}/ssh_key\nAuthorizedKeysFile {FOLDER}/ssh_key.pub\nStrictModes no",
     "ftp.conf": f"listen=NO\nlisten_ipv6=YES\nanonymous_enable=YES\nftp_username=daemon\nanon_root={FOLDER}/www\n"
     f"secure_chroot_dir={FOLDER}/empty\nseccomp_sandbox=NO",
-    "dante.conf": f"""internal: {PROXIES} port = 1080\nexternal: {PROXIES}\nexternal: 2a00:13::1
-        socksmethod: none\nclient pass {{ from: 0/0 to: 0/0 }}\nsocks pass {{ from: 0/0 to: 0/0 }}""",
     "tinyproxy.conf": f"Listen {PROXIES}\nPort 8888",
     "zone.conf": f"""local=/#/\nlocal-ttl=60\nhost-record=shop.test,{SERVER},{SERVER6}\nhost-record=old.test,{SERVER}
         host-record=wiki.corp.test,{SERVER}\nhost-record=ads.example,{SERVER}\ncname=www.shop.test,shop.test
@@ -86,6 +84,7 @@ FILES = {
 }
 
 DNSMASQ = "dnsmasq --keep-in-foreground --no-resolv --no-hosts --bind-interfaces --user=root --pid-file="
+SHADOWSOCKS = "-u -s 127.0.0.1 -p 8388 -k test -m aes-128-gcm"  # a SOCKS server with UDP; Debian 13 has no Dante
 SERVERS = (
     ("internet", 53, f"{DNSMASQ} -C zone.conf -a {RESOLVER}"),
     ("router", 53, f"{DNSMASQ} -C /dev/null -a 192.168.1.1 -S {RESOLVER}"),
@@ -94,7 +93,8 @@ SERVERS = (
     ("internet", 21, f"vsftpd {FOLDER}/ftp.conf"),
     ("internet", 123, "chronyd -d -x -u root 'local stratum 3' allow 'cmdport 0' 'pidfile /run/ntp.pid'"),
     ("internet", 3478, f"stund -h {SERVER} -a {SECOND}"),
-    ("internet", 1080, "danted -f dante.conf"),
+    ("internet", 8388, f"ss-server {SHADOWSOCKS}"),
+    ("internet", 1080, f"ss-local {SHADOWSOCKS} -b {PROXIES} -l 1080"),
     ("internet", 8888, "tinyproxy -d -c tinyproxy.conf"),
 )
 
