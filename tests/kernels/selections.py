@@ -51,6 +51,7 @@ FEATURES = f"""
     test_up::test_a_lan_goes_through_a_socks_server_without_udp
     test_up::test_an_allowlist_lets_nothing_else_out
     test_up::test_one_user_goes_through_a_proxy_with_dns
+    test_up_relay::test_a_closed_udp_port_is_reported_and_a_pause_keeps_the_port
 """
 COMMANDS = """
     check_commands::test_life_of_a_spec[as-booted-host-nftables]

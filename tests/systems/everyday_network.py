@@ -93,7 +93,7 @@ SERVERS = (
     ("internet", 21, f"vsftpd {FOLDER}/ftp.conf"),
     ("internet", 123, "chronyd -d -x -u root 'local stratum 3' allow 'cmdport 0' 'pidfile /run/ntp.pid'"),
     ("internet", 3478, f"stund -h {SERVER} -a {SECOND}"),
-    ("internet", 8388, f"ss-server {SHADOWSOCKS}"),
+    ("internet", 8388, f"ss-server {SHADOWSOCKS} -b {PROXIES}"),
     ("internet", 1080, f"ss-local {SHADOWSOCKS} -b {PROXIES} -l 1080"),
     ("internet", 8888, "tinyproxy -d -c tinyproxy.conf"),
 )

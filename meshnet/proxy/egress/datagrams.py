@@ -140,14 +140,8 @@ class EgressRelay(QueueingRelay):
             upstream = self._router.upstream(route.via)
             if upstream is None or upstream.scheme != "socks5":
                 raise NotAllowed(f"{route.via} is an HTTP proxy, which can't carry UDP")
-            await self.ports.connect_through(
-                flow,
-                upstream,
-                (route.host, route.destination.port),
-                CONNECT_TIMEOUT_SECONDS,
-                route.way,
-                partial(self._find_address, route),
-            )
+            peer = await self._find_address(route), route.destination.port
+            await self.ports.connect_through(flow, upstream, peer, CONNECT_TIMEOUT_SECONDS, route.way)
         except OSError as error:
             if self._router.note_attempt(route.via, error):
                 raise
@@ -155,7 +149,10 @@ class EgressRelay(QueueingRelay):
         self._router.note_attempt(route.via, None)
 
     async def _find_address(self, route: Route) -> str:
-        """Return an allowed address of a name that goes through an upstream, or else the name."""
+        """Return an allowed address of a name that goes through an upstream, or else the name.
+
+        Replies are labelled by address, and shadowsocks uses another outside port for names than for addresses.
+        """
         if route.host == route.name:
             with contextlib.suppress(OSError, NotAllowed):
                 decision = route.decision._replace(verdict=Verdict.LOOK_UP)

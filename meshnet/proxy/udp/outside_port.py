@@ -14,7 +14,7 @@ import socket
 import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from meshnet.proxy.original_destination import Endpoint
@@ -25,7 +25,6 @@ RECEIVE_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (soc
 """IP_RECVERR and IPV6_RECVERR. Without them, a socket that isn't connected gets no ICMP errors."""
 
 ERROR_BYTES, MAX_ERRORS, SEND_ATTEMPTS = 128, 64, 3
-FIRST_REPLY_SECONDS = 1.0
 
 Peer = tuple[str, int]
 """An IP address or a name, and a port."""
@@ -114,7 +113,6 @@ class _NamedPeer:
     flow: Flow
     address: str | None = None
     sent: int = -1
-    has_replied: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class SocksPort(OutsidePort):
@@ -138,13 +136,6 @@ class SocksPort(OutsidePort):
             return port not in self._peer_counts
         named = self._named.get(port)
         return peer not in self.flows and (named is None or named.address not in (None, host))
-
-    async def learn_address(self, port: int) -> None:
-        """Wait for the first reply of a name with this port number, if it has only just been asked."""
-        if named := self._named.get(port):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(named.flow.started + FIRST_REPLY_SECONDS):
-                    await named.has_replied.wait()
 
     def add(self, peer: Peer, flow: Flow) -> None:
         super().add(peer, flow)
@@ -184,7 +175,6 @@ class SocksPort(OutsidePort):
         if host != named.address and named.flow.sent == named.sent:
             return flow
         named.address, named.sent = host, named.flow.sent
-        named.has_replied.set()
         return named.flow
 
     def close(self) -> None:

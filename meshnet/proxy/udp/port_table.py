@@ -6,7 +6,7 @@ import asyncio
 import socket
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
 
 from meshnet.model.errors import NotAllowed
@@ -17,7 +17,6 @@ from meshnet.proxy.udp.outside_port import DirectPort, OutsidePort, Peer, SocksP
 from meshnet.proxy.udp.relay import BATCH_SIZE, MAX_DATAGRAM_BYTES, DatagramRelay
 from meshnet.proxy.upstream.socks_datagrams import open_relay
 from meshnet.proxy.way_out import OWN_WAY, WayOut
-from meshnet.proxy.wire.socks import is_name
 
 KEEP_SECONDS = 120.0
 """How long a silent client keeps its port, if no other needs the file (RFC 4787 section 4.3)."""
@@ -66,26 +65,11 @@ class PortTable:
         flow.send = port.sender(peer)
 
     async def connect_through(
-        self,
-        flow: Flow,
-        proxy: ProxyAddress,
-        peer: Peer,
-        timeout: float,
-        way: WayOut,
-        look_up: Callable[[], Awaitable[str]],
+        self, flow: Flow, proxy: ProxyAddress, peer: Peer, timeout: float, way: WayOut = OWN_WAY
     ) -> None:
-        """Send a flow to ``peer`` through its client's association. Raises NotAllowed, or like ``open_relay``.
-
-        ``look_up`` returns the peer's address if that can be known. It is used only where the name won't do.
-        """
+        """Send a flow to ``peer`` through its client's association. Raises NotAllowed, or like ``open_relay``."""
         key = (flow.client, proxy, way)
         port = self._shared.get(key)
-        if isinstance(port, SocksPort) and not port.can_tell_apart(peer):
-            by_address = await look_up(), peer[1]
-            if not is_name(by_address[0]):
-                await port.learn_address(peer[1])
-            port = self._shared.get(key)
-            peer = by_address if port and port.can_tell_apart(by_address) else peer
         if not isinstance(port, SocksPort) or not port.can_tell_apart(peer):
             self._make_room(flow, SocksPort.files)
             port = SocksPort(key, flow)
