@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
+from meshnet.compiler.intent.real_addresses import with_admitted
 from meshnet.compiler.passes.captures import ACTIONS, decision_id
 from meshnet.compiler.passes.port_clash import redirects_arrivals
 from meshnet.compiler.pipeline import compile_policy, compile_specs, resolve, translate
@@ -12,6 +13,7 @@ from meshnet.host.health.supervised import connect_workers
 from meshnet.host.probe_counts import record_probes
 from meshnet.host.warnings.this_host import missed_clients
 from meshnet.kernel import early_demux
+from meshnet.kernel.netfilter.admitted_sets import read_admitted
 from meshnet.kernel.netns import Namespace
 from meshnet.kernel.release import EARLY_DEMUX_FIX, linux_version
 from meshnet.model.errors import BusyError, StoreError, ToolError, UnsupportedError, describe_error
@@ -109,9 +111,8 @@ class Verifier:
         groups = (
             (name, one) for name in self._policy.proxies for one in groups_with_rules(self._policy, name, spec.name)
         )
-        return Subject(
-            spec.name, intent, facts.families, None, has_hosts, tuple((name, one.port) for name, one in groups)
-        )
+        ports, live = tuple((name, one.port) for name, one in groups), with_admitted(intent, read_admitted)
+        return Subject(spec.name, intent, facts.families, None, has_hosts, ports, None if live == intent else live)
 
     def _find_drift(self) -> tuple[str, ...]:
         try:

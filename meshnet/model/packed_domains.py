@@ -24,13 +24,13 @@ PORTS_PREFIX = "!"
 
 LINE = re.compile(rb".*\n")
 SPECIAL_RANKS = re.compile(rb" (?!100|011|111)")
-BLOCK_BYTES, RUN_LINES = 1024, 1 << 17
+BLOCK_BYTES, RUN_LINES, MAX_RECENT = 1024, 1 << 17, 1024
 
 
 class PackedDomains:
     """An immutable set of patterns. With ``subdomains``, each of them means its name and all below it."""
 
-    __slots__ = ("_index", "digest", "subdomains", "text")
+    __slots__ = ("_index", "_recent", "digest", "subdomains", "text")
 
     def __init__(self, patterns: Iterable[str] = ()) -> None:
         packer = Packer()
@@ -58,6 +58,7 @@ class PackedDomains:
         self.text, digest, self.subdomains = state
         self.digest = digest or hashlib.sha256(self.text).hexdigest()
         self._index: tuple[list[bytes], list[int]] | None = None
+        self._recent: dict[str, bytes] = {}
 
     def __bool__(self) -> bool:
         return bool(self.text)
@@ -90,10 +91,11 @@ class PackedDomains:
         """Return whether a name is not listed, given its ``covering_patterns``."""
         highest = 0
         for position, pattern in enumerate(patterns):
-            name, scope = split_pattern(pattern)
-            if ranks := self._find(name):
+            if (ranks := self._recent.get(pattern)) is None:
+                ranks = self._look_up(pattern)
+            if ranks:
                 wildcard_depth = 1 if position == 1 else 2
-                highest = max(highest, self._widened(ranks)[0 if scope == EXACT else wildcard_depth])
+                highest = max(highest, ranks[wildcard_depth if pattern[:2] == "*." else 0])
         return highest % 2 == 0
 
     def changes_since(self, old: PackedDomains) -> tuple[int, int]:
@@ -127,6 +129,14 @@ class PackedDomains:
             return ranks
         listing = max((rank for rank in ranks if rank % 2), default=0)
         return bytes(max(rank, listing) for rank in ranks)
+
+    def _look_up(self, pattern: str) -> bytes:
+        """Return the ranks for a pattern, and remember them. Most names share patterns such as ``*.com``."""
+        if len(self._recent) >= MAX_RECENT:
+            self._recent.clear()
+        ranks = self._find(split_pattern(pattern)[0])
+        self._recent[pattern] = ranks = ranks and self._widened(ranks)
+        return ranks
 
     def _find(self, name: str) -> bytes:
         """Return the ranks of a name, which are empty if it has no line."""

@@ -210,7 +210,8 @@ def test_the_journal_is_shared_and_bounded(office, monkeypatch):
 
 @each_backend
 def test_explain_and_verify_know_the_sets(office, backend):
-    spec = allowlist(office, allow('"a.test:80"'))
+    neighbour = f"{FROM_LAN}, to: {{cidrs: [{OTHER[4]}], ports: [80]}}, action: direct"  # verify probes next to it
+    spec = allowlist(office, allow('"a.test:80"'), neighbour)
     up = office.up(spec, "--backend", backend)
 
     def result(destination, port=80, source=("--pid", str(up.process.pid))):

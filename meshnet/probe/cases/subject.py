@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from dataclasses import replace as with_fields
 from functools import partial
+from itertools import filterfalse
 
 from meshnet.compiler.meaning import predict, predict_intent
 from meshnet.kernel.netns import Namespace
@@ -52,6 +53,7 @@ class Subject:
     interception: Spec | None = None
     has_hosts: bool = False
     proxy_ports: tuple[tuple[str, int], ...] = ()
+    live_intent: Intent | None = None  # with the addresses that are admitted now
 
     @property
     def servers(self) -> list[str]:
@@ -69,7 +71,8 @@ class Subject:
         if self.interception is None:
             probes, unreached = capture_probes(self.intent, self.name, layout)
             flows = {probe.flow for probe in probes}
-            return (*probes, *(one for one in self._to_other_proxies(layout) if one.flow not in flows)), unreached
+            probes += tuple(one for one in self._to_other_proxies(layout) if one.flow not in flows)
+            return tuple(filterfalse(self._is_admitted, probes)), unreached
         probes = generate_probes(self.interception, layout)
         return (tuple(self._beside_hosts(probe, layout) for probe in probes) if self.has_hosts else probes), ()
 
@@ -90,6 +93,10 @@ class Subject:
             return stray_probes(probes, partial(predict, self.interception))
         host_name = "" if self.interception else self.name
         return stray_probes(probes, partial(predict_intent, self.intent), host_name)
+
+    def _is_admitted(self, probe: Probe) -> bool:
+        """Return whether the result depends on an entry that can expire at any time."""
+        return self.live_intent is not None and predict_intent(self.live_intent, probe.flow) != probe.predicted
 
     def _beside_hosts(self, probe: Probe, layout: NetworkLayout) -> Probe:
         flow = probe.flow

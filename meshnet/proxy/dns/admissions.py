@@ -75,7 +75,7 @@ class Admissions:
         with self._locked():
             now = int(self._clock())
             needed = now + 1 + min(ttl, MAX_TTL) + MARGIN_SECONDS
-            missing = [one for one in elements if not self._lasts(one, name, needed)]
+            missing = [one for one in filter(self._has_rules, elements) if not self._lasts(one, name, needed)]
             if missing:
                 self._make_room(sum(name not in self._expiries.get(one, ()) for one in missing), now)
             for element in missing:
@@ -99,6 +99,12 @@ class Admissions:
     def close(self) -> None:
         self._socket.close()
         os.close(self._fd)
+
+    def _has_rules(self, element: Element) -> bool:
+        """Return whether the element's family has rules. A kernel without IPv6 has only the set for IPv4."""
+        if not self._sets:
+            self._open_sets()
+        return element.set_name in self._sets or admitted_set_name(element.key, 4) not in self._sets
 
     def _lasts(self, element: Element, name: str, until: int) -> bool:
         return self._expiries.get(element, {}).get(name, 0) >= until and self._set(element).has(element.address)
