@@ -156,7 +156,7 @@ Specs with different names are active together, beside at most one `Interception
 
 ## Limits of the seal
 
-[The seal](../guides/status.md#what-the-seal-stopped) needs conntrack labels. meshnet keeps its state in labels 39-127.
+[The seal](../guides/status.md#what-the-seal-stopped) needs conntrack labels. meshnet keeps its state in labels 34-127.
 
 - Selected traffic under another program's NOTRACK rule is dropped.
 - After a conntrack flush, local proxied connections may hang. A confined server's connections from outside recover
