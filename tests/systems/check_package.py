@@ -1,14 +1,21 @@
 """The Debian package and the executable under a real systemd. `make test-hosts` builds both and runs these tests."""
 
+import json
 import shutil
+import socketserver
+import threading
 
 import pytest
 
+from meshnet import __version__
+from tests.netns.pods import CLIENT, REMOTE
+from tests.netns.snapshot import run
 from tests.scratch import scratch as scratch
-from tests.systems.built_package import DIST, build_next_version, built_package
+from tests.systems.built_package import DIST, build_next_version, built_package, released_package
 from tests.systems.check_hosts import layers as layers
 from tests.systems.check_hosts import machine as machine
 from tests.systems.check_hosts import pytestmark as pytestmark
+from tests.systems.fresh import CACHE
 from tests.systems.host_machine import wait_until
 
 HOST = "apiVersion: meshnet/v1\nkind: Host\nname: {0}\nrules: [{{from: {{users: [{1}]}}, action: reject}}]\n"
@@ -51,6 +58,77 @@ def test_the_package_from_installation_to_purge(host):
     host.run("apt-get purge --yes meshnet")
     assert host.run(RULES) == rules and host.run(WATCH_PID) == "0\n"
     assert host.run("find /etc/systemd /etc/meshnet -name 'meshnet.*' -o -name '*.yaml'") == "/etc/meshnet/jail.yaml\n"
+
+
+class NamingProxy(socketserver.StreamRequestHandler):
+    """An HTTP proxy whose tunnels only say where they lead."""
+
+    def handle(self):
+        if request := self.rfile.readline().split():
+            while self.rfile.readline().strip():
+                pass
+            self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n" + request[1] + b"\n")
+
+
+@pytest.fixture
+def upstream(host):
+    with host.pod.client.entered():
+        server = socketserver.ThreadingTCPServer((CLIENT[4], 3128), NamingProxy)
+    with server:
+        threading.Thread(target=server.serve_forever).start()
+        yield
+        server.shutdown()
+
+
+PROXIED = f"""apiVersion: meshnet/v1
+kind: Host
+name: jail
+upstreams: {{corp: {{url: "http://{CLIENT[4]}:3128"}}}}
+rules: [{{from: {{users: [1000]}}, action: proxy, via: corp}}]
+"""
+COUNTER = """table inet far { counter direct {}
+chain c { type filter hook prerouting priority 0
+meta l4proto { tcp, udp } th dport { 53, 8000 } counter name direct; }; }
+"""
+VISIT = '#!/bin/bash\necho >"/dev/udp/$1/8000"; read -t 5 answer <"/dev/tcp/$1/8000" && echo "$answer"\n'
+AS_USER = "setpriv --reuid=1000 --regid=1000 --clear-groups"
+
+
+def direct_packets(host):
+    listing = run(host.pod.client, "nft", "--json", "list counter inet far direct")
+    return json.loads(listing)["nftables"][-1]["counter"]["packets"]
+
+
+@pytest.mark.usefixtures("upstream")
+def test_an_upgrade_from_0_4_0_under_proxied_traffic(host):
+    shutil.copy(released_package("c21dacd2", CACHE), f"/proc/{host.pid}/root/root/old.deb")
+    host.write("/etc/meshnet/jail.yaml", PROXIED)
+    host.write("/etc/resolv.conf", f"nameserver {CLIENT[4]}\noptions timeout:1\n")
+    host.write("/root/manual.yaml", HOST.format("manual", 1001))
+    host.write("/usr/local/bin/visit", VISIT, 0o755)
+    host.run("dpkg --install /root/old.deb; systemctl enable --now meshnet; meshnet apply /root/manual.yaml")
+    assert "0.4.0" in host.run("meshnet --version")
+    run(host.pod.client, "nft", "-f", "-", text=COUNTER)
+    kept_address = wait_until(lambda: host.try_run(f"{AS_USER} getent ahostsv4 kept.test").stdout).split()[0]
+    for target in ("shop.test", *REMOTE.values()):
+        loop = f"while :; do visit {target} >>/tmp/visits 2>/dev/null; sleep 0.01; done"
+        host.run(f"systemd-run --property=RuntimeMaxSec=300 {AS_USER} sh -c '{loop}'")
+
+    def await_visits():
+        host.run("rm -f /tmp/visits")
+        expected = {"shop.test:8000", f"{REMOTE[4]}:8000", f"[{REMOTE[6]}]:8000"}
+        wait_until(lambda: set(host.try_run("cat /tmp/visits").stdout.split()) == expected)
+
+    await_visits()
+    old_pid = host.run(WATCH_PID)
+    host.run("dpkg --install /root/meshnet.deb")
+    assert __version__ in host.run("meshnet --version") and host.run(WATCH_PID) not in (old_pid, "0\n")
+    await_visits()
+    assert host.run(f"{AS_USER} visit {kept_address}") == "kept.test:8000\n"
+    host.run("meshnet diff /etc/meshnet/jail.yaml; meshnet diff /root/manual.yaml")
+    assert direct_packets(host) == 0
+    host.try_run(f"visit {REMOTE[4]}")  # root isn't selected, so this shows that the counter works
+    assert direct_packets(host) > 0
 
 
 def test_an_upgrade_leaves_a_unit_for_one_spec_alone(host):
