@@ -44,6 +44,7 @@ FEATURES = f"""
     test_refusals
     test_reject_order
     test_routing
+    test_spec_sets::test_the_next_apply_moves_the_flows_of_a_killed_one
     test_trace::test_inbound_packet
     test_trace::test_long_lists
     test_udp_ports
@@ -52,6 +53,7 @@ FEATURES = f"""
     test_up::test_an_allowlist_lets_nothing_else_out
     test_up::test_one_user_goes_through_a_proxy_with_dns
     test_up_relay::test_a_closed_udp_port_is_reported_and_a_pause_keeps_the_port
+    test_verify_policy::test_a_vpn_that_exists_beside_another_specs_proxy
 """
 COMMANDS = """
     check_commands::test_life_of_a_spec[as-booted-host-nftables]
