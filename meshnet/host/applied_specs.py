@@ -8,7 +8,7 @@ A ``Session`` alone stores nothing, so the per-pod programs load none of this.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,21 +18,19 @@ from meshnet.compiler.pipeline import compile_specs
 from meshnet.host import store
 from meshnet.host.store_format import Stored, StoredSpec
 from meshnet.host.unfinished import has_draft, intended_store
+from meshnet.host.usable_part import usable_part
 from meshnet.host.user_files import STDIN_NAME, STREAMS, with_absolute_lists
 from meshnet.host.warnings.inputs import Situation
-from meshnet.kernel import cgroups
-from meshnet.kernel.host_facts import with_host_facts
 from meshnet.kernel.netfilter import detect, ipsets, nft
 from meshnet.kernel.netlink import sender_routes
 from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.kernel.process.tasks import run_task
-from meshnet.model.cidr import Cidr
-from meshnet.model.errors import MeshnetError, SpecError, StoreError, ToolError, UsageError, describe_error
+from meshnet.model.errors import MeshnetError, SpecError, StoreError, UsageError, describe_error
 from meshnet.model.facts import Facts
 from meshnet.model.host_spec import AnySpec, HostSpec
 from meshnet.model.plan import ChangeSet, Observed, Plan
 from meshnet.model.rule_id import RuleId, find_rule_ids
-from meshnet.model.spec import Routing, Spec
+from meshnet.model.spec import Spec
 from meshnet.model.text import printable
 from meshnet.model.value import replace
 from meshnet.reconciler import requirements
@@ -82,7 +80,7 @@ class Update(Transaction):
         self._is_diff = False
         self._installed = Plan()
         self._probe_packets = before.probe_packets
-        usable = (_usable_part(session, entry.spec) for entry in self.kept)
+        usable = (usable_part(session, entry.spec) for entry in self.kept)
         self.specs: tuple[AnySpec, ...] = tuple(sorted((*usable, *self.new), key=lambda spec: spec.name))
         self._choose_backend()
         containers = tuple(one for entry in before.specs for one in entry.facts.containers)
@@ -389,26 +387,3 @@ def _remembered(kept: tuple[StoredSpec, ...], new: tuple[AnySpec, ...]) -> Facts
         resolvers=tuple(cidr for entry in kept for cidr in entry.facts.resolvers),
         node=tuple(cidr for entry in kept for cidr in entry.facts.node),
     )
-
-
-def _usable_part(session: Session, spec: AnySpec) -> AnySpec:
-    """Return a stored spec without what the kernel would refuse now, so that it never blocks another one."""
-    reachable = tuple(_reachable_proxies(session, spec))
-    spec = replace(spec, routing=replace(spec.routing, reply_via=reachable))
-    if isinstance(spec, Spec) and spec.outbound.cgroups != "*":
-        existing = tuple(path for path in spec.outbound.cgroups if cgroups.cgroup_id(path) is not None)
-        for path in sorted(set(spec.outbound.cgroups) - set(existing)):
-            session.notices.append(WarningNotice(f"{spec.name}: the cgroup {path} does not exist, so it is left out"))
-        return replace(spec, outbound=replace(spec.outbound, cgroups=existing))
-    return spec
-
-
-def _reachable_proxies(session: Session, spec: AnySpec) -> Iterator[Cidr]:
-    for proxy in spec.routing.reply_via:
-        try:
-            with_host_facts(session.facts, Spec(routing=Routing(reply_via=(proxy,))))
-        except ToolError as error:
-            notice = f"{spec.name}: {error.message}, so it is left out until its link is back and watch or apply runs"
-            session.notices.append(WarningNotice(notice))
-        else:
-            yield proxy
