@@ -69,12 +69,38 @@ def parse_proxy_flag(url: str) -> ProxyAddress:
 def build_spec(flags: Flags) -> HostSpec:
     """Return the spec, with the current content of the policy file. Raises UsageError or SpecError."""
     senders = {key: _checked(key, texts) for key, texts in flags.senders.items() if texts}
+    rules = _rules(flags, senders)
+    document: dict[str, Any] = {
+        **HOST_HEADER,
+        "name": flags.name or _default_name(senders),
+        "rules": rules,
+        **_upstreams(flags),
+    }
+    if resolver := parse_resolver_flag(flags.resolver, has_proxy=flags.proxy is not None):
+        document.setdefault("names", {})["resolver"] = resolver
+    if flags.real_addresses:
+        document.setdefault("names", {})["addresses"] = "real"
+    root = to_node(document)
+    assert isinstance(root, Mapping)
+    try:
+        return replace(decode_host(root, "spec", _no_list), source=Source())
+    except SpecError as error:
+        raise UsageError(error.problems) from None
+
+
+def _patterns(flags: Flags) -> tuple[list[Rule], list[Rule]]:
+    """Return what the flags and the policy file allow, and what they deny."""
     allow = [rule for text in flags.allow for rule in parse_rules(text, "--allow")]
     deny = [rule for text in flags.deny for rule in parse_rules(text, "--deny")]
     if flags.policy is not None:
         text, name = read_text(flags.policy, "policy", errors="replace")
         listed = parse_policy(text.encode(), name)
         allow, deny = [*allow, *listed[0]], [*deny, *listed[1]]
+    return allow, deny
+
+
+def _rules(flags: Flags, senders: dict[str, list[str]]) -> list[dict[str, Any]]:
+    allow, deny = _patterns(flags)
     is_confined = bool(flags.allow) or flags.policy is not None
     action = {"action": "proxy", **({"via": UPSTREAM} if flags.proxy else {})}
     allowed = {"action": "direct"} if flags.real_addresses and not flags.proxy else action
@@ -94,22 +120,7 @@ def build_spec(flags: Flags) -> HostSpec:
             rules.append({**sender, "to": {"cidrs": [METADATA]}, "action": "reject"})
         if closed := ["any"] * is_confined + CLOSED_TOO[key]:
             rules.append({**sender, "to": {"cidrs": closed}, "action": "reject"})
-    document: dict[str, Any] = {
-        **HOST_HEADER,
-        "name": flags.name or _default_name(senders),
-        "rules": rules,
-        **_upstreams(flags),
-    }
-    if resolver := parse_resolver_flag(flags.resolver, has_proxy=flags.proxy is not None):
-        document.setdefault("names", {})["resolver"] = resolver
-    if flags.real_addresses:
-        document.setdefault("names", {})["addresses"] = "real"
-    root = to_node(document)
-    assert isinstance(root, Mapping)
-    try:
-        return replace(decode_host(root, "spec", _no_list), source=Source())
-    except SpecError as error:
-        raise UsageError(error.problems) from None
+    return rules
 
 
 def _no_list(path: str, /, *, of_domains: bool = False) -> ListFile:

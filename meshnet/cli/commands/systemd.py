@@ -16,6 +16,7 @@ from meshnet.cli import output
 from meshnet.cli.commands.apply import print_outcome, print_warnings
 from meshnet.cli.commands.watch import print_entry
 from meshnet.cli.options import backend_option, output_option
+from meshnet.host.supervisor.single_spec import MAX_ATTEMPTS as MAX_ATTEMPTS
 from meshnet.host.supervisor.single_spec import apply_with_cgroups, keep_applied, selected_units
 from meshnet.host.user_files import as_spec
 from meshnet.host.warnings.writable import writable_warning
