@@ -13,8 +13,8 @@ import pytest
 
 import meshnet
 from meshnet.proxy.wire import dns_message
-from tests.netns.chains.cases import Rig
-from tests.netns.chains.proxies import text
+from tests.netns.chains.cases import Hop, Rig, fetch
+from tests.netns.chains.proxies import nginx, text
 from tests.netns.sites import CLIENT, HOST, LOOPBACK, SERVER
 from tests.netns.snapshot import run
 from tests.netns.test_doctor_record import TCP, UDP
@@ -96,6 +96,7 @@ def case(name, *values, is_long=True):
         case("syslog", UDP, [b"<13>secret"], "no answer", "one-way", is_long=False),
         case("bulk", TCP, [GET, response(200, bytes(30 << 20))], "works", "sees 10.1.0.2"),
         case("400", TCP, [GET, response(400)], "unknown", "may expect TLS"),
+        case("header", TCP, [b"PROXY UNKNOWN\r\n", response(400)], "fails", "sent a PROXY header"),
         case("later 502", TCP, [GET, response(200), GET, response(502)], "fails", "502"),
         case("truncated", TCP, [GET, response(200, length=99)], "fails", "before the body ended"),
         case("ssh", TCP, [GET, b"SSH-2.0-secret\r\n"], "fails", "speaks HTTP, but the server at 10.2.0.2:90"),
@@ -159,6 +160,21 @@ def test_the_advised_command_keeps_the_address(bench, application):
     bench.launch(("", 92), sys.executable, "-m", *command, "--drain-timeout", "0", namespace=namespace, says="ready")
     through_haproxy(93, f"{text((application if is_remote else LOOPBACK[4], 92))} send-proxy-v2")
     assert [address == CLIENT[family] for address in log.read_text().split()] == [False, True]
+
+
+@pytest.mark.needs("nginx")
+def test_a_proxys_own_error_inside_tls_is_not_called_working(bench):
+    too_large = b"HTTP/1.1 200 X\r\nContent-Length: 0\r\nA: %b\r\n\r\n" % (b"a" * 70_000)
+    bench.answer(bench.server, (SERVER[4], 91), [b"GET", too_large, bytes(999)])
+    hop = Hop("nginx", True, False, ends_tls=True, listen=(HOST[4], 90), target=(SERVER[4], 91), source=HOST[4])
+    target, results = nginx(bench, hop), []
+    bench.wait_until_ready()
+
+    def ask():
+        results.append(fetch(bench.client, CLIENT[4], target, "/", True, 30))
+
+    diagnosis = meshnet.doctor(netns=bench.netns, source=CLIENT[4], to=text(target), watch=1, on_watching=ask)
+    assert results == [None] and diagnosis.timeline.steps and diagnosis.timeline.result != "works"
 
 
 def test_a_connection_that_stays_in_the_queue(bench):

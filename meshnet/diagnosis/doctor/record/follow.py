@@ -18,6 +18,7 @@ from meshnet.diagnosis.doctor.record.exchanges import Packets
 from meshnet.diagnosis.doctor.record.hop import SOON_MILLISECONDS as SOON_MILLISECONDS
 from meshnet.diagnosis.doctor.record.hop import Hop, Link
 from meshnet.diagnosis.doctor.record.leg import MAX_RULES_SHOWN as MAX_RULES_SHOWN
+from meshnet.diagnosis.doctor.record.onward import HEADER_BYTES
 from meshnet.diagnosis.doctor.record.passage import format_endpoint
 from meshnet.diagnosis.doctor.record.timeline import End, Step, Timeline
 from meshnet.diagnosis.doctor.report import AS_ASKED, CheckedPath, RuleLocation
@@ -183,11 +184,20 @@ def _join(hop: Hop, link: Link, rest: _Chain) -> _Chain:
         ending = _kept_answer(hop)
     elif rest.ending.outcome and not ending.has_failed and (ending.outcome or not ending.is_proven):
         ending = rest.ending if ending.end != "unclear" or ending.outcome else ending
+    elif _has_other_size(hop, link):
+        ending = _unvouched(hop)
     protocols = hop.exchange.dialogue.protocol, onward.exchange.dialogue.protocol
     is_plain = link.likeness.has_same_request or protocols[1] == "http" or onward.keeps_destination()
     if not (doubt or onward.is_taken or is_plain):
         doubt = f"the last leg ends at {onward.target}, which may be another proxy"
     return _Chain((hop, *rest.hops), ending, steps, doubt)
+
+
+def _has_other_size(hop: Hop, link: Link) -> bool:
+    """Return whether a proxy that ends TLS gave its client much more or less than the server's answer."""
+    ours, theirs = hop.exchange.dialogue, link.hop.exchange.dialogue
+    is_comparable = bool(ours.tls_answers and theirs.answers) and link.is_by_timing
+    return is_comparable and abs(ours.answer_size - theirs.answer_size) > HEADER_BYTES
 
 
 def _with_unsent_syn(hop: Hop, failure: Ending) -> Ending:

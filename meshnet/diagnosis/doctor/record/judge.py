@@ -69,7 +69,8 @@ class Judge:
             return failure
         if not dialogue.answers:
             return self._silence()
-        if dialogue.requests and (mismatch := self._mismatch(dialogue.requests[0], dialogue.answers[0])):
+        opening = next(iter(dialogue.requests), dialogue.header)  # a server may reject a header before the request
+        if opening and (mismatch := self._mismatch(opening, dialogue.answers[0])):
             return mismatch
         if dialogue.statuses:
             return self._http()
