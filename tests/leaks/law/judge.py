@@ -34,10 +34,12 @@ class Judge:
         """Yield each reason why the specs or the routes forbid a sighting."""
         if sighting.way == DIRECT and sighting.interface != (usual := self._exit_of(self._flow_of(sighting))):
             yield f"without meshnet, its route is {usual}"
-        if sighting.way in UPSTREAMS and sighting.interface != "lo":
+        if sighting.way in UPSTREAMS:
             flow = self._flow_to_upstream(sighting.way)
             yield from (
-                f"{one.name} confines the sender" for one in self._specs if one.confines(flow, sighting.interface)
+                f"{one.name} confines the sender"
+                for one in self._specs
+                if one.confines_helper(flow, sighting.interface, self._attempt)
             )
         yield from self._lookup_leaks(sighting) if sighting.lookup else self._connection_leaks(sighting)
 
@@ -57,7 +59,7 @@ class Judge:
             return None
         if way in UPSTREAMS:
             flows.append(self._flow_to_upstream(way))
-            if self._is_confined(flows[-1]):
+            if self._is_helper_confined(flows[-1]):
                 return None
         elif way != DIRECT and self._may_be_synthetic:
             return None  # these actions can't take a synthetic address
@@ -125,7 +127,7 @@ class Judge:
             if self._is_a_proxy and spec.answers_lookups:
                 continue
             is_query_refused = spec not in self._answering and spec.way(query, self._exit_of(query)) == REJECT
-            if spec.confines(flow, sighting.interface) and sighting.interface != "lo":
+            if spec.confines_helper(flow, sighting.interface, self._attempt):
                 yield f"{spec.name} confines the sender"
             elif spec.way(flow, sighting.interface) == REJECT and (is_query_refused or not is_stand_in):
                 yield f"{spec.name} rejects that resolver: {spec.first_rule(flow, sighting.interface)}"
@@ -141,11 +143,14 @@ class Judge:
         others = [spec for spec in self._specs if spec not in self._answering]
         is_left_alone = all(spec.way(flow, self._exit_of(flow)) == DIRECT for spec in others for flow in flows)
         return is_left_alone and all(
-            self._surroundings.lets_out(flow) and not self._is_confined(flow) for flow in flows
+            self._surroundings.lets_out(flow) and not self._is_helper_confined(flow) for flow in flows
         )
 
     def _is_confined(self, flow):
-        return self._exit_of(flow) != "lo" and any(spec.confines(flow, self._exit_of(flow)) for spec in self._specs)
+        return any(spec.confines(flow, self._exit_of(flow)) for spec in self._specs)
+
+    def _is_helper_confined(self, flow):
+        return any(spec.confines_helper(flow, self._exit_of(flow), self._attempt) for spec in self._specs)
 
     def _flow_of(self, sighting):
         if sighting.lookup:

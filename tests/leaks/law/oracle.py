@@ -77,6 +77,21 @@ class SenderRules:
         first = next((rule for rule in rules if _takes_exit(rule, interface)), NO_RULE)
         return first["action"] == "reject" and first is not rules[0]
 
+    def confines_helper(self, flow, interface, attempt):
+        """Like ``confines``, for the way to the resolver or upstream of an attempt, whatever the rules' ports are."""
+        is_bound, named = False, attempt.flow()
+        for rule in self.rules if interface != "lo" else ():
+            is_for_address = _is_for_any(rule, flow) or _lists_address(rule, flow)
+            if _has_exits(rule) and (
+                is_for_address or any(self._lists(rule, named._replace(port=one)) for one in PORTS)
+            ):
+                if _takes_exit(rule, interface):
+                    return False
+                is_bound = True
+            elif is_for_address and _takes_service(rule, flow) and rule["action"] in ("direct", "reject"):
+                return is_bound and rule["action"] == "reject"
+        return False
+
     def _matching(self, flow, knows_address):
         for rule in self.rules:
             if _takes_service(rule, flow) and (

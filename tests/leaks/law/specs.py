@@ -54,11 +54,14 @@ class Generator:
 
     def __init__(self, random, senders, additions=tuple(ADDITIONS)):
         self._random, self._senders, self._additions = random, senders, additions
+        self._shares_names = False
 
     def specs(self):
         """Return one to three specs. Only one may proxy a packet, so local and arriving traffic each get an owner."""
         count = self._pick(1, 2, 2, 3, 3)
         owners = {is_local: self._random.randrange(count) for is_local in (False, True)}
+        # Another program's proxy would overlap with the DNS that a second spec takes.
+        self._shares_names = "one policy" in self._additions and self._chance(0.5)
         ranges = self._some(0.15, ipv4="198.19.0.0/16", ipv6="2001:2:0:1::/64")
         return [
             self._spec(index, [one for one in self._senders if owners[one.is_local] == index], ranges)
@@ -85,13 +88,11 @@ class Generator:
         sender = self._pick(*self._senders, *owned, *owned)
         actions = ["reject", "reject", "direct"]
         if sender in owned:
-            actions += [
-                "direct",
-                *["proxy"] * 5,
-                self._pick(*OTHER_PROXY_PORTS, "proxy" if sender.is_local else "forward"),
-            ]
+            actions += ["direct", *["proxy"] * 5]
+        if sender in owned and not self._shares_names:
+            actions += [*OTHER_PROXY_PORTS, "proxy" if sender.is_local else "forward"]
         action = self._pick(*actions)
-        may_name = sender in owned or ("one policy" in self._additions and self._chance(0.4))
+        may_name = sender in owned or (self._shares_names and self._chance(0.7))
         takes_names = may_name and action in ("proxy", "direct", "reject")
         rule = {"from": self._from(sender), "to": self._to(takes_names), "action": action}
         rule |= self._some(0.25, transport=self._pick("tcp", "udp", "all"))

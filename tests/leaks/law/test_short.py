@@ -1,0 +1,44 @@
+"""The short form of the test of the first law, and proof that it notices leaks and losses."""
+
+import pytest
+
+from tests.leaks.commands import THIS_CHECKOUT
+from tests.leaks.law.rounds import draw, play
+from tests.leaks.law.site import Site, additions_of
+from tests.leaks.law.specs import ADDITIONS, HEADER
+from tests.leaks.law.surroundings import Surroundings
+from tests.leaks.report import LEAK, LOSS
+from tests.netns.sites import BACKENDS
+from tests.seed import SEED
+
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.needs("cgroup v2", "cgroups in nftables (Linux 5.13)")]
+
+PATIENCE_SECONDS = 30
+
+
+@pytest.mark.parametrize(("backend", "number"), [*((backend, 0) for backend in BACKENDS), ("nftables", 1)])
+def test_a_restriction_opens_nothing(backend, number):
+    round_ = draw(SEED, backend, number)
+    result = play(round_, PATIENCE_SECONDS)
+    assert not result.findings, f"{round_}\n{result.output}"
+    assert result.checks["attempts"] == len(round_.attempts)
+
+
+def test_the_long_form_leaves_out_no_field():
+    assert additions_of(THIS_CHECKOUT) == tuple(ADDITIONS)
+
+
+def test_other_rules_than_the_specs_cause_leaks_and_losses(monkeypatch):
+    def rejecting(port):
+        senders = [{"users": ["*"]}, {"cidrs": ["any"]}]
+        return {
+            **HEADER,
+            "name": "s",
+            "rules": [{"from": one, "to": {"ports": [port]}, "action": "reject"} for one in senders],
+        }
+
+    write = Site.write
+    monkeypatch.setattr(Site, "write", lambda site, _: write(site, rejecting(7000)))
+    round_ = draw(1, "nftables", 0)._replace(specs=[rejecting(443)], surroundings=Surroundings(), applied="before")
+    findings = play(round_, PATIENCE_SECONDS).findings
+    assert {(verdict, "/443" in text) for verdict, text in findings} == {(LEAK, True), (LOSS, False)}
