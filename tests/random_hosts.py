@@ -140,13 +140,15 @@ def without_own_proxy(spec, flow, port):
 
 
 def _uses_names(rules):
+    has_domains = False
     for rule in rules:
+        has_domains = has_domains or bool(rule.to.domains)
         entries = {*map(str, rule.to.cidrs)} if rule.to.cidrs or rule.to.files or rule.to.domains else {"any"}
         families = {"0.0.0.0/0", "::/0"} if "any" in entries else entries & {"0.0.0.0/0", "::/0"}
-        if rule.to.domains or (rule.action == "proxy" and families):
+        if (has_domains and rule.action != "direct") or (rule.action == "proxy" and families):
             return True
         transport = rule.transport or {"redirect": "tcp"}.get(rule.action, "all")
-        if len(families) == 2 and transport == "all" and not rule.to.ports:
+        if len(families) == 2 and transport == "all" and not (rule.to.ports or rule.to.interfaces):
             break
     return False
 
@@ -209,6 +211,8 @@ def _matches(rule, flow):
     if transport not in ("all", flow.transport) or (flow.transport == "icmp" and needs_ports):
         return False
     if rule.to.ports and not any(ports.covers(flow.port) for ports in rule.to.ports):
+        return False
+    if rule.to.interfaces and (flow.interface if flow.direction == "out" else flow.exit) not in rule.to.interfaces:
         return False
     if rule.address and all(server.family != flow.family for server in rule.address):
         return False

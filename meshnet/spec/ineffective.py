@@ -134,6 +134,9 @@ def _for_own_proxy(spec: HostSpec) -> Iterator[Note]:
     elif spec.names.has_real_addresses and not any(one.action == "direct" and one.to.has_domains for one in spec.rules):
         text = "has no effect, because only the domains of a rule with action: direct keep their real addresses"
         yield "names.addresses", f"{text}; use that action, or remove the field"
+    elif spec.names.resolver and not spec.names.has_real_addresses and not any(rule.via for rule in spec.rules):
+        text = "has no effect, because it is only asked through an upstream, and no rule has via"
+        yield "names.resolver", f"{text}; move it to the spec with the upstream, or remove it"
 
 
 def _is_for_any(to: Targets) -> bool:

@@ -49,6 +49,11 @@ class Meshnet:
         """Whether the checkout knows ``action: proxy``, which 0.3.0 doesn't."""
         return (self._checkout / "meshnet/model/own_proxy.py").exists()
 
+    @property
+    def has_late_exemptions(self):
+        """Whether it knows real addresses, and ``to.interfaces`` for arriving traffic, which 0.4.0 doesn't."""
+        return (self._checkout / "meshnet/model/confinement.py").exists()
+
     def __enter__(self):
         self._stack = contextlib.ExitStack()
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="lk-")))

@@ -29,7 +29,7 @@ class Judge:
         self.loop = Loop(stack, stack.enter_context(Network()).add_host())
         self.subject, self.control = self.sites = Site(stack, self.loop), Site(stack, self.loop)
         self._traffic = traffic
-        self.policies, self.programs = [Policy(has_own_proxy=meshnet.has_own_proxy)], []
+        self.policies, self.programs = [Policy({}, meshnet.has_own_proxy, meshnet.has_late_exemptions)], []
         self.unfinished_change, self.pauses = None, 0
         self.is_tracking = False
         self.flows, self.open_flows = {}, []

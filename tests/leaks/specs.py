@@ -1,6 +1,7 @@
 """Random Host specs that can be active together, and random changes to them."""
 
 from meshnet.model.host_spec import HostProxy, HostRule, HostSpec, Senders, Targets
+from meshnet.model.own_proxy import Names
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange
 from meshnet.model.value import replace
@@ -31,9 +32,17 @@ def random_spec(random, name, policy):
     random.shuffle(rules)
     if random.random() < 0.6:
         last = _common_rule(random, "reject")
+        rules += _unmet_exemptions(random, last, name) if policy.has_late_exemptions else []
         rules.append(last if policy.specs else replace(last, to=Targets(("any", "link"))))
     identity = replace(random.choice(IDENTITIES), ports=OWN_PORTS if policy.has_own_proxy else None)
-    return _fitted(HostSpec(name, identity, tuple(rules)), policy)
+    names = Names(addresses="real") if any(rule.action == "direct" and rule.to.domains for rule in rules) else Names()
+    return _fitted(HostSpec(name, identity, tuple(rules), names=names), policy)
+
+
+def _unmet_exemptions(random, reject, name):
+    """Return rules for a VPN that is down, or for names that nobody has looked up. The ``reject`` must still hold."""
+    targets = [Targets(interfaces=("wg0",))] + [Targets(domains=("*.example",))] * (name == NAMES[0])
+    return [HostRule("direct", reject.senders, to) for to in targets if random.random() < 0.5]
 
 
 def _for_own_proxy(random, rule):
@@ -59,7 +68,9 @@ def with_other_action(random, spec, policy):
     rule = spec.rules[number]
     action = random.choice([action for action in (*PROXY_PORTS, "reject", "direct") if action != rule.action])
     senders = rule.senders if rule.senders != Senders() else random.choice(COMMON_SENDERS)
-    changed = replace(rule, action=action, senders=senders, to=replace(rule.to, domains=()), port=_port(random, action))
+    changed = replace(
+        rule, action=action, senders=senders, to=replace(rule.to, domains=(), interfaces=()), port=_port(random, action)
+    )
     return _fitted(_with_rule(spec, number, changed), policy)
 
 

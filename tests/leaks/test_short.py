@@ -31,7 +31,7 @@ def test_no_kind_of_disturbance_causes_a_leak_or_a_loss(backend):
 class Impostor:
     """Claims to apply each spec, but loads these nftables rules instead."""
 
-    has_own_proxy = False
+    has_own_proxy = has_late_exemptions = False
 
     def __init__(self, rules):
         self._rules = rules

@@ -78,10 +78,10 @@ def random_traffic(random):
 
 
 class Policy:
-    """Specs that are active together, by name. ``has_own_proxy`` says that they may use ``action: proxy``."""
+    """Specs that are active together, by name. The flags say what they may use, as in ``Meshnet``."""
 
-    def __init__(self, specs=None, has_own_proxy=False):
-        self.specs, self.has_own_proxy = specs or {}, has_own_proxy
+    def __init__(self, specs=None, has_own_proxy=False, has_late_exemptions=False):
+        self.specs, self.has_own_proxy, self.has_late_exemptions = specs or {}, has_own_proxy, has_late_exemptions
         self.verdict = functools.cache(self._verdict)
 
     @property
@@ -94,7 +94,8 @@ class Policy:
 
     def replacing(self, name, spec):
         """Return the policy with another spec under this name, or with none."""
-        return Policy({key: value for key, value in {**self.specs, name: spec}.items() if value}, self.has_own_proxy)
+        specs = {key: value for key, value in {**self.specs, name: spec}.items() if value}
+        return Policy(specs, self.has_own_proxy, self.has_late_exemptions)
 
     def _verdict(self, traffic):
         """Return DIRECT, REJECTED or a proxy's port."""

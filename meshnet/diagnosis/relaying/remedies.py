@@ -13,7 +13,7 @@ from typing import NamedTuple
 from meshnet.diagnosis.relaying.senders import Keys, format_ranges
 from meshnet.diagnosis.relaying.surveys import Culprit, Survey
 from meshnet.model.captures import Addresses
-from meshnet.model.cidr import ADDRESS_BITS, Family, enclosing_cidr, parse_cidr
+from meshnet.model.cidr import ADDRESS_BITS, Cidr, Family, enclosing_cidr, parse_cidr
 from meshnet.model.observed.passed_rules import MAX_TEXT
 from meshnet.model.ports import MAX_PORT
 from meshnet.model.ranges import Ranges, merge_ranges, subtract_ranges
@@ -97,10 +97,15 @@ def _denylist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterat
 
 
 def _allowlist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
-    """Yield rules that reject all but what is open, which is shorter for a firewall that allows little."""
-    allowed = (box for one in surveys for box in _boxes(one, one.allowed(), one.affected(culprit)))
-    yield from (_rule(keys, box, "direct") for box in _join(box for box in allowed if box.cidrs != ("host",)))
-    rest = (_Box(_sources(one, one.sender.sources), (EVERYWHERE[one.firewall.family == 6],), (), ()) for one in surveys)
+    """Yield rules that reject every destination but the open ones, which is shorter if a firewall allows few."""
+    allowed: list[_Box] = []
+    rest: list[_Box] = []
+    for survey in surveys:
+        stopped, everywhere = survey.affected(culprit), ((0, Cidr(survey.firewall.family, 0, 0).last),)
+        remote = (one for one in survey.allowed() if survey.place(one) == "remote")
+        allowed += _boxes(survey, [one for one in remote if any(_meet(one, other) for other in stopped)], stopped)
+        rest += _boxes(survey, [one._replace(destination=everywhere) for one in stopped], [])
+    yield from (_rule(keys, box, "direct") for box in _join(allowed))
     yield from (_rule(keys, box, "reject") for box in _join(rest))
 
 

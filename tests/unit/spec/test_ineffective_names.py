@@ -44,6 +44,13 @@ CASES = [
     (rules(BROAD, NARROW), "rules[0] already takes it", "'*.test'", "'*.test:443'"),
     (rules(BROAD, NARROW), "rules[0] already takes it", "proxy", "proxy, transport: tcp"),
     (rules("to: {domainFiles: [names.txt]}, action: direct", NARROW), "a.test can never", "direct", "reject"),
+    (rules(BROAD, "action: reject") + "names: {addresses: real}", "names.addresses: has no effect", "proxy", "direct"),
+    (
+        PROXY + "names: {resolver: 192.0.2.53}",
+        "names.resolver: has no effect",
+        "proxy}",
+        "proxy, via: far}\nupstreams: {far: {url: 'socks5://192.0.2.7:1080'}}",
+    ),
     (UNWRAP, "workers: has no effect", "udp", "all"),
 ]
 
