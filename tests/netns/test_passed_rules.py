@@ -61,6 +61,7 @@ PASSED = {
     ),
     "source": (nft("forward", "ip saddr 192.168.1.77 ip daddr 192.168.0.0/16 drop"), "cidrs: [192.168.1.77]"),
     "known devices": (nft("forward", "ether saddr != { 02:00:00:00:00:07, 02:00:00:00:00:08 } drop"), "direct"),
+    "all but one": (nft("forward", "ip6 saddr != fd00:1::5 tcp dport 22 drop"), 'cidrs: ["fd00:1::5"]'),
     "dns": (nft("forward", "udp dport 53 reject"), "UDP port 53"),
     "own resolver": (nft("input", "iifname br-lan udp dport 53 drop"), "cidrs: [host], ports: [53]"),
     "user": (nft("output", f"meta skuid {USER} tcp dport 25 reject"), f"user {USER}"),
@@ -140,6 +141,8 @@ def test_a_later_rule_is_noticed_and_the_remedy_holds_on_the_wire(office):
     (warning,) = passed(meshnet.status())
     (finding,) = (one for one in meshnet.doctor().findings if one.kind == "firewall-passed")
     assert finding.summary in warning and finding.fix in warning
+    office.meshnet("doctor", "--save", str(office.folder / "saved.json"))
+    assert finding in meshnet.doctor(office.folder / "saved.json").findings
     follow_remedy(office, warning)
     assert [office.visit("other.test", family=family) for family in (4, 6)] == ["refused"] * 2
     assert office.visit("a.test") == WAN[4]

@@ -43,7 +43,7 @@ def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     for keys in sorted(by_sender, key=len, reverse=True):
         inherited = {box for wider, boxes in stopped.items() if wider < keys for box in boxes}
         if stopped[keys] != inherited:
-            rules += _sender_rules(culprit, keys, by_sender[keys])
+            rules += _shortest(write(culprit, keys, by_sender[keys]) for write in (_sender_rules, _with_spared_clients))
             rules += [_rule(keys, _Box((), ("any", "host"), (), ()), "direct")] if inherited else []
     return list(dict.fromkeys(rules))
 
@@ -59,6 +59,22 @@ def routing_commands(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     return list(dict.fromkeys(command for one in widest for command in _routing_commands(one, culprit)))
 
 
+def _shortest(candidates: Iterable[Iterable[str]]) -> list[str]:
+    return min((list(rules) for rules in candidates), key=lambda rules: sum(map(len, rules)))
+
+
+def _with_spared_clients(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
+    """Exempt the unaffected addresses first, which is shorter for a rule against all clients but a few."""
+    spared: dict[Family, Ranges] = {}
+    for family, survey in {one.firewall.family: one for one in surveys}.items():
+        classes = (flows for one in surveys if one.firewall.family == family for flows in one.affected(culprit))
+        affected = merge_ranges(pair for flows in classes for pair in flows.source)
+        spared[family] = subtract_ranges(survey.clients, affected)
+        if affected and spared[family]:
+            yield _rule(keys, _Box(_cover(family, spared[family], affected), ("any", "host"), (), ()), "direct")
+    yield from _sender_rules(culprit, keys, [one._replace(spared=spared[one.firewall.family]) for one in surveys])
+
+
 def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
     """A kill switch lets the sender out through a VPN, which may be up or down now."""
     now, later = [one for one in surveys if not one.lost_link], [one for one in surveys if one.lost_link]
@@ -72,7 +88,7 @@ def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> It
     candidates = [list(_denylist(culprit, keys, now))]
     if {one.place(flows) for one in now for flows in one.affected(culprit)} == {"remote"}:
         candidates.append(list(_allowlist(culprit, keys, now)))
-    yield from min(candidates, key=lambda rules: sum(map(len, rules)))
+    yield from _shortest(candidates)
 
 
 def _stopped(culprit: Culprit, surveys: Sequence[Survey]) -> list[_Box]:
@@ -128,7 +144,7 @@ def _meet(one: FlowClass, other: FlowClass) -> bool:
 
 
 def _sources(survey: Survey, sources: Ranges) -> tuple[str, ...]:
-    others = subtract_ranges(survey.firewall.clients.get(survey.sender.flow.interface, ()), sources)
+    others = subtract_ranges(survey.clients, merge_ranges((*sources, *survey.spared)))
     return _cover(survey.firewall.family, sources, others) if others else ()
 
 

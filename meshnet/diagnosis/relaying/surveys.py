@@ -8,6 +8,7 @@ from meshnet.diagnosis.relaying.firewall import Firewall, Verdict
 from meshnet.diagnosis.relaying.senders import Sender
 from meshnet.model.flow import Flow
 from meshnet.model.observed.passed_rules import Effect
+from meshnet.model.ranges import Ranges
 from meshnet.simulate.classes import FlowClass
 
 
@@ -20,12 +21,18 @@ class Culprit(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """What happens to a sender's flows now, or once ``lost_link`` is down."""
+    """What happens to a sender's flows now, or once ``lost_link`` is down. A remedy has exempted ``spared``."""
 
     firewall: Firewall
     sender: Sender
     classes: list[tuple[FlowClass, Verdict]]
     lost_link: str = ""
+    spared: Ranges = ()
+
+    @property
+    def clients(self) -> Ranges:
+        """All addresses behind the sender's interface."""
+        return self.firewall.clients.get(self.sender.flow.interface, ())
 
     def affected(self, culprit: Culprit) -> list[FlowClass]:
         return [flows for flows, verdict in self.classes if culprit_of(verdict) == culprit]

@@ -14,7 +14,7 @@ from meshnet.observe.saved import is_snapshot as is_snapshot  # 0.2.0 defined it
 from meshnet.observe.saved.schema import OBSERVATION
 
 VERSION = 8
-OPTIONAL_LISTS = ("proxy_health", "missing_senders")
+OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
 

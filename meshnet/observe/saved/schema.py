@@ -19,7 +19,7 @@ from meshnet.kernel.netns import NamespaceRef
 from meshnet.model.cidr import ADDRESS_BITS
 from meshnet.model.marks import Mark
 from meshnet.model.names import SEAL_DROPS, is_mac
-from meshnet.model.observed import health, recording
+from meshnet.model.observed import health, passed_rules, recording
 from meshnet.model.observed.inbound_listener import InboundListener
 from meshnet.model.observed.network import Address, IpSet, Link, NetworkConfig, SetMember
 from meshnet.model.observed.sockets import Connection, ListeningSocket, Process
@@ -49,6 +49,7 @@ from meshnet.observe.saved.fields import (
     optional,
     pair,
     record,
+    text,
 )
 from meshnet.observe.stored_listeners import MAX_STORED_LISTENERS
 
@@ -291,6 +292,10 @@ PROXY_HEALTH = record(
 MISSING_SENDER = record(
     health.MissingSender, kind=choice("cgroup", "container", "interface"), spec=MESSAGE, name=MESSAGE, reason=MESSAGE
 )
+WARNING = text(10 * passed_rules.MAX_TEXT)  # an escaped character takes up to ten
+PASSED_RULE = record(
+    passed_rules.PassedRule, effect=choice(*get_args(passed_rules.Effect)), summary=WARNING, remedy=WARNING
+)
 NAMESPACE = record(NamespaceRef, kind=choice("current", "name", "path", "pid"), value=("text", MESSAGE))
 SYMPTOM = record(
     Symptom,
@@ -369,5 +374,6 @@ OBSERVATION = record(
     recording=optional(RECORDING),
     proxy_health=many(PROXY_HEALTH, health.MAX_PROXIES),
     missing_senders=many(MISSING_SENDER, health.MAX_MISSING_SENDERS),
+    passed_rules=many(PASSED_RULE, passed_rules.MAX_PASSED_RULES + 1),
     container_host=record(ContainerHost, containers=many(CONTAINER, 2000), relays=many(RELAY, 2000)),
 )

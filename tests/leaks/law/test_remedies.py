@@ -8,6 +8,7 @@ import pytest
 
 from meshnet.compiler.meaning import predict_intent
 from meshnet.compiler.pipeline import compile_policy, translate
+from meshnet.diagnosis.relaying.messages import REJECT_THE_SAME
 from meshnet.diagnosis.relaying.search import Services, find_passed_rules
 from meshnet.model.cidr import parse_address
 from meshnet.model.facts import Facts
@@ -56,7 +57,7 @@ def as_packet(site, flow, interface):
 
 @pytest.mark.parametrize("count", [12, pytest.param(200, marks=pytest.mark.long)])
 def test_random_firewalls(count):
-    random, relayed, warned = Random(SEED), spec("relayed", RELAYED), 0
+    random, relayed, warned, in_words = Random(SEED), spec("relayed", RELAYED), 0, 0
     with contextlib.ExitStack() as stack:
         site = Site(stack, THIS_CHECKOUT)
         for _ in range(count):
@@ -66,7 +67,9 @@ def test_random_firewalls(count):
             loaded, _ = read_namespace(site.host)
             passed = find_passed_rules(compile_policy([relayed], Facts()), loaded, Services())
             context, warned = "\n".join([*surroundings.commands(), *map(str, passed)]), warned + len(passed)
-            assert all("`" in one.remedy for one in passed), context
+            if any(one.remedy == REJECT_THE_SAME for one in passed):  # the spec would be too long for a message
+                in_words += 1
+                continue
             remedies = [spec(f"keep{n}", re.search("`(.*)`", one.remedy)[1]) for n, one in enumerate(passed)]
             assert not find_passed_rules(compile_policy([relayed, *remedies], Facts()), loaded, Services()), context
             intent = translate([spec("none", ""), *remedies], Facts())
@@ -74,4 +77,4 @@ def test_random_firewalls(count):
             for flow in filter(surroundings.lets_out, flows):
                 prediction = predict_intent(intent, as_packet(site, flow, surroundings.exit_of(flow)))
                 assert prediction.disposition == "direct", f"{flow}\n{context}"
-    assert warned
+    assert warned > 4 * in_words
