@@ -62,6 +62,7 @@ PASSED = {
     "source": (nft("forward", "ip saddr 192.168.1.77 ip daddr 192.168.0.0/16 drop"), "cidrs: [192.168.1.77]"),
     "known devices": (nft("forward", "ether saddr != { 02:00:00:00:00:07, 02:00:00:00:00:08 } drop"), "direct"),
     "all but one": (nft("forward", "ip6 saddr != fd00:1::5 tcp dport 22 drop"), 'cidrs: ["fd00:1::5"]'),
+    "one family": (f"iptables-nft -A OUTPUT -m owner --uid-owner {USER} -j REJECT", f"user {USER}"),
     "dns": (nft("forward", "udp dport 53 reject"), "UDP port 53"),
     "own resolver": (nft("input", "iifname br-lan udp dport 53 drop"), "cidrs: [host], ports: [53]"),
     "user": (nft("output", f"meta skuid {USER} tcp dport 25 reject"), f"user {USER}"),

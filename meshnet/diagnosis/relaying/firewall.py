@@ -78,7 +78,7 @@ class _UnindexedPod(RecordingPod):
 class Firewall:
     """The search raises TooManyRules when it has taken MAX_STEPS."""
 
-    def __init__(self, rules: RuleSet, network: NetworkConfig) -> None:
+    def __init__(self, rules: RuleSet, network: NetworkConfig, other_family: RuleSet) -> None:
         self.family, self.remote = rules.family, parse_address(REMOTE_ADDRESS[rules.family])[1]
         self.policy_rules = [rule for rule in network.policy_rules if rule.family == self.family]
         self._rules = RuleSet(self.family, tuple(map(_foreign_part, rules.tables)))
@@ -87,7 +87,12 @@ class Firewall:
         self._routing, self._pod = Routing(network, self.family), _UnindexedPod([self._rules], self._network)
         self._redirecting: dict[int, Pod] = {}
         self._without: dict[str, Firewall] = {}
-        self._steps = 0
+        self._other_family, self._steps = other_family, 0
+
+    @cached_property
+    def twin(self) -> Firewall:
+        """The same namespace in the other family."""
+        return Firewall(self._other_family, self._network, self._rules)
 
     def spend(self, steps: int) -> None:
         self._steps += steps
@@ -98,7 +103,7 @@ class Firewall:
         """Return the same rules after an interface has gone down."""
         if link not in self._without:
             routes = tuple(route for route in self._network.routes if route.device != link)
-            self._without[link] = Firewall(self._rules, replace(self._network, routes=routes))
+            self._without[link] = Firewall(self._rules, replace(self._network, routes=routes), self._other_family)
         return self._without[link]
 
     @cached_property
@@ -184,6 +189,13 @@ class Firewall:
             self._redirecting[port] = Pod([RuleSet(self.family, tables)], self._network)
         self.spend(STEPS_PER_PACKET)
         return self._redirecting[port].walk(self._with_source(flow)).stop is not Stop.RULE
+
+    def admits_other_family(self, flow: Flow, port: int) -> bool:
+        """Like ``admits_to_proxy``, if the same sender connects to a remote address in the other family."""
+        twin = self.twin
+        sources = twin.clients.get(flow.interface, ()) if flow.interface else ((0, 0),)
+        flows = (replace(flow, family=twin.family, source=last, destination=twin.remote) for _, last in sources[-1:])
+        return any((one.interface or twin.route(one)) and twin.admits_to_proxy(one, port) for one in flows)
 
     @cached_property
     def _route_tests(self) -> list[tuple[str, Ranges]]:

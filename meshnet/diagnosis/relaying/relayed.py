@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 from typing import cast
 
 from meshnet.diagnosis.relaying.firewall import RANGES_PER_STEP, Firewall, ranges_of
-from meshnet.model.cidr import Cidr
+from meshnet.model.cidr import LOCALHOST, Cidr
 from meshnet.model.confinement import confinement, has_interface
-from meshnet.model.decision import Verdict, decide, decide_answer, decide_query, leaves_to_kernel
+from meshnet.model.decision import TRANSPORTS, Verdict, decide, decide_answer, decide_query, leaves_to_kernel
 from meshnet.model.flow import Flow
 from meshnet.model.host_spec import HostSpec
 from meshnet.model.name_policy import Address, NameRule, SenderGroup, Treatment
@@ -42,14 +42,8 @@ class Relay:
             yield from (Test(("destination",), flow.destination, ranges) for ranges in places)
             yield from (Test(("port",), flow.port, ranges) for ranges in ports)
 
-        for flow in (part.flow for part in explore(flows, tests, MAX_CLASSES) if part):
-            dialled = (
-                replace(flow, destination=address)
-                for address in self._dialled(flow, firewall.locate(flow.destination), link)
-            )
-            if any(firewall.admits_to_proxy(one, self._group.port) for one in dialled):
-                return flow
-        return None
+        samples = (part.flow for part in explore(flows, tests, MAX_CLASSES) if part)
+        return next((flow for flow in samples if any(self._entrances(firewall, flow, link))), None)
 
     def _with_sample_name(self, rule: NameRule) -> NameRule:
         if not rule.domains or rule.lists(["*"]):
@@ -57,20 +51,30 @@ class Relay:
         self._names.append(name := f"rule{len(self._names)}.invalid")
         return replace(rule, domains=frozenset([name] if rule.refuses else [name, ALLOWED_NAME]))
 
-    def _dialled(self, flow: Flow, address: Address, link: str) -> Iterator[int]:
-        """Yield the addresses to which the sender can connect so that the proxy makes this flow."""
+    def _entrances(self, firewall: Firewall, flow: Flow, link: str) -> Iterator[bool]:
+        """Yield, for each way to make the proxy send this flow, whether the firewall lets the sender use it."""
+        address, port = firewall.locate(flow.destination), self._group.port
         transport, uses_names = cast(Transport, flow.transport), self._group.uses_names
         if uses_names and flow.port == DNS_PORT and self._asks(address, transport, link):
-            yield flow.destination
+            yield firewall.admits_to_proxy(flow, port)
+            if self._is_host_resolver(address):
+                elsewhere = firewall.remote if flow.interface else LOCALHOST[flow.family].network
+                for query in (replace(flow, destination=elsewhere, transport=one) for one in TRANSPORTS):
+                    yield firewall.admits_to_proxy(query, port) or firewall.admits_other_family(query, port)
         if self._relays(None, address, flow.port, transport, link):
-            yield flow.destination
+            yield firewall.admits_to_proxy(flow, port)
         names = (name for name in self._names if uses_names and self._is_synthetic(name, address))
         if any(self._relays(name, address, flow.port, transport, link) for name in names):
-            yield self._spec.names.cidrs[flow.family == 6].network + 1
+            synthetic = self._spec.names.cidrs[flow.family == 6].network + 1
+            yield firewall.admits_to_proxy(replace(flow, destination=synthetic), port)
+            yield firewall.admits_other_family(flow, port)  # a name may have only this family
+
+    def _is_host_resolver(self, address: Address) -> bool:
+        return any(cidr.contains(address.family, address.number) for cidr in self._resolvers)
 
     def _asks(self, resolver: Address, transport: Transport, link: str) -> bool:
         """The host's resolver stands in for one that the sender may not reach, unless the kernel refuses the query."""
-        is_the_hosts = any(cidr.contains(resolver.family, resolver.number) for cidr in self._resolvers)
+        is_the_hosts = self._is_host_resolver(resolver)
         if resolver.place == "link" and not is_the_hosts:  # only a cloud has one there, and its hosts use it
             return False
         decision = decide(self._in_kernel if is_the_hosts else self._group, None, resolver, DNS_PORT, transport)

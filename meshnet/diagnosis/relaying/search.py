@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import permutations
 from typing import NamedTuple
 
 from meshnet.compiler.intent.policy import Policy
@@ -35,9 +36,9 @@ def find_passed_rules(policy: Policy, loaded: LoadedRules, services: Services) -
     surveys: list[Survey] = []
     passages: dict[Culprit, list[Passage]] = {}
     gaps = [f"cannot read {entry.what}" for entry in loaded.unread]
-    for rules in loaded.rules:
+    for rules, other_family in permutations((loaded.ruleset(4), loaded.ruleset(6))):
         try:
-            for survey in _surveys(policy, Firewall(rules, loaded.network)):
+            for survey in _surveys(policy, Firewall(rules, loaded.network, other_family)):
                 surveys.append(survey)
                 for passage in _passages(policy, survey, services):
                     passages.setdefault(passage.culprit, []).append(passage)

@@ -71,11 +71,11 @@ def _first_group(regions: Iterable[tuple[Selector, SenderGroup]], flow: Flow) ->
 
 
 def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
-    owners = [one for one in of_kind(firewall.matches, Owner) if subtract_ranges(IDS, merge_ranges(one.ranges))]
+    owners = [one for one in of_kind(_matches(firewall), Owner) if subtract_ranges(IDS, merge_ranges(one.ranges))]
     users = [one.ranges for one in owners if one.field == "uid"]
-    users += [(rule.uids,) for rule in firewall.policy_rules if rule.uids]
+    users += [(rule.uids,) for rule in (*firewall.policy_rules, *firewall.twin.policy_rules) if rule.uids]
     groups = [one.ranges for one in owners if one.field == "gid"]
-    cgroups = [one.path for one in of_kind(firewall.matches, InCgroup)]
+    cgroups = [one.path for one in of_kind(_matches(firewall), InCgroup)]
     for uids, gids, cgroup in product(
         _partition(IDS, [*users, *(one.users or () for one in selectors)]),
         _partition(IDS, [*groups, *(one.groups or () for one in selectors)]),
@@ -92,7 +92,7 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
 
 
 def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
-    family, named = firewall.family, {one.address for one in of_kind(firewall.matches, FromMac)}
+    family, named = firewall.family, {one.address for one in of_kind(_matches(firewall), FromMac)}
     lists = [set(filter(is_mac, one.macs)) for one in selectors if one.macs]
     by_lists = {tuple(mac in macs for macs in lists): mac for mac in sorted(set().union(*lists) - named)}
     divisions = [one.sources.ranges(family) for one in selectors if one.sources]
@@ -101,6 +101,11 @@ def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sen
         for sources, mac in product(_partition(clients, divisions), [OTHER_MAC, *sorted(named), *by_lists.values()]):
             flow = Flow("in", family, "tcp", sources[0][0], firewall.remote, SAMPLE_PORT, link, forwarded=True, mac=mac)
             yield Sender(flow, _keys({"interfaces": (link,), "macs": (mac,) if mac in named else ()}), sources)
+
+
+def _matches(firewall: Firewall) -> list[object]:
+    """Both families must have the same senders, because one remedy covers both."""
+    return [*firewall.matches, *firewall.twin.matches]
 
 
 def _keys(keys: dict[str, tuple[str, ...]]) -> Keys:

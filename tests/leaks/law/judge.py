@@ -45,12 +45,21 @@ class Judge:
 
     def passed_blocks(self, sighting):
         """Return the other firewall's rules that would have stopped a sighting. meshnet must name one of them."""
-        return self._surroundings.blocks(self._flow_of(sighting)) if sighting.way == DIRECT else []
+        if sighting.way != DIRECT:
+            return []
+        flow = self._flow_of(sighting)
+        # A spec that repeats the rule ends the warning, and ``leaks`` judges by that spec.
+        plain = (spec for spec in self._specs if spec not in self._answering)
+        return (
+            []
+            if any(spec.way(flow, sighting.interface) == REJECT for spec in plain)
+            else self._surroundings.blocks(flow)
+        )
 
     @cached_property
     def required_way(self):
         """The way by which the attempt must be answered, or None if it may fail."""
-        ways = {way for flow in self._flows for way in self._ways(flow)}
+        ways = {way for flow in self._flows for way in self._ways(flow, self._exit_of(flow))}
         if len(ways) > 1 or REJECT in ways or (self._attempt.name and not self._can_look_up()):
             return None
         (way,) = ways
@@ -63,6 +72,8 @@ class Judge:
                 return None
         elif way != DIRECT and self._may_be_synthetic:
             return None  # these actions can't take a synthetic address
+        elif way != DIRECT and not self._attempt.sender.is_local and REJECT in self._ways(flows[0], "lo"):
+            return None  # it no longer leaves by the interface that another spec demands
         elif way == "forward":
             flows.append(flows[0]._replace(address=FORWARD_TARGET[flows[0].family]))
             if self._surroundings.firewall or self._exit_of(flows[-1]) != WAN:
@@ -87,9 +98,8 @@ class Judge:
         if any(self._ways_of_name.values()):
             yield "name that no resolver may see"
 
-    def _ways(self, flow):
+    def _ways(self, flow, interface):
         """Yield the ways that all specs together may give a flow."""
-        interface = self._exit_of(flow)
         choices = [
             spec.ways(flow, interface) if self._may_be_synthetic else {spec.way(flow, interface)}
             for spec in self._specs
@@ -101,12 +111,15 @@ class Judge:
         attempt = self._attempt
         is_by_address = sighting.target in attempt.addresses.values()
         flow = attempt.flow(family_of(sighting.target) if is_by_address else None)
+        exits = [self._exit_of(flow)]
+        if sighting.way in UPSTREAMS and attempt.name:  # a name has no route of its own, so the default one counts too
+            exits.append(self._exit_of(flow._replace(address=HOST_RESOLVER[flow.family])))
         for spec in self._specs:
-            if spec.way(flow, self._exit_of(flow)) == REJECT:
-                yield f"{spec.name} rejects it: {spec.first_rule(flow, self._exit_of(flow))}"
+            if all(spec.way(flow, interface) == REJECT for interface in exits):
+                yield f"{spec.name} rejects it: {spec.first_rule(flow, exits[0])}"
         if sighting.way == DIRECT and self._is_confined(flow) and not self._is_a_proxy:
             yield "a spec confines the sender"
-        ways = {*self._ways(flow), *self._ways(attempt.flow())}
+        ways = {way for one in (flow, attempt.flow()) for interface in exits for way in self._ways(one, interface)}
         if is_by_address:  # the client's family chooses the upstream, which may get an address of the other one
             ways.update(*(spec.ways(attempt.flow(), self._exit_of(flow)) & set(UPSTREAMS) for spec in self._specs))
         if sighting.way not in ways:
