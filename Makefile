@@ -45,10 +45,12 @@ test-long: setup
 test-load: setup
 	$(PYTHON) -m tests.load $(LOAD)
 
-# 10,000 disturbances of random Host specs, none of which may leak; `make test-leaks LEAKS=--help` lists the options.
+# 10,000 attempts through the real proxy (LAW), and 10,000 disturbances (LEAKS), under random Host specs. With options,
+# as in `make test-leaks LAW=--help`, only that part runs.
 test-leaks: setup
-	$(PYTHON) -m tests.leaks $(LEAKS)
-	$(if $(LEAKS),,$(PYTHON) -m pytest tests/leaks/test_running_proxy.py)
+	$(if $(LAW)$(if $(LEAKS),,all),$(PYTHON) -m tests.leaks.law $(LAW))
+	$(if $(LEAKS)$(if $(LAW),,all),$(PYTHON) -m tests.leaks $(LEAKS))
+	$(if $(LAW)$(LEAKS),,$(PYTHON) -m pytest tests/leaks/test_running_proxy.py)
 
 # The README's commands on new, minimal Debian 12 and 13 systems; `make test-fresh FRESH=--help` lists the options.
 # Without options, it runs test-package first.
