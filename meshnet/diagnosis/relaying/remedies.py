@@ -38,7 +38,7 @@ def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     by_sender: dict[Keys, list[Survey]] = {}
     for survey in surveys:
         by_sender.setdefault(survey.sender.keys, []).append(survey)
-    stopped = {keys: set(_single_cidrs(_stopped(culprit, own))) for keys, own in by_sender.items()}
+    stopped = {keys: _treatment(culprit, own) for keys, own in by_sender.items()}
     rules: list[str] = []
     for keys in sorted(by_sender, key=len, reverse=True):
         inherited = {box for wider, boxes in stopped.items() if wider < keys for box in boxes}
@@ -78,7 +78,7 @@ def _with_spared_clients(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]
 def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
     """A kill switch lets the sender out through a VPN, which may be up or down now."""
     now, later = [one for one in surveys if not one.lost_link], [one for one in surveys if one.lost_link]
-    if set(_single_cidrs(_stopped(culprit, later))) - set(_single_cidrs(_stopped(culprit, now))):
+    if any(lost_link for _, lost_link in _treatment(culprit, surveys)):
         yield from _denylist(culprit, keys, now)
         exits, now = {one.lost_link for one in later}, later
     else:
@@ -95,8 +95,11 @@ def _stopped(culprit: Culprit, surveys: Sequence[Survey]) -> list[_Box]:
     return [box for one in surveys for box in _boxes(one, one.affected(culprit), one.allowed())]
 
 
-def _single_cidrs(boxes: Iterable[_Box]) -> Iterator[_Box]:
-    return (box._replace(cidrs=(cidr,)) for box in boxes for cidr in box.cidrs)
+def _treatment(culprit: Culprit, surveys: Sequence[Survey]) -> set[tuple[_Box, str]]:
+    """Return what is stopped, CIDR by CIDR, with the interface that must first go down, if any."""
+    boxes = ((box, one.lost_link) for one in surveys for box in _stopped(culprit, [one]))
+    pairs = {(box._replace(cidrs=(cidr,)), link) for box, link in boxes for cidr in box.cidrs}
+    return {(box, link) for box, link in pairs if not link or (box, "") not in pairs}
 
 
 def _denylist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
