@@ -5,11 +5,13 @@ from functools import cached_property
 
 from tests.leaks.law.far_end import DIRECT
 from tests.leaks.law.oracle import SenderRules, is_proxy_of
+from tests.leaks.law.specs import uses_own_proxy
 from tests.leaks.law.world import (
     DNS_PORT,
     FAMILIES,
     FORWARD_TARGET,
     HOST_RESOLVER,
+    OWN_PROXY,
     TRANSPORTS,
     UPSTREAMS,
     WAN,
@@ -25,6 +27,7 @@ class Judge:
         self._attempt, self._surroundings, self._exit_of = attempt, surroundings, surroundings.exit_of
         self._is_a_proxy = any(is_proxy_of(spec, attempt.sender) for spec in specs)
         self._specs = [SenderRules(spec, attempt.sender, self._is_a_proxy) for spec in specs]
+        self._for_own_proxy = [SenderRules(spec, OWN_PROXY, True) for spec in specs if not uses_own_proxy(spec)]
         self._answering = [] if self._is_a_proxy else [spec for spec in self._specs if spec.answers_lookups]
         self._may_be_synthetic = bool(attempt.name and self._answering)
         # The proxy may connect to a name in either family.
@@ -78,13 +81,15 @@ class Judge:
             flows.append(flows[0]._replace(address=FORWARD_TARGET[flows[0].family]))
             if self._surroundings.firewall or self._exit_of(flows[-1]) != WAN:
                 return None
+        if (self._may_be_synthetic or self._is_relayed) and any(map(self._is_proxy_rejected, flows)):
+            return None
         return way if all(map(self._surroundings.lets_out, flows)) else None
 
     def checks(self):
         """Yield what this attempt puts to the test."""
         flow = self._attempt.flow()
         interface = self._exit_of(flow)
-        is_relayed = any(spec.first_rule(flow, interface)["action"] == "proxy" for spec in self._specs)
+        is_relayed = self._is_relayed
         if way := self.required_way:
             yield f"allowed: {'via' if way in UPSTREAMS else 'relayed' if is_relayed else way}"
         if any(spec.first_rule(flow, interface)["action"] == REJECT for spec in self._specs):
@@ -153,11 +158,22 @@ class Judge:
         flows = [self._attempt.lookup]
         if self._answering:
             flows += [flows[0]._replace(address=HOST_RESOLVER[4], transport=one) for one in TRANSPORTS]
+            if any(map(self._is_proxy_rejected, flows)):
+                return False
         others = [spec for spec in self._specs if spec not in self._answering]
         is_left_alone = all(spec.way(flow, self._exit_of(flow)) == DIRECT for spec in others for flow in flows)
         return is_left_alone and all(
             self._surroundings.lets_out(flow) and not self._is_helper_confined(flow) for flow in flows
         )
+
+    @cached_property
+    def _is_relayed(self):
+        flow = self._attempt.flow()
+        return any(spec.first_rule(flow, self._exit_of(flow))["action"] == "proxy" for spec in self._specs)
+
+    def _is_proxy_rejected(self, flow):
+        """A spec for all users also restricts another spec's proxy."""
+        return any(spec.way(flow, self._exit_of(flow)) == REJECT for spec in self._for_own_proxy)
 
     def _is_confined(self, flow):
         return any(spec.confines(flow, self._exit_of(flow)) for spec in self._specs)

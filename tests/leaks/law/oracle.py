@@ -6,6 +6,7 @@ import itertools
 
 from tests.leaks.law.specs import FILES, has_domains
 from tests.leaks.law.world import (
+    DNS_PORT,
     FAMILIES,
     LINKS,
     LOCAL_RESOLVER,
@@ -79,6 +80,8 @@ class SenderRules:
 
     def confines_helper(self, flow, interface, attempt):
         """Like ``confines``, for the way to the resolver or upstream of an attempt, whatever the rules' ports are."""
+        if interface != "lo" and self.confines(flow, interface):
+            return True
         is_bound, named = False, attempt.flow()
         for rule in self.rules if interface != "lo" else ():
             is_for_address = _is_for_any(rule, flow) or _lists_address(rule, flow)
@@ -104,7 +107,7 @@ class SenderRules:
 
     def ways_of_name(self, attempt):
         """Return the ways of all connections to the attempt's name, or None if one of them needs its address."""
-        cases = itertools.product(FAMILIES, TRANSPORTS, (*PORTS, UNLISTED_PORT), self._exits)
+        cases = itertools.product(FAMILIES, TRANSPORTS, (*PORTS, DNS_PORT, UNLISTED_PORT), self._exits)
         ways = set()
         for family, transport, port, interface in cases:
             ways.add(

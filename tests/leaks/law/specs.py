@@ -42,7 +42,11 @@ ADDITIONS = {
 
 
 def needs_proxy(spec):
-    return "unwrap" in spec or any(rule["action"] == "proxy" or has_domains(rule) for rule in spec["rules"])
+    return "unwrap" in spec or uses_own_proxy(spec)
+
+
+def uses_own_proxy(spec):
+    return any(rule["action"] == "proxy" or has_domains(rule) for rule in spec["rules"])
 
 
 def has_domains(rule):

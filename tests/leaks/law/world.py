@@ -86,6 +86,7 @@ class Sender(NamedTuple):
 APP = Sender(CONTAINER, "br-app")
 DAEMON = Sender("daemon", uid=4004, gid=4104, cgroup=f"{CGROUP}/daemon", mark=255)
 """The sender that a spec's ``proxy`` section may exempt."""
+OWN_PROXY = Sender("meshnet", uid=60909, gid=60909)
 ARRIVING = (Sender("phone", "br-lan", 20), Sender("tv", "br-lan", 30), Sender("guest", "guest0"), APP)
 LOCAL = (
     Sender("alice", uid=4001, gid=4101),
