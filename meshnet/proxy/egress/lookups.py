@@ -145,12 +145,18 @@ class Lookups(Site):
             return () if upstream.hides(route.group, name) else await self._ask_upstream(route, name, way, upstream)
         if way is OWN_WAY or name in host_files().hosts:
             return await self.direct.resolve(name, way, route.client.host)
+        other_family: tuple[str, ...] = ()
         for asker in self._likely_askers(route, name, way):
             with contextlib.suppress(NoResolver):
                 source = choice.direct_source(asker, way)
                 addresses = await self.direct.resolve(name, way, asker.client, source)
-                if usable := self._credible(route, source.servers[0], source.transport, addresses):
+                usable = self._credible(route, source.servers[0], source.transport, addresses)
+                has_own_family = any((":" in one) == (route.destination.family == 6) for one in usable)
+                if has_own_family or (usable and usable == addresses):
                     return usable
+                other_family = other_family or usable  # a trusted resolver may still confirm the rest
+        if other_family:
+            return other_family
         raise NoResolver(f"cannot resolve {name}: {choice.ONLY_LOCAL_RESOLVERS}")
 
     async def _ask_upstream(self, route: Route, name: str, way: WayOut, upstream: Upstream) -> tuple[str, ...]:

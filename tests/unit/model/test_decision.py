@@ -105,6 +105,13 @@ def test_what_interfaces_confine(rules, direct, indirect):
     assert bool(confinement(group, "a.test", is_indirect=True).limits(FAR, "udp", 53)) == indirect
 
 
+def test_the_interfaces_of_a_name_open_no_resolver():
+    exits = ("domains: [a.test], interfaces: [wan0]", "interfaces: [wg0]")
+    group = sender([*(f"to: {{{one}}}, action: direct" for one in exits), "action: reject"])
+    ((rule,),) = confinement(group, "a.test", is_indirect=True).limits(FAR, "udp", 53)
+    assert rule.interfaces == ("wg0",)
+
+
 def test_a_reject_passes_synthetic_addresses_only_on_their_way_to_the_proxy():
     names = host(f"name: a\nproxy: {{users: [8]}}\nrules: [{{from: {{users: [7, 8]}}, {NAMES}}}]")
     intent = translate([names, host("name: b\nrules: [{from: {users: [7-9]}, action: reject}]")], Facts())
