@@ -42,7 +42,9 @@ def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     rules: list[str] = []
     for keys in sorted(by_sender, key=len, reverse=True):
         inherited = {box for wider, boxes in stopped.items() if wider < keys for box in boxes}
-        if stopped[keys] != inherited:
+        including = [one for one in surveys if one.sender.keys < keys]
+        is_exception = stopped[keys] != inherited and _is_spared(culprit, by_sender[keys], including)
+        if is_exception or stopped[keys] - inherited:
             rules += _shortest(write(culprit, keys, by_sender[keys]) for write in (_sender_rules, _with_spared_clients))
             rules += [_rule(keys, _Box((), ("any", "host"), (), ()), "direct")] if inherited else []
     return list(dict.fromkeys(rules))
@@ -57,6 +59,13 @@ def routing_commands(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     if has_exceptions or any(key not in ("users", "interfaces") for one in widest for key, _ in one.sender.keys):
         return []
     return list(dict.fromkeys(command for one in widest for command in _routing_commands(one, culprit)))
+
+
+def _is_spared(culprit: Culprit, own: Sequence[Survey], wider: Sequence[Survey]) -> bool:
+    """Return whether a sender may do what wider ones may not. Another chain may have stopped it first instead."""
+    stopped = [flows for one in wider for flows in one.affected(culprit)]
+    pairs = product((flows for one in own for flows in one.allowed()), stopped)
+    return any(_meet(one, other) and divide(one.destination, other.destination)[0] for one, other in pairs)
 
 
 def _shortest(candidates: Iterable[Iterable[str]]) -> list[str]:
