@@ -46,6 +46,7 @@ def test_init_container(name, profile, mode):
         assert not imported_packages("meshnet.cli.init", *arguments, prefix=("ip", "netns", "exec", name)) & HEAVY
 
 
+@pytest.mark.slow
 def test_plugin(name, tmp_path):
     config = {"cniVersion": "1.1.0", "name": "net", "type": "meshnet-cni", "interception": {}}
     config |= {"prevResult": {"cniVersion": "1.1.0", "ips": [{"address": "10.77.0.2/24"}]}}
@@ -56,6 +57,7 @@ def test_plugin(name, tmp_path):
         assert not imported_packages("meshnet.cni.plugin.entry", env=env, input=json.dumps(config)) & HEAVY
 
 
+@pytest.mark.slow
 def test_a_second_pod_gets_the_same_rules_without_a_spec(scratch, tmp_path):
     config = {"cniVersion": "1.1.0", "name": "net"}
     config |= {"prevResult": {"cniVersion": "1.1.0"}, "stateDir": str(tmp_path), "logFile": str(tmp_path / "log")}
@@ -76,6 +78,7 @@ def test_the_api_client():
     assert "ssl" in loaded and not {*HEAVY, "email", "http", "urllib"}.intersection(loaded)
 
 
+@pytest.mark.slow
 def test_a_session_in_a_user_namespace_imports_nothing():
     script = "import sys, meshnet.reconciler.session, meshnet.cni.plugin.preload; print(*sys.modules)"
     loaded = set(subprocess.check_output((sys.executable, "-c", script), text=True, timeout=120).split())

@@ -187,6 +187,7 @@ PHASES = (Phase.generate,)
 """No shrinking: it would take longer than running all the examples."""
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("text", "code"),
     [

@@ -116,6 +116,7 @@ def test_gc_removes_only_unlisted_attachments(config: Callable[..., Any], scratc
     assert remaining == ["elsewhere", "live"]
 
 
+@pytest.mark.slow
 def test_gc_requires_a_list_and_treats_null_as_empty(config: Callable[..., Any], pod: Namespace) -> None:
     settings = config(removeRulesOnDelete=True)
     call("ADD", "meshnet-cni", settings, "one", netns_path(pod))

@@ -84,6 +84,7 @@ def test_check_uses_the_recorded_spec(config: ConfigFactory, pod: Namespace) -> 
     call("CHECK", "meshnet-cni", config(interception={"dns": {"capture": "all"}}), "one", netns_path(pod))
 
 
+@pytest.mark.slow
 def test_check_without_add_reports_everything_missing(config: ConfigFactory, pod: Namespace) -> None:
     with pytest.raises(PluginError) as caught:
         call("CHECK", "meshnet-cni", config(), "one", netns_path(pod))
@@ -122,7 +123,7 @@ def test_invalid_namespace_paths(config: ConfigFactory, tmp_path: Path, verb: st
         assert caught.value.code == code, (netns, caught.value.reply)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["ADD", "CHECK", "DEL"])
 def test_namespace_of_another_pod_is_not_changed(config: ConfigFactory, pod: Namespace, verb: str) -> None:
     netns = netns_path(pod)
@@ -138,6 +139,7 @@ def test_namespace_of_another_pod_is_not_changed(config: ConfigFactory, pod: Nam
     call("CHECK", "meshnet-cni", config(), "one", netns)
 
 
+@pytest.mark.slow
 def test_last_del_removes_the_rules(config: ConfigFactory, pod: Namespace) -> None:
     netns = netns_path(pod)
     for network in ("first", "second"):
@@ -148,6 +150,7 @@ def test_last_del_removes_the_rules(config: ConfigFactory, pod: Namespace) -> No
     assert "MESHNET" not in "".join(snapshot(pod).values())
 
 
+@pytest.mark.slow
 def test_add_fails_closed_and_leaves_the_namespace_as_it_was(
     config: ConfigFactory, pod: Namespace, tmp_path: Path
 ) -> None:
@@ -163,6 +166,7 @@ def test_add_fails_closed_and_leaves_the_namespace_as_it_was(
     assert snapshot(pod) == before
 
 
+@pytest.mark.slow
 def test_status_reports_a_missing_kubeconfig_or_failing_tool(
     config: ConfigFactory, tmp_path: Path, scratch: Scratch
 ) -> None:

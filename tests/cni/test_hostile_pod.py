@@ -47,6 +47,7 @@ def test_pod_cannot_block_check_by_locking_its_namespace(config: ConfigFactory, 
         call("CHECK", "meshnet-cni", config(), "one", netns_path(pod))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remove_rules", [False, True])
 def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespace, remove_rules: bool) -> None:
     call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
@@ -54,6 +55,7 @@ def test_del_succeeds_with_unparsable_rules(config: ConfigFactory, pod: Namespac
     call("DEL", "meshnet-cni", config(removeRulesOnDelete=remove_rules), "one", netns_path(pod))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("annotations", "message"),
     [
@@ -150,6 +152,7 @@ def test_tool_memory_is_limited(config: ConfigFactory, pod: Namespace, tmp_path:
     assert int(peak_kib) * 1024 < MAX_MEMORY_BYTES + (32 << 20)  # allow 32 MiB for libraries
 
 
+@pytest.mark.slow
 def test_tool_output_is_only_logged(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     """A name with a line break can make `nft` include a file and quote it in an error."""
     variables = fake_tool(tmp_path, "iptables-nft-restore", f"echo '{SECRET}' >&2; exit 1")

@@ -28,6 +28,7 @@ def plugin(verb, settings, pod):
     return call(verb, "meshnet-cni", settings, "one", netns_path(pod), arguments=ARGUMENTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
 def test_an_injected_pod_validates_and_keeps_its_ipv6(config, connected_pod, profile, mode):
@@ -66,6 +67,7 @@ def test_add_check_and_repair_use_the_pod_s_own_spec(api, pods, config):
     assert "15999" in rules and run(pod, "nft", "--stateless", "list", "ruleset") == rules
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("annotations", [{}, {SPEC_ANNOTATION: "{}"}], ids=["istio", "own-spec"])
 @pytest.mark.parametrize("source", ["api", "runtime"])
 def test_a_pod_whose_proxy_loads_the_rules_is_left_alone(api, config, pod, tmp_path, annotations, source):
@@ -83,6 +85,7 @@ def test_a_pod_whose_proxy_loads_the_rules_is_left_alone(api, config, pod, tmp_p
     assert run(pod, "nft", "list", "ruleset") == ""
 
 
+@pytest.mark.slow
 def test_only_a_stuck_pod_needs_the_validation_rule_that_older_versions_lack(api, pods):
     path = pods.directory / "net.d/10-net.conflist"
     network = json.loads(path.read_text())
@@ -101,6 +104,7 @@ def test_only_a_stuck_pod_needs_the_validation_rule_that_older_versions_lack(api
     assert validate(namespaces["stuck"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
 def test_meshnet_init_runs_both_of_istio_s_containers(connected_pod, profile, mode):

@@ -54,6 +54,7 @@ def test_broken_build_changes_nothing(tmp_path, network, text, mode):
     assert (network.read_text(), os.listdir(tmp_path / "bin")) == (CONFLIST, ["bridge"])
 
 
+@pytest.mark.slow
 def test_broken_plugin_on_the_node_is_not_added_to_the_network(tmp_path, network):
     write_plugin(tmp_path / "bin", "#!/bin/false")
     assert (install(tmp_path).code, network.read_text()) == (3, CONFLIST)

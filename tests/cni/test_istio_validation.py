@@ -39,6 +39,7 @@ def apply(pod, fields, backend="auto"):
         session.apply(load_data(fields, "test"))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])

@@ -56,7 +56,7 @@ def start_istio_pod(api, pods, name, variant="nft", **annotations):
     return pod
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "fault"),
     [
@@ -88,6 +88,7 @@ def test_unreadable_rules_are_unknown(api, pods, config, tmp_path, monkeypatch, 
     assert (api.deleted, api.pods["shop/web"]["metadata"]["labels"], snapshot(pod)) == ([], {}, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", [slow("nftables"), slow("iptables-nft"), "iptables-legacy"])
 def test_rules_whose_tool_is_missing_are_unknown(api, pods, backend):
     api.put(injected_pod())
@@ -136,6 +137,7 @@ def test_only_pods_that_treat_traffic_differently_are_evicted(api, pods, profile
     assert pods.repair("delete", 1, "--delete-limit", "99") == {name: case[0] for name, case in CHANGES.items()}
 
 
+@pytest.mark.slow
 def test_ipv6_rules_are_required_if_the_proxy_asks_for_them(api, pods):
     for value in ("true", "false"):
         run(start_istio_pod(api, pods, value, "legacy", **TPROXY), "sh", "-ec", DUAL_STACK)
@@ -144,6 +146,7 @@ def test_ipv6_rules_are_required_if_the_proxy_asks_for_them(api, pods):
     assert pods.repair("delete", 1) == {"true": "deleted", "false": "captured"}
 
 
+@pytest.mark.slow
 def test_healthy_istio_pod_is_not_rewritten(api, pods, config):
     pod = start_istio_pod(api, pods, "web", "legacy")
     before = snapshot(pod)

@@ -58,6 +58,7 @@ def log(directory: Path) -> str:
     return (directory / "log").read_text()
 
 
+@pytest.mark.slow
 def test_plugin_writes_the_same_rules_as_compile(
     api_config: ConfigFactory, api: FakeApi, scratch: Scratch, tmp_path: Path
 ) -> None:
@@ -165,6 +166,7 @@ def test_excluded_namespace_and_agent_need_no_api(api_config: ConfigFactory, api
     assert (snapshot(pod), api.requests) == (before, [])
 
 
+@pytest.mark.slow
 def test_temporary_api_errors_are_retried(
     api_config: ConfigFactory, api: FakeApi, pod: Namespace, tmp_path: Path
 ) -> None:
@@ -267,6 +269,7 @@ def test_pod_without_a_sidecar_needs_no_api_request(api_config: ConfigFactory, a
     assert api.requests == []
 
 
+@pytest.mark.slow
 def test_del_leaves_the_namespace_to_the_runtime(config: ConfigFactory, pod: Namespace, tmp_path: Path) -> None:
     call("ADD", "meshnet-cni", config(), "one", netns_path(pod))
     before = snapshot(pod)
@@ -275,6 +278,7 @@ def test_del_leaves_the_namespace_to_the_runtime(config: ConfigFactory, pod: Nam
     assert not list((tmp_path / "state" / "net").iterdir())
 
 
+@pytest.mark.slow
 def test_del_succeeds_without_api_namespace_or_valid_configuration(
     api_config: ConfigFactory, api: FakeApi, pod: Namespace, state_settings: dict[str, str]
 ) -> None:
@@ -300,6 +304,7 @@ def test_del_succeeds_without_api_namespace_or_valid_configuration(
     assert "ISTIO" not in "".join(snapshot(pod).values())
 
 
+@pytest.mark.slow
 def test_del_with_incomplete_configuration_removes_rules_and_record(
     config: ConfigFactory, pod: Namespace, state_settings: dict[str, str], tmp_path: Path
 ) -> None:

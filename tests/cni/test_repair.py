@@ -129,6 +129,7 @@ def test_only_pods_with_a_controller_are_evicted(api: FakeApi, pods: Node) -> No
     assert api.deleted == ["first", "second"]
 
 
+@pytest.mark.slow
 def test_agent_retries_until_api_and_network_are_available(api: FakeApi, pods: Node) -> None:
     api.put(injected_pod("missed"))
     pods.run("missed")
@@ -179,6 +180,7 @@ def test_metrics_file_is_written(pods: Node) -> None:
     assert 'meshnet_cni_repair_up{node="here"} 1' in target.read_text()
 
 
+@pytest.mark.slow
 def test_decoy_namespace_is_ignored(api: FakeApi, pods: Node, scratch: Scratch) -> None:
     """A pod with SYS_ADMIN can create more network namespaces and move its first process into one."""
     api.put(injected_pod("missed"))

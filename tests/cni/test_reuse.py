@@ -37,7 +37,7 @@ def add(api, api_config, scratch, tmp_path):
     return add_pod
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("annotations", [TPROXY, {"meshnet/spec": json.dumps({"name": "first"})}])
 def test_a_repeated_setup_equals_a_new_one(add, backend, annotations):
@@ -52,7 +52,7 @@ def with_ipv6_only(pod):
     run(pod, "ip", "address", "add", "fd00::2/64", "dev", "eth0", "nodad")
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("manifest", "options"),
     [
@@ -68,6 +68,7 @@ def test_any_difference_gets_a_new_setup(add, manifest, options):
     assert add(manifest, **options) == add(manifest, state="another-node", **options)
 
 
+@pytest.mark.slow
 def test_the_nodes_addresses_are_read_for_each_pod(add):
     def add_on(address):
         defaults = {"profile": "meshnet", "inbound": {"excludeSources": ["node"]}}

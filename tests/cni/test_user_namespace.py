@@ -76,7 +76,7 @@ def rootless_pod_path() -> Iterator[str]:
     yield from start_userns_pod("0 200000 1\n1 300000 65536")
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
 def test_add_check_and_del(config: ConfigFactory, pod_path: str, variant: str) -> None:
     """The legacy tools also need a lock file, and the pod's root user cannot open the node's."""
@@ -97,6 +97,7 @@ def test_add_check_and_del(config: ConfigFactory, pod_path: str, variant: str) -
         assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_node_addresses_are_resolved(config: ConfigFactory, pod_path: str, node: Namespace) -> None:
     """The pod's root user cannot return to the node's namespace to read its routes."""
     settings = config(interception={"inbound": {"excludeSources": ["node"]}})
@@ -122,6 +123,7 @@ def test_unmapped_id_is_reported(config: ConfigFactory, narrow_pod_path: str) ->
         assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_id_range_spanning_two_map_rows(config: ConfigFactory, rootless_pod_path: str) -> None:
     settings = config(interception={"outbound": {"excludeUsers": [{"uids": ["0-50", 60]}]}})
     call("ADD", "meshnet-cni", settings, "one", rootless_pod_path)

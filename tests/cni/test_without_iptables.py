@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.cni.conftest import netns_path
 from tests.cni.runner import call, parse_reply, run_plugin
 from tests.netns.commands import WITHOUT_IPTABLES
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     ConfigFactory = Callable[..., dict[str, Any]]
 
 
+@pytest.mark.slow
 def test_each_verb_on_a_node_with_nftables_only(config: ConfigFactory, pod: Namespace) -> None:
     text = json.dumps(config(removeRulesOnDelete=True)).encode()
     for verb, has_rules in (("STATUS", False), ("ADD", True), ("CHECK", True), ("DEL", False)):

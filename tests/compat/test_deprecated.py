@@ -23,6 +23,7 @@ def test_answered_takes_its_old_arguments():
         Answered(who="direct", answered_by="loop", saw=POD)
 
 
+@pytest.mark.slow
 def test_envoy_flags(bench):
     spec = (bench.folder / "redirect.yaml").read_text()
     old = bench.output("meshnet envoy - --tcp 80 --dials loopback --carries proxy-protocol", spec)
@@ -31,6 +32,7 @@ def test_envoy_flags(bench):
     assert "--dials" not in bench.output("meshnet envoy --help")
 
 
+@pytest.mark.slow
 def test_sidecar_dials_loopback(root_bench):
     bench = root_bench
     spec = bench.folder / "redirect.yaml"
@@ -71,7 +73,7 @@ def test_uninstall_at_end(bench):
     assert "meshnet-cni" not in conflist.read_text()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("granted_verb", ["get", "delete"])
 def test_service_account_token_is_stored_only_if_read_only(bench, granted_verb):
@@ -94,6 +96,7 @@ def test_service_account_token_is_stored_only_if_read_only(bench, granted_verb):
     assert (result.returncode, is_stored) == ((0, True) if granted_verb == "get" else (2, False)), result.stderr
 
 
+@pytest.mark.slow
 def test_shadowed_rule_has_the_old_keys(bench):
     (finding,) = json.loads(bench.run("meshnet doctor --rules shadowed.rules --thorough -o json").stdout)["findings"]
     assert (finding["where"]["comment"], finding["taken_by"][0]["comment"]) == ("ssh", "all")

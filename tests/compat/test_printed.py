@@ -57,6 +57,7 @@ def test_injected_containers_work_with_a_new_image(root_bench, recorded):
         assert root_bench.fetch("10.77.0.2", root_bench.client).returncode == 0
 
 
+@pytest.mark.slow
 @recordings("injections")
 def test_the_plugin_loads_the_spec_of_an_annotation(root_bench, recorded):
     annotations = pod_template(recorded["cni"])["metadata"]["annotations"]

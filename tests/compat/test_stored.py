@@ -39,7 +39,7 @@ def dumped_lines(bench, netns, backend):
     return sorted(declarations.get(line, line) for line in dump(bench, netns, backend).splitlines())
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_earlier_set_takes_other_elements(root_bench, stored):
     netns = root_bench.new_namespace()
     restore(root_bench, netns, stored["rules"]["nftables spec"])
@@ -52,7 +52,7 @@ def test_earlier_set_takes_other_elements(root_bench, stored):
     assert not meshnet.diff(spec, netns=netns)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "backend", "spec"), RULES)
 def test_rules(root_bench, release, backend, spec):
     upgraded, removed, fresh = (root_bench.new_namespace() for _ in range(3))
@@ -70,7 +70,7 @@ def test_rules(root_bench, release, backend, spec):
     assert dump(root_bench, removed, backend) == ""
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_cni_state(root_bench, stored):
     cni = stored["cni"]
     entry = json.loads(cni["conflist"].replace("FOLDER", str(root_bench.folder)))["plugins"][-1]
@@ -134,7 +134,7 @@ def add_scenarios(bench, scenarios):
     bench.environment["PYTHONPATH"] = str(package.parent)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_scenario_files_and_names(bench, stored):
     add_scenarios(bench, stored["scenarios"])
     runs = {each["name"]: each["runs"] for each in json.loads(bench.output("meshnet lab list -o json"))["scenarios"]}

@@ -69,7 +69,7 @@ def insert_foreign_rules(namespace: Namespace, backend: str) -> None:
         foreign.restore(namespace, backend, family, text)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("has_foreign_rules", [False, True], ids=["empty", "foreign rules"])
 @pytest.mark.parametrize("case", CASES)
@@ -116,6 +116,7 @@ def test_killed_at_any_step(scratch: Callable[[], Namespace], backend: str, case
     assert step > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("family", [4, 6])
 def test_conflicting_foreign_route(namespace: Namespace, backend: str, family: int) -> None:
@@ -132,6 +133,7 @@ def test_conflicting_foreign_route(namespace: Namespace, backend: str, family: i
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_ipv6_switched_off(namespace: Namespace, backend: str) -> None:
     """With disable_ipv6, the address and route can't be added, so a spec that requires IPv6 fails entirely."""

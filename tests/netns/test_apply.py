@@ -179,7 +179,7 @@ def test_apply_reapply_replace_remove(namespace: Namespace, backend: str, mode: 
     assert remove(namespace, backend).changes.empty
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_remove_leaves_an_untouched_namespace(namespace: Namespace, backend: str, mode: str) -> None:
     before = snapshot(namespace)
@@ -218,7 +218,7 @@ def test_repair(namespace: Namespace, backend: str, mode: str) -> None:
             assert changes(namespace, desired, backend).empty
 
 
-@pytest.mark.quick_cases(6)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("backend", "label"), TAMPERINGS)
 def test_remove_after_tampering(namespace: Namespace, backend: str, label: str) -> None:
     before = snapshot(namespace)
@@ -256,6 +256,7 @@ def test_existing_address_is_kept(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_another_backend_takes_over(namespace: Namespace) -> None:
     """If both variants stayed active, the hook registered last would win."""
     before = snapshot(namespace)
@@ -289,7 +290,7 @@ def test_auto_picks_the_backend_that_has_rules(namespace: Namespace) -> None:
         assert session.backend == "iptables-legacy" and "foreign rules" in session.reason
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 def test_concurrent_applies_are_serialised(namespace: Namespace, backend: str) -> None:
     """The second process waits for the first, and then finds nothing to do."""
     desired = pod_spec("tproxy")

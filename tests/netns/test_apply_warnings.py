@@ -26,6 +26,7 @@ def warnings(pod, text, **options):
     return meshnet.apply(spec(text), netns=pod.name, **options).warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inbound", "proxy", "problem"),
     [
@@ -89,7 +90,7 @@ def test_command_line(pod, servers):
     assert result.code == 0 and f"warning: {warning}" in result.err_lines and "SSH" in warning
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["off", "sysctl", "option", "other family"])
 @pytest.mark.parametrize("family", [4, 6])
 def test_br_netfilter(pod, scratch, servers, family, setting):
@@ -112,6 +113,7 @@ def test_br_netfilter(pod, scratch, servers, family, setting):
     assert any("is a port of br0" in warning for warning in warnings(pod, GATEWAY % "tap0", dry_run=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "settings"),
     [

@@ -52,7 +52,7 @@ def steadily(action):
     assert not errors
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_proxy", [False, True])
 @pytest.mark.parametrize("has_peer", [False, True])
 @pytest.mark.parametrize("has_route", [False, True])
@@ -84,7 +84,7 @@ def test_only_probes_take_the_probes_routes(pod, scratch, has_route, has_peer, h
     assert snapshot(pod.pod) == before
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("patterns", ["tap+, tap0", "tap0, ta+, tap+", "m+, x+, q+"])
 def test_overlapping_interface_patterns(namespace, patterns):
     desired = spec(f"families: [ipv4]\ninterfaces: {{exclude: [{patterns}]}}\n")
@@ -94,6 +94,7 @@ def test_overlapping_interface_patterns(namespace, patterns):
     assert sum("inbound: excluded interface" in probe.name for probe in result.probes) == len(patterns.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_verify_beside_an_application_without_a_proxy(pod, mode):
     desired = spec(f"inbound: {{mode: {mode}, excludePorts: [2525]}}\n")

@@ -95,6 +95,7 @@ def test_foreign_rules_in_shared_tables_are_kept(namespace: Namespace, pod_file:
         assert {key: lines for key, lines in foreign_rules().items() if key in tables} == before
 
 
+@pytest.mark.slow
 def test_a_dry_run_does_nothing(namespace: Namespace, pod_file: str) -> None:
     before = snapshot(namespace)
     result = meshnet("apply", pod_file, "--netns", netns_name(namespace), "--dry-run", "-o", "json")
@@ -107,6 +108,7 @@ def test_a_dry_run_does_nothing(namespace: Namespace, pod_file: str) -> None:
     assert snapshot(namespace) == applied
 
 
+@pytest.mark.slow
 def test_a_spec_from_standard_input(namespace: Namespace) -> None:
     assert meshnet("apply", "-", "--netns", netns_name(namespace), text=TPROXY).code == 0
     assert meshnet("diff", "-", "--netns", netns_name(namespace), text=TPROXY).code == 0
@@ -148,7 +150,7 @@ def test_name_and_pid_are_mutually_exclusive(namespace: Namespace) -> None:
     assert result.code == 2 and "--pid" in result.err
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
 def test_without_capabilities(command: str, namespace: Namespace) -> None:
     """As uid 0 without capabilities, a one-line error names the missing one."""
@@ -166,7 +168,7 @@ def test_as_unprivileged_user() -> None:
     assert len(result.err_lines) == 1 and "CAP_NET_ADMIN" in result.err_lines[0], result.err
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name_or_path", ["mnt-nonexistent", "/run/netns/mnt-nonexistent", "/etc/hostname"])
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
 def test_no_such_namespace(command: str, name_or_path: str) -> None:
@@ -181,7 +183,7 @@ def test_no_such_process() -> None:
     assert meshnet("remove", "--pid", "4194304").code == 3
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "diff", "remove", "verify"])
 def test_neither_iptables_nor_nft(command: str, namespace: Namespace) -> None:
     """With the programs hidden in a mount namespace, the error names the missing one."""
@@ -230,7 +232,7 @@ interfaces: {exclude: ["a/b"]}
 """
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> None:
     """All problems are reported with line numbers, before the namespace is opened."""
@@ -249,7 +251,7 @@ def test_invalid_spec(command: str, namespace: Namespace, tmp_path: Path) -> Non
     assert all(line.startswith("<stdin>:") for line in from_stdin.err_lines)
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "args",
     [
@@ -269,6 +271,7 @@ def test_wrong_usage(args: tuple[str, ...]) -> None:
     assert result.code == 2 and result.out == "" and result.err
 
 
+@pytest.mark.slow
 def test_rules_in_the_other_variant_are_removed(namespace: Namespace, pod_file: str) -> None:
     """After applying with legacy and then with nft, only the nft rules remain, and a notice says so."""
     netns_args = ("--netns", netns_name(namespace), "-o", "json")

@@ -71,7 +71,7 @@ def test_proxy_header_is_accepted_only_from_trusted_peers(pod: Pod, family: int,
     }
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_x_forwarded_for_is_used_only_from_trusted_peers(pod: Pod, family: int) -> None:
     pod.load(family, rules(family, "tproxy"))

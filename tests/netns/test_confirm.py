@@ -41,6 +41,7 @@ def await_rollback(pod):
             assert confirm.await_result(record) is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -147,6 +148,7 @@ def test_invalid_time(pod, seconds):
         meshnet.apply(NEW, netns=pod.name, confirm_within=seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "code"),
     [(b"what?\nyes\n", 0)]

@@ -51,7 +51,7 @@ def landings(guest):
 
 
 @pytest.mark.parametrize("backend", ["nftables", "iptables-legacy"])
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_a_rule_follows_the_engine_and_outlasts_its_silence(pod, guest, process, docker, backend):
     def apply():
         return meshnet.apply(JAIL, netns=pod.name, backend=backend)

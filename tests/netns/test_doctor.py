@@ -43,6 +43,7 @@ def active_rules(pod: Pod) -> dict[str, str]:
     return {key: text for key, text in snapshot(pod.pod).items() if "nft" in key or "legacy" in key}
 
 
+@pytest.mark.slow
 def test_an_empty_namespace_is_healthy_and_stays_empty(pod: Pod) -> None:
     before = active_rules(pod)
     assert meshnet("doctor", "--netns", pod.name).code == 0

@@ -28,6 +28,7 @@ def guest(pod):
     listeners.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("is_exempt", [True, False])
 def test_a_device_is_known_by_its_mac_address(pod, guest, backend, family, is_exempt):
@@ -62,6 +63,7 @@ def test_no_command_undoes_a_rejection(pod, guest, backend, family):
     assert ".rule:" in finding.culprit.comment
 
 
+@pytest.mark.slow
 def test_a_family_that_two_firewalls_stop_is_no_leak(pod, guest, backend):
     run(pod.pod, "ip6tables-nft", "-P", "OUTPUT", "DROP")
     rules = """proxy: {users: [0]}
@@ -74,6 +76,7 @@ rules:
     assert "one-family" not in {finding.kind for finding in meshnet.doctor(netns=pod.name)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "table", "target"),
     [("redirect", "raw", "NOTRACK"), ("tproxy", "raw", "NOTRACK"), ("redirect", "nat", "ACCEPT")],

@@ -64,7 +64,7 @@ def sidecar(pod: Pod) -> Iterator[Sidecar]:
         yield servers
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables"])
 @pytest.mark.parametrize("spec", [REDIRECT, TPROXY])
 def test_healthy_meshnet_pod(sidecar: Sidecar, spec: str, backend: str) -> None:
@@ -103,6 +103,7 @@ def test_the_proxy_listens_on_another_port(sidecar: Sidecar) -> None:
     assert "15006" in text and "15016" in text and "envoy" in text
 
 
+@pytest.mark.slow
 def test_the_proxy_is_stopped(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_application()
@@ -112,30 +113,35 @@ def test_the_proxy_is_stopped(sidecar: Sidecar) -> None:
     assert set(sidecar.findings()) == {"no-proxy"}
 
 
+@pytest.mark.slow
 def test_the_proxy_listens_on_loopback_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_envoy(addresses=("127.0.0.1", "::1"))
     assert set(sidecar.findings()) == {"listener-address"}, "outbound traffic is redirected to 127.0.0.1, which is fine"
 
 
+@pytest.mark.slow
 def test_the_proxy_listens_for_one_family_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_envoy(addresses=("0.0.0.0",))
     assert set(sidecar.findings()) == {"listener-family"}
 
 
+@pytest.mark.slow
 def test_listener_is_not_transparent(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(net_admin=True)
     assert set(sidecar.findings()) == {"not-transparent"}
 
 
+@pytest.mark.slow
 def test_the_proxy_lacks_a_capability(sidecar: Sidecar) -> None:
     sidecar.set_up(f"{SPEC_HEADER}inbound: {{mode: redirect}}\n")
     sidecar.start_envoy()
     assert set(sidecar.findings()) == {"no-net-admin"}
 
 
+@pytest.mark.slow
 def test_the_proxy_runs_as_root(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_application()
@@ -152,6 +158,7 @@ def test_application_runs_as_proxy_user(sidecar: Sidecar) -> None:
     assert set(findings) == {"bypass"} and "webapp" in findings["bypass"]
 
 
+@pytest.mark.slow
 def test_exempt_group_is_only_supplementary(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_application()
@@ -170,6 +177,7 @@ def envoy_config(path: Path, mark: int) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_envoy_sets_another_mark(sidecar: Sidecar, tmp_path: Path) -> None:
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(transparent=True, net_admin=True)
@@ -177,6 +185,7 @@ def test_envoy_sets_another_mark(sidecar: Sidecar, tmp_path: Path) -> None:
     assert not sidecar.findings(envoy_config=envoy_config(tmp_path / "dump", 1337))
 
 
+@pytest.mark.slow
 def test_duplicate_policy_rules(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(transparent=True, net_admin=True)
@@ -186,6 +195,7 @@ def test_duplicate_policy_rules(sidecar: Sidecar) -> None:
     assert "3 times" in sidecar.findings("note")["duplicate-rule"]
 
 
+@pytest.mark.slow
 def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
     """An unmasked policy rule stops matching once another program, such as kube-proxy, sets more mark bits."""
     sidecar.set_up(TPROXY)
@@ -198,6 +208,7 @@ def test_a_policy_rule_without_a_mask(sidecar: Sidecar) -> None:
     assert "the reply has mark 0x4539 but the policy rule matches 0x539" in sidecar.findings()["lost-reply"]
 
 
+@pytest.mark.slow
 def test_missing_policy_rule(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(transparent=True, net_admin=True)
@@ -205,6 +216,7 @@ def test_missing_policy_rule(sidecar: Sidecar) -> None:
     assert "ip -4 rule add fwmark 0x539/0xfff lookup 133" in sidecar.findings()["no-policy-rule"]
 
 
+@pytest.mark.slow
 def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
     sidecar.set_up(TPROXY)
     sidecar.start_envoy(transparent=True, net_admin=True)
@@ -226,6 +238,7 @@ MESHES = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
 @pytest.mark.parametrize("name", MESHES)
 def test_healthy_pods_of_other_meshes(sidecar: Sidecar, name: str, variant: str) -> None:
@@ -254,6 +267,7 @@ def test_healthy_pods_of_other_meshes(sidecar: Sidecar, name: str, variant: str)
     assert diagnosis.setup.startswith(f"{name}, REDIRECT, proxy")
 
 
+@pytest.mark.slow
 @pytest.mark.conformance
 @pytest.mark.parametrize("variant", ["nft", "legacy"])
 def test_healthy_kuma_pod(sidecar: Sidecar, variant: str) -> None:
@@ -322,6 +336,7 @@ class ExternalListeners:
             listener.close()
 
 
+@pytest.mark.slow
 def test_a_rule_before_the_jump(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_envoy()

@@ -121,6 +121,7 @@ def test_verify_probes_the_clash(site, spec, probe, monkeypatch):
         assert any(f"{EARLY_DEMUX}=0" in notice for notice in result.notices)
 
 
+@pytest.mark.quick_cases(1)
 @every_backend
 @pytest.mark.parametrize("spec", [FRONT, GATEWAY, REDIRECT], ids=["front", "gateway", "redirect"])
 @pytest.mark.parametrize("original", [0, 1])
@@ -175,6 +176,7 @@ def test_backported_fix_needs_no_setting(site, pretend, monkeypatch):
     assert setting(site) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(UNAFFECTED["tproxy"], REDIRECT), (REDIRECT, UNAFFECTED["tproxy"])])
 def test_rollback_restores_the_setting(site, pretend, monkeypatch, first, second):
     meshnet.apply(first, **where(site))

@@ -122,7 +122,7 @@ def test_nothing_leaves_when_the_tunnel_goes_down(vpn, interfaces):
     assert vpn.servers[KINDS[1]].recv(5) == b"again"
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 @pytest.mark.parametrize("disturbance", ["flush", "notrack", "other-interface"])
 def test_open_connections_stay_inside_after_a_disturbance(vpn, disturbance):
@@ -161,6 +161,7 @@ def test_connections_that_a_peer_opened_through_the_tunnel_stay_inside(vpn):
     assert vpn.leaving([*accepted[USER], *accepted[0]]) == set(accepted[0])
 
 
+@pytest.mark.slow
 def test_connections_from_before_the_spec_are_bound_if_conntrack_has_room(vpn):
     vpn.wire.apply(host("name: other\nrules: [{from: {interfaces: [eth9]}, action: reject}]\n"))
     sockets = vpn.conversations()
@@ -170,7 +171,7 @@ def test_connections_from_before_the_spec_are_bound_if_conntrack_has_room(vpn):
     assert vpn.leaving(sockets) == set()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 @pytest.mark.parametrize("statement", ["", "notrack"])
 def test_another_programs_mark_cannot_route_past_the_tunnel(vpn, statement):

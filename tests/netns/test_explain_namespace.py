@@ -91,6 +91,7 @@ def test_unreadable_table_matters_only_at_its_hooks(pod, monkeypatch):
     assert meshnet.explain(packet=Packet("out"), netns=pod.name).result == "direct"
 
 
+@pytest.mark.slow
 @pytest.mark.needs("ipset")
 def test_both_variants_ipsets_and_ingress(pod, listen):
     shell(
@@ -115,6 +116,7 @@ def add_tproxy(pod, family):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_listener_that_is_not_transparent(pod, listen, family):
     add_tproxy(pod, family)
@@ -126,6 +128,7 @@ def test_listener_that_is_not_transparent(pod, listen, family):
     assert explain(pod, family).result == "inbound-proxy" and source_seen(server, pod.client, POD[family])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="br_netfilter is not loaded")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_br_netfilter_defeats_tproxy(scratch, listen, family):
@@ -222,6 +225,7 @@ def test_trace_through_tied_chains(pod, listen):
     assert result.agree and len(result.real) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="br_netfilter is not loaded")
 @pytest.mark.parametrize("setting", ["br0 promisc off", "br0 promisc on", "port type bridge_slave hairpin on"])
 def test_container_reaches_its_own_published_port(scratch, listen, setting):

@@ -47,6 +47,7 @@ def attempt(site, address, port, data, *, udp=False):
             sender.recv(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "udp"), [(4, False), (6, False), (4, True), (6, True)])
 def test_unwrap_without_its_application(site, family, udp):
     site.unwrap(BOTH + (" --udp" if udp else " --workers 2"))
@@ -61,6 +62,7 @@ def test_unwrap_without_its_application(site, family, udp):
     assert health(site) == [("healthy",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("udp", [False, True])
 def test_unwrap_refuses_headers_until_one_is_valid(site, udp):
     site.unwrap(BOTH + " --udp" * udp)
@@ -74,6 +76,7 @@ def test_unwrap_refuses_headers_until_one_is_valid(site, udp):
     assert health(site) == [("healthy",)]
 
 
+@pytest.mark.slow
 def test_a_killed_unwrap_of_a_container_shows_on_the_host(site, tmp_path, monkeypatch):
     inner = site.network.add_host()
     with inner.entered():
@@ -103,6 +106,7 @@ def start_sidecar(site, tmp_path, inbound):
     return site.enter_context(start("sidecar", (*MESHNET, "sidecar", str(path)), site.host, timeout=30))
 
 
+@pytest.mark.slow
 def test_a_sidecar_that_does_not_trust_its_balancer(site, tmp_path, monkeypatch):
     sidecar = start_sidecar(site, tmp_path, "{clientAddress: proxy-protocol, trustedPeers: [10.244.0.0/16]}")
     site.application("0.0.0.0", 80)
@@ -117,6 +121,7 @@ def test_a_sidecar_that_does_not_trust_its_balancer(site, tmp_path, monkeypatch)
     eventually(lambda: health(site) == [("unknown",)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_sidecar_whose_application_has_died(site, tmp_path, family):
     start_sidecar(site, tmp_path, "{}")
@@ -145,6 +150,7 @@ def test_a_rule_that_selects_nothing(site, tmp_path, monkeypatch, sender, kind):
     assert kind in findings(site) & findings(site, source="root", to=f"{SENDER[4]}:80")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "mode"), [(4, "tproxy"), (6, "redirect")])
 def test_a_sidecar_without_its_udp_application(site, tmp_path, family, mode):
     start_sidecar(site, tmp_path, f"{{mode: {mode}, udpPort: 15007, udpPorts: [53]}}")

@@ -44,6 +44,7 @@ def test_ssh_lockout(pod, servers, family, rule):
         assert connect_from(pod.client, family, POD[family], 22)[0] == "ssh"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("action", ["tproxy", "redirect"])
 @pytest.mark.parametrize(("families", "transparent"), [((), False), ((4,), True), ((4, 6), False), ((4, 6), True)])
 def test_missing_proxy(pod, servers, action, families, transparent):

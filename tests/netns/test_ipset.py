@@ -136,7 +136,7 @@ TAMPERINGS = {
 }
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tampering", TAMPERINGS)
 def test_repair(namespace: Namespace, backend: str, tampering: str) -> None:
     apply(namespace, LONG_SPEC, backend)
@@ -211,7 +211,7 @@ def test_killed_at_any_step(scratch, backend: str) -> None:
     assert step > 2
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("other_backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_switching_backends(namespace: Namespace, backend: str, other_backend: str) -> None:
     before = snapshot(namespace)
@@ -288,6 +288,7 @@ def test_without_ipset_each_entry_is_a_rule(pod: Pod, listeners: Listeners, back
     assert connect_from(pod.pod, 4, REMOTE[4], 443)[0] == "outbound-proxy"
 
 
+@pytest.mark.quick_cases(1)
 def test_foreign_sets_are_kept(namespace: Namespace, backend: str) -> None:
     run(namespace, "ipset", "restore", text=FOREIGN_SETS)
     foreign.restore(namespace, backend, 4, "*nat\n-A OUTPUT -m set --match-set OTHERS dst -j ACCEPT\nCOMMIT\n")

@@ -159,7 +159,7 @@ def network(request):
     network.close()
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("count", [10, pytest.param(60, marks=pytest.mark.long)])
 @pytest.mark.parametrize("case", CASES)
 def test_rules_as_written_and_as_listed(network, case, count):
@@ -201,6 +201,7 @@ def test_iptables_extensions(family):
         network.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("ports", ["1000-2000/1000", "50-9000/40", "8000-8100/443 --random"])
 def test_shifted_port_ranges(ports):
     network = FuzzNetwork(4, "legacy")

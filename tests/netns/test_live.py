@@ -172,7 +172,7 @@ class ProxiedConnection:
             sock.close()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
 def test_draining(pod: Pod, backend: str, mode: str, family: int) -> None:
@@ -342,6 +342,7 @@ BREAKING_SETTINGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("new_settings", BREAKING_SETTINGS)
 def test_notice_about_connections_that_the_new_rules_break(

@@ -45,6 +45,7 @@ def open_session(namespace: Namespace, backend: str) -> Session:
     return Session(namespace_ref(namespace.ref.text), backend)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["0", "1"])
 def test_route_localnet_is_left_alone(namespace: Namespace, backend: str, before: str) -> None:
     links.write_sysctl(namespace, ROUTE_LOCALNET, before)
@@ -141,13 +142,14 @@ def test_verify_checks_localhost_delivery_and_isolation(namespace: Namespace, ba
     assert {(probe.family, probe.observed) for probe in failed_probes} == {(4, "dropped")}
 
 
+@pytest.mark.slow
 def test_verify_detects_exposed_localhost(namespace: Namespace) -> None:
     links.write_sysctl(namespace, ROUTE_LOCALNET, 1)
     report = verify(namespace, LOCALHOST, (4,))
     assert [probe.observed for probe in report.probes if probe.name == "inbound: to localhost"] == ["direct"]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_works_with_read_only_proc_sys(pod: Pod, backend: str, mode: str, tmp_path: Path) -> None:
     """/proc/sys is read-only in an init container."""

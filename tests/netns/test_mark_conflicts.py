@@ -14,6 +14,7 @@ def conflicts(namespace, text, backend):
     return [warning for warning in changes.warnings if "packet mark" in warning]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "program", "tool", "rule"),
     [

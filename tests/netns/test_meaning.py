@@ -59,6 +59,7 @@ def send_flow(flow: dict[str, Any], family: int, namespaces: dict[str, Namespace
     return {"lands": name, **({"seen-as": peer} if "seen-as" in flow else {})}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda path: path.name)
 def test_flows(pod: Pod, listeners: Listeners, backend: str, case: Path) -> None:
     table = yaml.safe_load((case / "flows.yaml").read_text())

@@ -61,6 +61,7 @@ def state(pod):
         return snapshot(pod.pod), store.read_bytes(pod.pod)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_specs_come_and_go_by_name(pod, outcomes, backend):
     meshnet.apply(host(JAIL), netns=pod.name, backend=backend)
@@ -118,6 +119,7 @@ def test_a_flush_and_a_deleted_user_or_file_lose_nothing(pod, outcomes, tmp_path
     assert [entry.path for entry in store.read_store(pod.pod).specs] == [str(tmp_path / "jail.yaml"), ""]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("text", ["", POD, "routing: {returnPath: true}\n", "profile: istio\n"])
 def test_rules_from_another_program_are_not_deleted(pod, backend, text):
@@ -143,6 +145,7 @@ def test_unknown_rules_with_the_same_ids_are_adopted_only_if_equal(pod, backend)
     meshnet.apply(host(text), netns=pod.name)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_lost_store(pod, outcomes, backend):
     meshnet.apply(host(WEB.replace("web", "jail")), netns=pod.name, backend=backend)
@@ -158,6 +161,7 @@ def test_a_lost_store(pod, outcomes, backend):
     assert outcomes() == ["refused", "server", "pod"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
@@ -279,6 +283,7 @@ def test_read_only_run(pod, kind):
     assert ["not stored" in warning for warning in result.data["warnings"]] == [True] * (kind == "Host")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_ipv6_is_covered_while_it_is_disabled(namespace, backend):
     run(namespace, "sysctl", "net.ipv6.conf.all.disable_ipv6=1")
@@ -293,6 +298,7 @@ def test_ipv6_is_covered_while_it_is_disabled(namespace, backend):
     assert connect_from(namespace, 6, "fd77::1", 80, uid=2001)[0] == "refused"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_lost_cgroup_or_link_blocks_no_other_spec(pod, outcomes, backend):
     cgroup = Path(cgroups.directory(pod.name))
@@ -313,6 +319,7 @@ def test_a_lost_cgroup_or_link_blocks_no_other_spec(pod, outcomes, backend):
     assert "via 10.78.0.1" in run(pod.pod, "ip", "route", "show", "table", "134")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_drain_forgets_the_specs_at_once(pod, outcomes, backend):
     meshnet.apply(host(WEB), netns=pod.name, backend=backend)

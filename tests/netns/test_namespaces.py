@@ -213,6 +213,7 @@ def locked_file(tmp_path):
         yield str(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["legacy", "libiptc"])
 def test_waiting_for_the_xtables_lock_times_out(kind, inside, locked_file, monkeypatch):
     monkeypatch.setenv("XTABLES_LOCKFILE", locked_file)

@@ -64,6 +64,7 @@ def test_return_path_and_a_port_published_on_localhost(network, first):
     servers.stop()
 
 
+@pytest.mark.slow
 @FIRST
 def test_chains_of_the_same_priority(network, first):
     lan = Senders(interfaces=("lan0",))

@@ -246,7 +246,7 @@ def own_plan(namespace: Namespace, backend: str) -> Plan:
         return session.installed_plan()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("foreign_rule", ["limit rate 5/second accept", "ip saddr 10.0.0.1 meta priority set 3"])
 def test_rollback_reports_lost_foreign_rules(namespace: Namespace, foreign_rule: str) -> None:
     """meshnet's table contains a foreign rule, and the apply that deletes it fails at a later step."""
@@ -307,7 +307,7 @@ def test_one_family_is_compiled_alone(family: str) -> None:
     assert f"# ip -{family} -batch" in text and text.count("# ip ") == 1
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
 def test_meshnet_init(namespace: Namespace, profile: str, mode: str) -> None:
@@ -354,6 +354,7 @@ def test_foreign_chains_are_removed_when_switching_to_tproxy(namespace: Namespac
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iptables_backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("command", ["apply", "remove"])
 def test_managed_table_is_deleted_without_nft(namespace: Namespace, command: str, iptables_backend: str) -> None:
@@ -381,6 +382,7 @@ def test_dry_run_of_a_backend_switch_names_each_tool(namespace: Namespace, iptab
         assert {step["backend"] for step in result.data["steps"]} == {backend, iptables_backend}
 
 
+@pytest.mark.slow
 def test_unreadable_tables_are_reported(namespace: Namespace) -> None:
     """The image has only nft, but the pod has iptables rules from an earlier image. Both may be active."""
     apply(namespace, TPROXY, "iptables-nft")

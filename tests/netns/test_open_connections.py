@@ -71,7 +71,7 @@ def router():
         yield Router(stack)
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_older_connections_stay_until_they_are_reset(router, backend, action):
@@ -92,6 +92,7 @@ def test_older_connections_stay_until_they_are_reset(router, backend, action):
     assert router.apply(action).connections_left == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "outcome"), [("reject", "refused"), ("tproxy", 12345), ("redirect", 1053)])
 def test_a_reset_udp_flow_follows_the_spec(router, action, outcome):
     start_tracking(router.site.host)
@@ -110,7 +111,7 @@ def test_senders_are_recognised_by_mac_and_group(router, senders):
     assert router.apply("reject", [senders]).connections_left == 1
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [None, "lan"])
 @pytest.mark.parametrize("has_other_spec", [False, True])
 @pytest.mark.parametrize("action", ["tproxy", "redirect"])
@@ -137,6 +138,7 @@ def test_a_count_says_when_it_is_incomplete_and_a_reset_never_is(router, monkeyp
     assert router.apply("reject", reset_connections=True).connections_reset == 4
 
 
+@pytest.mark.slow
 def test_a_drain_that_runs_out_of_time_can_reset_the_rest(router):
     router.apply("tproxy")
     router.open(CLIENT)
@@ -145,6 +147,7 @@ def test_a_drain_that_runs_out_of_time_can_reset_the_rest(router):
     assert not meshnet.remove(netns=router.netns, dry_run=True)
 
 
+@pytest.mark.slow
 def test_the_commands_take_the_flag(router, tmp_path):
     flow = router.open(USER)
     path = tmp_path / "jail.yaml"
@@ -167,6 +170,7 @@ def test_local_connections_survive_a_first_apply_without_conntrack(router, backe
     assert [router.outcome(flow) for flow in flows[::2]] == [80, 80]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_router_without_conntrack_learns_its_active_connections(router, backend, monkeypatch):
     flows = [router.open(CLIENT, family=family) for family in SERVER]

@@ -41,7 +41,7 @@ def assert_intercepts_traffic(pod: Pod) -> None:
     pod.assert_direct(from_pod(uid=1337))
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_custom_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
     """Its admin interface is unknown, so interception is detected from the rule counters."""
     spec = Spec(families=(4, 6))
@@ -52,7 +52,7 @@ def test_custom_envoy_configuration(pod: Pod, tmp_path: Path) -> None:
     assert_intercepts_traffic(pod)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_custom_command(pod: Pod) -> None:
     spec = Spec(families=(4, 6), inbound=Inbound(mode="redirect"))
     settings = replace(settings_from_spec(spec), uid=None, gid=None)

@@ -170,7 +170,7 @@ def test_busy_connections_survive_an_upgrade(site, name):
     assert all(link.works() for link in links)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
 def test_next_apply_completes_an_interrupted_upgrade(site):
     setup = SETUPS["sidecar-tproxy"]
@@ -217,7 +217,7 @@ def verify(site, fields):
     return meshnet.verify(spec(fields), netns=f"/proc/self/fd/{site.host.fd}", backend=site.backend)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
 @pytest.mark.parametrize("name", ["sidecar-tproxy", "sidecar-redirect"])
 def test_verify_notices_a_defeated_zone(site, name):
@@ -237,6 +237,7 @@ def test_verify_passes_the_earlier_rules_with_a_notice(site):
     assert result.ok and any("port clash" in notice for notice in result.notices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
 @pytest.mark.parametrize("is_bound", [False, True], ids=["any address", "one address"])
 def test_simulator_follows_the_kernel_from_a_low_port(site, is_bound):

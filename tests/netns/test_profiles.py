@@ -78,6 +78,7 @@ def test_profiles_behave_as_documented(pod: Pod, listeners: Listeners, variant: 
             assert agrees, f"{profile}, IPv{family}: got {outcome}, but the page lists {expected}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("family", [4, 6])
 def test_existing_connection_survives_only_with_the_meshnet_profile(

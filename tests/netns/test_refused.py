@@ -96,6 +96,7 @@ def test_rejected_and_permitted_traffic(pod: Pod, listeners: Listeners, backend:
     probe.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 def test_reject_in_an_unprivileged_namespace(backend: str) -> None:
     """As in a sandbox, the proxy is identified only by its mark, not by a uid or gid."""

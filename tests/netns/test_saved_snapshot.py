@@ -32,7 +32,7 @@ def site(request, tmp_path, monkeypatch):
         yield site
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["ambient", "gateway_nftables"], indirect=True)
 def test_file_gives_the_same_answers(site, tmp_path):
     site.run("ip rule del pref 1000")

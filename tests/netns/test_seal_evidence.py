@@ -48,7 +48,7 @@ def notes(diagnosis):
     return [finding for finding in diagnosis if finding.kind == "seal-stopped"]
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SPECS)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_untracked_packets_are_reported(pod, backend, kind, tmp_path):
@@ -80,7 +80,7 @@ def test_packets_that_missed_their_proxy_are_reported(pod, backend):
     assert "2 escaped" in notes(meshnet.doctor(netns=pod.name))[0].details[0]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_icmp_redirects_are_reported(pod, backend):
     guest = pod.add_guest()

@@ -96,6 +96,7 @@ def test_cgroups(pod, listeners, tree, backend, mode):
     assert landing_from(pod, f"{tree}/b.service") == PROXY
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.needs("cgroup v2")
 @pytest.mark.parametrize("deleted", [("a",), ("a", "b")])
 @pytest.mark.parametrize("action", ["remove", "drain", "failure", pytest.param("reject", marks=pytest.mark.long)])
@@ -152,6 +153,7 @@ def test_the_unit_creates_the_cgroup(pod, listeners, tree, tmp_path):
     assert landing_from(pod, f"{tree}/new.service") == PROXY
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.needs("cgroup v2")
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables", "libiptc"])
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def run_id(run: Run) -> str:
     return f"{run.scenario.name}-uid{run.variant.sidecar.uid}-localnet{run.variant.rules.route_localnet:d}"
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("run", sample(HISTORICAL_RUNS, every=9, name=run_id))
 def test_outcomes_match_the_measurements(pod: Pod, run: Run) -> None:
     rule_set, expected = run.variant.rules, run.expected[conformance.CLIENT_STEP]

@@ -69,6 +69,7 @@ def test_a_packet_to_127_0_0_1_from_another_host_reaches_nothing(pod: Pod, mode:
         assert sidecar.stats()["direct_refused"] == 1
 
 
+@pytest.mark.quick_cases(1)
 @FAMILIES
 @MODES
 def test_the_outbound_port_is_closed_to_other_hosts(pod: Pod, family: int, mode: str) -> None:
@@ -119,6 +120,7 @@ def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
         assert pod.get(4, namespace=pod.pod, to=OUTSIDE[4]) == POD[4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half_closed", [False, True], ids=["idle", "half-closed"])
 def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
     pod.load(4, rules(4, "redirect"))
@@ -140,6 +142,7 @@ def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
     assert (stats["expired"], stats["open"]) == (1, 0)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("direction", ["download", "upload"])
 @pytest.mark.parametrize(("read_first", "limit"), [(0, 700_000), (16 << 20, 4 << 20)])
 def test_a_stalled_transfer_uses_little_memory(pod: Pod, direction: str, read_first: int, limit: int) -> None:

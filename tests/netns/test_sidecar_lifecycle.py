@@ -56,6 +56,7 @@ def test_udp_without_capabilities(site):
         assert not select.select([client], [], [], 0.3)[0]
 
 
+@pytest.mark.slow
 def test_it_runs_as_an_ordinary_user_without_capabilities(pod):
     for family in (4, 6):
         pod.load(family, rules(family, "redirect"))
@@ -94,6 +95,7 @@ def wait_until_refused(pod, port):
         assert time.monotonic() < deadline
 
 
+@pytest.mark.slow
 def test_sigterm_lets_requests_finish(pod):
     pod.load(4, rules(4, "redirect"))
     with (
@@ -138,6 +140,7 @@ def test_draining_ends_with_a_reset(pod, seconds, second_signal):
             request.recv(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["tproxy", "redirect"])
 @pytest.mark.parametrize("direction", ["inbound", "outbound"])

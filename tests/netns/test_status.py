@@ -57,6 +57,7 @@ def inside(router, command):
     subprocess.run(["ip", "netns", "exec", router.name, *command.split()], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["nftables", pytest.param("iptables-nft", marks=pytest.mark.slow)])
 def test_each_connection_is_counted_once(router, backend):
     apply(router, backend)
@@ -137,6 +138,7 @@ def test_a_lost_jump_to_an_idle_chain_is_no_error(router):
     assert not meshnet.doctor(netns=router.name).with_severity("error")
 
 
+@pytest.mark.slow
 def test_a_printed_spec_can_be_applied_from_anywhere(router, tmp_path):
     apply(router)
     copy = tmp_path / "elsewhere" / "lan.yaml"
@@ -158,6 +160,7 @@ def test_rules_without_a_stored_spec(router):
     assert [(rule.origin, rule.connections) for rule in spec.rules] == [("outbound.cidrs", 0), ("inbound.ports", 0)]
 
 
+@pytest.mark.slow
 def test_a_damaged_store_is_unknown(router):
     apply(router)
     store_path(router.host).write_text("{")

@@ -102,7 +102,7 @@ def clients_in(namespace, address, seed, kinds):
         return subprocess.check_output([sys.executable, conversations.__file__, address, str(seed), *kinds], timeout=90)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("route", ROUTES)
 def test_run_matches_a_direct_connection(host, server_context, route, seed):
@@ -121,7 +121,7 @@ def test_run_matches_a_direct_connection(host, server_context, route, seed):
     assert observe(host.namespace, scripts, run_clients, tunnel) == direct
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("direction", "family"), [("inbound", 4), ("outbound", 6)])
 def test_sidecar_matches_a_direct_connection(pod, direction, family, seed):
@@ -149,7 +149,7 @@ except TimeoutError:
 """
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["interrupted", "timed out"])
 def test_giving_up_resets_the_connection_and_says_so(host, reason):
     setting = "STALL_SECONDS = 0.2" if reason == "timed out" else "FIRST_NOTICE_SECONDS = 0"
@@ -193,6 +193,7 @@ def test_the_python_function_and_the_marker_finish_uploads(host, tmp_path):
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_background_upload_is_reset(host):
     script = "exec 3<>/dev/tcp/shop.test/9000; read <&3; cat /dev/zero >&3 2>&- & sleep 0.1"
     with listen(host.namespace, 9000) as listener, host.start("run", "bash", "-c", script) as process:
@@ -231,6 +232,7 @@ class ReportPeer(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(reply), reply))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [False, True])
 def test_each_request_on_a_shared_connection_has_its_own_client(pod, pipelined, tmp_path):
     pod.load(4, rules(4, "tproxy"))

@@ -72,6 +72,7 @@ def locations(matched: list[dict[str, Any]]) -> list[str]:
     return [f"{rule['table']} {rule['chain']} {rule['number']}" for rule in matched]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_outbound_packet(pod: Pod, variant: str, family: int, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
@@ -109,6 +110,7 @@ def test_inbound_packet(pod: Pod, variant: str, family: int, capsys: pytest.Capt
     assert report["real"][1]["mark"] == 7
 
 
+@pytest.mark.slow
 def test_repeated_trace(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The first packet is unanswered, so its conntrack entry remains for two minutes."""
     load(pod, variant)
@@ -185,6 +187,7 @@ def test_text_output(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str])
     assert "nat OUTPUT:1" in out and "--to-ports 15001" in out
 
 
+@pytest.mark.quick_cases(1)
 def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
     with Servers(pod.pod) as servers:
@@ -286,6 +289,7 @@ def test_nftables_backend(pod: Pod, family: int, direction: str, capsys: pytest.
     assert rule_snapshot(pod) == before
 
 
+@pytest.mark.slow
 def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     """iptables-nft is traced along with nftables, even at the same hook and priority."""
     with Session(namespace_ref(pod.pod.ref.text), "nftables") as session:
@@ -306,6 +310,7 @@ def test_nftables_combined_with_iptables(pod: Pod, variant: str, capsys: pytest.
     assert report["agree"], report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("nft", "legacy"), ("legacy", "nft")])
 def test_both_variants_at_once(pod, order, capsys):
     ports = {"nft": 81, "legacy": 82}

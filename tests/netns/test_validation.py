@@ -60,6 +60,7 @@ def test_a_redirected_connection_is_seen_in_both_families(
     assert has_no_leftovers(pod.pod)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", BACKENDS, ids=["iptables", "nftables"])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
@@ -72,6 +73,7 @@ def test_as_the_sidecar_user_without_capabilities(pod: Pod, mode: str, profile: 
     assert has_no_leftovers(pod.pod)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_firewall_is_not_mistaken_for_tproxy_without_capabilities(pod: Pod, mode: str, profile: str) -> None:
@@ -96,6 +98,7 @@ def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile
     assert has_no_leftovers(pod.pod)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_dropped_connection_times_out(pod: Pod, mode: str) -> None:
     assert init(pod.pod, *INTERCEPT_ALL, "-m", mode).code == 0
@@ -169,7 +172,7 @@ def test_passes_if_nothing_is_intercepted(pod: Pod) -> None:
     assert (result.code, "nothing to validate" in result.err) == (0, True), result.err
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_pod_address_in_an_excluded_cidr(pod: Pod, mode: str) -> None:
     """The istio profile intercepts connections to the pod's own address even if its CIDR is excluded."""
@@ -183,6 +186,7 @@ def test_pod_address_in_an_excluded_cidr(pod: Pod, mode: str) -> None:
     assert (second_address.code, second_address.out.count("192.0.2.77:")) == (0, 1), second_address.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
 def test_excluded_groups_of_root_and_of_the_sidecar(pod: Pod, mode: str, profile: str) -> None:

@@ -134,7 +134,7 @@ def test_typical_spec_passes(namespace: Namespace, backend: str, mode: str) -> N
     assert full_snapshot(namespace) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_full_spec_passes(namespace: Namespace, backend: str, mode: str) -> None:
     """Covers all kinds of exclusion, groups, resolvers, excluded and guest interfaces, and three sidecar identities."""
     desired = spec(FULL_SPEC.replace("MODE", mode))
@@ -177,6 +177,7 @@ def test_single_family(namespace: Namespace, backend: str, mode: str, family: in
     assert {probe.flow.family for probe in result.probes} == {family}
 
 
+@pytest.mark.slow
 def test_nothing_applied(namespace: Namespace, mode: str) -> None:
     """Without rules, every flow is direct, so each one that should be intercepted fails."""
     result, untouched = run_verify(namespace, pod_spec(mode), "iptables-nft")
@@ -254,6 +255,7 @@ def test_missing_passthrough_rule_is_detected(namespace: Namespace, backend: str
     assert all(probe.observed == "inbound-proxy" and probe.flow.family == family for probe in failed)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 def test_missing_own_pod_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
     """The sidecar's connection to its own pod no longer reaches the inbound listener."""
@@ -312,6 +314,7 @@ def test_existing_interface_is_skipped(pod: Pod) -> None:
     assert full_snapshot(pod.pod) == before
 
 
+@pytest.mark.slow
 def test_interface_names_are_released(namespace: Namespace) -> None:
     desired = spec("families: [ipv4]\ninterfaces: {exclude: [net5], guest: [tap+]}\n")
     apply(namespace, desired, "iptables-nft")

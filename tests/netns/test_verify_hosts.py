@@ -106,6 +106,7 @@ def test_source_nat_before_the_return_path_is_noticed(host):
     assert set(failures(spec, host).values()) >= {"the server sees 198.18.109.1", "the server sees 10.0.1.2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("macs", [[], ["02:00:00:00:00:01"]])
 def test_backend_without_its_route(host, macs):
     host, _ = host
@@ -133,7 +134,7 @@ def test_return_path_beside_inbound_interception(host, mode):
     assert failures(applied(host, {"routing": {"returnPath": True}, "inbound": {"mode": mode}}), host) == {}
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.needs("br_netfilter")
 @pytest.mark.parametrize("data", [{}, {"outbound": {"mode": "tproxy"}, "interfaces": {"guest": ["br0"]}}])
 def test_br_netfilter_fails(host, data):
@@ -227,6 +228,7 @@ def test_gateway_behind_a_firewall_that_drops_by_default(host, tool):
         assert failures(spec, host) == {}
 
 
+@pytest.mark.slow
 def test_losses_that_cannot_be_traced_stay_failures(host):
     host, _ = host
     spec = applied(host, "front-proxy", "nftables")
@@ -242,6 +244,7 @@ def test_firewall_on_an_excluded_port_of_a_pod_still_fails(host):
     assert set(failures(spec, host)) == {("inbound: excluded port 15021", family) for family in (4, 6)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", ["front-proxy", pytest.param("gateway", marks=pytest.mark.long)])
 def test_masquerade_on_a_real_interface_is_noticed(host, example):
     host, lan = host
@@ -272,6 +275,7 @@ def test_backend_with_strict_rp_filter(host):
         assert failures(spec, host) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("guests", "text"), [(["lan9"], "lan9 does not exist"), ([], "interfaces.guest")])
 def test_gateway_that_leaves_out_its_clients_gets_a_note(host, guests, text):
     host, _ = host

@@ -179,7 +179,7 @@ def test_before_the_rules(wire):
     assert wire.leaving() == set()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 def test_only_direct_traffic(wire):
     wire.apply()
@@ -192,6 +192,7 @@ def test_only_direct_traffic(wire):
     assert wire.leaving(LOCAL, uid=0) == LOCAL
 
 
+@pytest.mark.slow
 def test_the_proxys_own_traffic(wire):
     wire.apply()
     assert (wire.leaving(LOCAL, uid=PROXY_USER), wire.leaving(LOCAL)) == (LOCAL, set())
@@ -213,6 +214,7 @@ def test_older_connections(wire):
     assert [arrival for arrival in wire.arrivals() if "with 0 bytes" not in arrival.text] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", SENDERS)
 def test_replies(wire, sender):
     wire.apply()
@@ -338,6 +340,7 @@ def test_conntrack_flush(wire):
     assert wire.leaving() == set()
 
 
+@pytest.mark.slow
 @every_backend
 def test_a_proxy_that_speaks_first_behind_an_early_accept(wire):
     wire.apply()
@@ -369,6 +372,7 @@ def test_a_peer_that_speaks_first(wire, sender):
     assert wire.source_ports() == {port_of(near) for near, _ in ends[::2]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Host", "Interception"])
 def test_rules_flushed(wire, kind):
     applied, flows = (confinement(), SELECTED) if kind == "Host" else (spec(POD % "reject"), LOCAL)
@@ -421,6 +425,7 @@ def test_every_step_of_a_change(wire):
     assert step > 0 and not was_killed
 
 
+@pytest.mark.slow
 def test_a_killed_first_apply(wire):
     assert wire.kill_apply(confinement(), 1)
     assert wire.leaving() == SELECTED

@@ -41,6 +41,7 @@ def test_an_init_container_uses_nftables(namespace: Namespace, profile: str) -> 
     assert "table inet meshnet" in run(namespace, "nft", "list", "tables")
 
 
+@pytest.mark.slow
 def test_unreadable_iptables_rules_prevent_fallback_to_nftables(namespace: Namespace) -> None:
     netns_args = ("--netns", namespace.ref.text)
     assert meshnet("apply", SPEC, *netns_args, "--backend", "iptables-nft").code == 0

@@ -223,6 +223,7 @@ def test_non_text_file_is_rejected(
         meshnet.load(tmp_path)
 
 
+@pytest.mark.slow
 def test_exports_are_imported_lazily() -> None:
     script = (
         "import sys; import meshnet; assert 'meshnet.api' not in sys.modules\n"

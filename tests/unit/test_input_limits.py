@@ -11,6 +11,7 @@ ADDRESSES = ",".join(f"10.0.0.{number}" for number in range(100))
 MERGES = "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(18))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "start", "repeated", "count", "end", "message"),
     [

@@ -9,6 +9,7 @@ from meshnet.compat import moved_modules
 CHILD_PROCESSES = ("meshnet.testbed.launch", "meshnet.kernel.libiptc.legacy_child")
 
 
+@pytest.mark.slow
 def test_old_path_gives_the_same_module():
     for old, new in moved_modules().items():
         if new not in CHILD_PROCESSES:
@@ -24,6 +25,7 @@ def test_a_package_that_is_gone_keeps_its_names():
     assert dns is import_module("meshnet.proxy.dns.server")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["meshnet.sidecar", "meshnet.proxy"])
 def test_the_proxy_runs_under_either_name(module):
     result = subprocess.run([sys.executable, "-m", module, "{"], capture_output=True, text=True, timeout=60)

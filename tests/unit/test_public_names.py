@@ -32,6 +32,7 @@ def test_type_hints_resolve(name):
         assert get_type_hints(annotated).keys() >= inspect.get_annotations(annotated).keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["compile"], ["apply", "--netns", "./absent"]])
 def test_applying_a_spec_loads_no_diagnosis(arguments, tmp_path):
     (tmp_path / "pod.yaml").write_text(HEAD)

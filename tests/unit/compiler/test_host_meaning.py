@@ -55,6 +55,7 @@ def simulated(router, flow):
     return "direct" if port in PORTS or flow.transport == "icmp" else port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 600), marks=pytest.mark.long)], ids=len)
 def test_random_specs(backend, seeds):
@@ -88,6 +89,7 @@ def random_stray(random, cgroups=()):
     return replace(random_flow(random, cgroups, ("tcp", "udp")), state=random.choice(["INVALID", "UNTRACKED"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 600), marks=pytest.mark.long)], ids=len)
 def test_packets_without_an_entry(backend, seeds):

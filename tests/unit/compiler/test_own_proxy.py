@@ -33,6 +33,7 @@ def with_own_proxy(random, spec):
     return replace(spec, proxy=HostProxy(), rules=tuple(map(change, spec.rules)), upstreams=UPSTREAMS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_specs(seed):
     random, proxied = Random(f"{SEED} {seed}"), 0

@@ -56,6 +56,7 @@ def test_conversation_needs_the_mac_too(host):
     assert unknown.result == "undecided" and "--src-mac" in unknown.summary
 
 
+@pytest.mark.slow
 def test_a_rule_for_a_device_and_a_port_is_not_taken_for_reply_macs(host):
     rule = '{from: {macs: ["02:00:00:00:00:60"]}, to: {ports: [80]}, action: tproxy, port: 7000}'
     assert not meshnet.doctor(host(f"rules: [{rule}]")).with_severity("error")
@@ -67,6 +68,7 @@ def test_user_by_name(host):
     assert "no user of that name" in CliRunner().invoke(explain, [*arguments, "no-such-user"]).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "ports"),
     [
@@ -81,6 +83,7 @@ def test_doctor_checks_every_proxy_port(host, text, ports):
     assert all(f"port {port}" in str(diagnosis) for port in ports)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("proxy", ["marks: [255]", "users: [7]", "groups: [7]", "cgroups: [proxy.slice]"])
 def test_assumed_proxy_has_the_stated_identity(host, proxy):
     diagnosis = meshnet.doctor(
@@ -89,6 +92,7 @@ def test_assumed_proxy_has_the_stated_identity(host, proxy):
     assert not diagnosis.findings and "port 7000" in str(diagnosis)
 
 
+@pytest.mark.slow
 def test_compare(host):
     rule = "rules: [{from: {interfaces: [lan0]}, to: {ports: [%s]}, action: reject}]"
     assert meshnet.compare(host(rule % "80, 81"), host(rule % "80-81")).equal

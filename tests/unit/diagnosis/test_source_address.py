@@ -32,6 +32,7 @@ def sources_seen(mode, node, **packet):
             yield "no answer" if outcome.result == "dropped" else outcome.summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", RULES)
 def test_every_measurement_on_real_nodes_is_predicted(mode):
     measured, predicted = {}, {}

@@ -84,6 +84,7 @@ def is_exhaustive(line):
     return line.startswith("meshnet compare") or "--thorough" in line
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("page", "line"),
     [pytest.param(page, line, marks=[pytest.mark.slow] * is_exhaustive(line)) for page, line in commands()],

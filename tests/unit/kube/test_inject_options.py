@@ -179,6 +179,7 @@ SETTINGS = {
 SPEC = "inbound: {ports: [22, 80, 81, 15021], excludePorts: []}\noutbound: {excludePorts: [5]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*SETTINGS, "all"])
 def test_each_option_is_kept_until_it_is_reset(inject, name):
     def fresh(*omitted):

@@ -208,6 +208,7 @@ def test_which_pods_need_rules(container, own, inherited, mesh):
     assert (membership.mesh if membership.evidence else "") == mesh
 
 
+@pytest.mark.slow
 def test_text_from_pods_is_escaped_and_groups_are_bounded():
     report = Report("pod")
     for number in range(3 * MAX_GROUPS):

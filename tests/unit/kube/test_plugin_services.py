@@ -50,6 +50,7 @@ def test_session_affinity(plugin, mode):
     assert {("NodePort", "node1", "10.77.0.11"), ("NodePort", "node2", "10.244.2.1")} < outcomes(out)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("client", ["10.77.0.11", "pod/agent", "node/node1"])
 def test_client_on_a_node(plugin, client):
     cluster = shop("web")
@@ -96,6 +97,7 @@ def test_stopped_proxy_fails_its_paths(plugin):
     assert (code, endings(out)) == (1, {"the proxy doesn't answer: meshnet (pid 7) is stopped"})
 
 
+@pytest.mark.slow
 def test_ingresses_and_routes_are_hops(plugin):
     def ingress(name, port):
         backend = {"service": {"name": "web", "port": {"number": port}}}
@@ -127,6 +129,7 @@ def test_ingresses_that_may_not_be_listed_are_unknown(plugin):
     assert code == 0 and "unknown: whether any Ingress" in out and "no hop changes" not in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_valid", [True, False])
 def test_a_pod_that_expects_a_header(plugin, is_valid):
     cluster = shop("web")

@@ -50,6 +50,7 @@ def joined_fields(rule_id):
     return ".".join(filter(None, words)) + rule_id.cgroup + rule_id.suffix
 
 
+@pytest.mark.slow
 def test_every_compiled_id_survives_its_comment_and_its_fields():
     ids = {rule.id for rule in compiled_rules()}
     for question in ("is_seal", "is_clash", "is_host_rule", "is_entry", "cgroup_generation"):
@@ -61,6 +62,7 @@ def test_every_compiled_id_survives_its_comment_and_its_fields():
         assert (parsed.is_seal, parsed.is_clash) == (SEAL_RULE in compiled, CLASH_RULE in compiled)
 
 
+@pytest.mark.slow
 def test_a_host_rule_names_its_spec():
     for rule in compiled_rules():
         assert rule.id.is_host_rule == (".rule:" in rule.id)

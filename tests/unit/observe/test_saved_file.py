@@ -90,6 +90,7 @@ def test_namespace_name_is_one_word_of_a_command():
     assert shlex.split(to_snapshot(parse_snapshot(text, "file")).command_prefix) == ["nsenter", "--net=/a; echo b"]
 
 
+@pytest.mark.slow
 def test_strict_fails_for_what_was_not_seen():
     document = json.loads(TEXT)
     rules = document["network"]["policy_rules"]
@@ -108,6 +109,7 @@ def test_only_a_namespace_is_saved(tmp_path):
         meshnet.doctor(VERSION_1, save=tmp_path / "copy.json")
 
 
+@pytest.mark.slow
 def test_snapshot_copied_from_a_bug_report(tmp_path):
     (path := tmp_path / "pod.txt").write_text(f"```json\n{TEXT}```\n", newline="\r\n")
     assert meshnet.doctor(path) == meshnet.doctor(VERSION_1)

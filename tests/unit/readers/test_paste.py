@@ -46,7 +46,7 @@ def test_forms(form):
     assert list(meshnet.doctor(DATA / f"pasted/{form}.txt")) == []
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "decorate",
     [
@@ -228,6 +228,7 @@ def test_line_numbers_are_those_of_the_paste(load, form):
     assert "15001" in FORMS[form].split("\n")[rule.line - 1]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("text", "document"),
     [

@@ -4,6 +4,7 @@ import random
 import runpy
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 
 from meshnet.compiler.pipeline import compile_specs
@@ -26,6 +27,7 @@ def assert_listed(specs):
     assert {chain.table for chain in program.chains} <= {feature.parts for feature in TABLE_FEATURES}
 
 
+@pytest.mark.slow
 @given(strategies.specs())
 def test_rules_of_an_interception_are_listed(spec):
     assert_listed((spec,))

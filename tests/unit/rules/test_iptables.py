@@ -76,6 +76,7 @@ JUNK = (
 JUNK_TOKENS = (*JUNK.split(" "), '"')
 
 
+@pytest.mark.slow
 def test_corrupted_rules_are_rejected_or_round_trip() -> None:
     """After random token edits, parsing either raises RulesError or loses nothing."""
     rng = random.Random(SEED)

@@ -25,6 +25,7 @@ RULE = "rules: [{from: {users: [7]}, %s}]\n"
 UNWRAP = "{listen: '%s', to: '%s', trust: '::1'}"
 
 
+@pytest.mark.slow
 def test_a_spec_survives_the_store_and_yaml(tmp_path):
     (tmp_path / "work.txt").write_text("server=/work.test/192.0.2.1\n")
     spec = parse_spec(HEADER + OFFICE, str(tmp_path / "office.yaml"))

@@ -38,6 +38,7 @@ def _decodes(document: object) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_schema_is_valid() -> None:
     jsonschema.Draft202012Validator.check_schema(schema())
     json.dumps(schema())

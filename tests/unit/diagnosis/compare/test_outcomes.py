@@ -34,6 +34,7 @@ def example(comparison):
     return " | ".join((str(difference.flow), *difference.assumptions, *difference.outcomes))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("name", ["v2ray.sh", "v2ray.nft", "redsocks.sh", "mitmproxy.sh", "shadowsocks.sh"])
 def test_a_recipe_equals_its_spec(compare, name, backend):
@@ -41,7 +42,7 @@ def test_a_recipe_equals_its_spec(compare, name, backend):
     assert comparison.equal and not comparison.notes, str(comparison)
 
 
-@pytest.mark.quick_cases(6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "old", "new", "expected"),
     [
@@ -70,6 +71,7 @@ def test_a_changed_recipe_gets_a_counterexample(compare, name, old, new, expecte
     assert expected in example(compare(script.replace(old, new), spec))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "script",
     [
@@ -88,6 +90,7 @@ def test_routes_are_read_or_assumed_and_corner_traffic_is_left_out(compare, scri
     assert ("assuming an IPv4 rule" in str(comparison)) == ("ip r" not in script or "$(" in script)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
@@ -105,6 +108,7 @@ def test_what_a_script_does_differently(compare, script, expected):
     assert expected in example(compare(script, LAN))
 
 
+@pytest.mark.slow
 def test_stated_addresses_replace_the_guess(compare):
     script = f"{PRE} -d 10.0.0.0/8 -j RETURN\n{TPROXY}"
     spec = LAN.replace("rules: [", "rules: [{to: {cidrs: [10.0.0.0/8]}, action: direct}, ")
@@ -134,6 +138,7 @@ def test_a_sender_has_one_cgroup(compare):
     assert "cgroup /a/c" in example(compare(first + nested, nested + first))
 
 
+@pytest.mark.slow
 def test_the_full_comparison_also_assumes_the_routes_that_a_file_needs(tmp_path):
     (tmp_path / "a").write_text(SKIP_HOST + TPROXY)
     (tmp_path / "b").write_text(LAN)

@@ -32,7 +32,7 @@ def test_meshnet_rules_are_healthy(path):
     assert not diagnosis.findings and diagnosis.complete, str(diagnosis)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sample(CASES, every=4, name=lambda path: path.name))
 def test_uid_or_gid_alone_exempts_sidecar(path):
     for settings in (PodSettings(sidecar_uid=4242), PodSettings(sidecar_gid=4242)):

@@ -30,6 +30,7 @@ PROXY = LISTENERS[:2]
 FOLDER = conformance.FOLDER / "original-source"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("sockets", "kind", "fix"),
     [
@@ -47,6 +48,7 @@ def test_sockets(sockets, kind, fix):
     assert finding.kind == kind and fix in finding.fix and not finding.commands
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("rules", "kind", "command"),
     [
@@ -187,6 +189,7 @@ def test_an_exemption_shows_that_its_redirect_is_missing():
     ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("port", "severity"), [(443, "error"), (53, "warning"), (4143, "warning")])
 def test_a_dead_redirect_is_an_error_if_its_port_is_likely_in_use(port, severity):
     rule = f"-A OUTPUT -p tcp --dport {port} -j REDIRECT --to-ports 3999\n"

@@ -19,7 +19,7 @@ def disagreements(scenario: Scenario) -> list[tuple[str, str, str, str]]:
     ]
 
 
-@pytest.mark.quick_cases(7)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("scenario", bundled_scenarios(), ids=lambda item: item.name)
 def test_predictions_match_expectations(scenario: Scenario) -> None:
     assert disagreements(scenario) == []

@@ -136,6 +136,7 @@ def validate_with_envoy(config: dict[str, Any], directory: Path) -> None:
     assert result.returncode == 0, result.stderr + json.dumps(config, indent=1)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", sample(CASES, every=4, name=lambda path: path.parent.name))
 def test_envoy_accepts_the_bootstrap_of_each_case(path: Path, tmp_path: Path) -> None:
     spec = load_text(path.read_text(), str(path))

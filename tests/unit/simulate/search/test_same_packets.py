@@ -163,6 +163,7 @@ DIFFERENT = [
 ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("name", "first", "other"), DIFFERENT)
 def test_small_differences_are_found(name: str, first: str, other: str) -> None:
     assert not compare_texts(table(name, first), table(name, other)).equal
@@ -245,7 +246,7 @@ def many_exclusions(count: int, kind: str, left_out: int = -1, rng: random.Rando
     )
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cidr", "port"])
 def test_a_thousand_exclusions(kind: str) -> None:
     original = many_exclusions(1000, kind)
