@@ -330,4 +330,6 @@ def test_backs_off(pod, start):
     watch.rest()
     shell(pod, "nft flush ruleset")
     watch.expect("repaired")
+    if landing(pod, 1001) != REFUSED:  # that was the delayed repair of the flush before
+        watch.expect("repaired")
     assert landing(pod, 1001) == REFUSED
