@@ -8,6 +8,7 @@ from meshnet.model.cidr import Cidr, Family
 from meshnet.model.facts import Facts
 from meshnet.model.hooks import TABLES, Hook, TableName
 from meshnet.model.intent import Intent
+from meshnet.model.names import PROXY_ZONE_CHAIN
 from meshnet.model.routing import PolicyRule, Route
 from meshnet.model.rule_id import RuleId
 from meshnet.model.value import replace
@@ -148,6 +149,8 @@ class Draft:
             for way, chain in LATE_CHAINS.items()
             if ("mangle", chain) in chains
         )
+        if ("raw", PROXY_ZONE_CHAIN) in chains:
+            entries += (Entry("raw", "OUTPUT", _entry_rule("raw", "out.late", PROXY_ZONE_CHAIN), first=False),)
         return self._build_program(chains, entries)
 
     def finish_without_pruning(self) -> Program:
@@ -197,7 +200,7 @@ class Draft:
         A chain may become useless once a jump is removed from it, so pruning repeats until nothing changes.
         """
         chains = dict(self._chains)
-        entry_chains = {chain for _, chain, _ in ENTRY_CHAINS} | {*LATE_CHAINS.values()}
+        entry_chains = {chain for _, chain, _ in ENTRY_CHAINS} | {*LATE_CHAINS.values(), PROXY_ZONE_CHAIN}
         while True:
             without_dead_jumps = {
                 (table, name): [

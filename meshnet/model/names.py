@@ -11,6 +11,9 @@ import re
 CHAIN_PREFIX = "MESHNET_"
 """Prefix of managed chains. A test checks that every chain name fits the iptables limit of 28 bytes."""
 
+PROXY_ZONE_CHAIN = f"{CHAIN_PREFIX}ZONE"
+"""Gives the datagrams of a ``Host``'s proxy their conntrack zone, after other programs' NOTRACK rules."""
+
 ISTIO_PREFIX = "ISTIO_"
 """Prefix of the istio profile's chains, which have the same names as in istio-iptables.
 

@@ -138,6 +138,7 @@ class Observed:
     ``notices``: messages about rules that resemble meshnet's but are not managed.
     ``route_localnet``: whether that sysctl is enabled, by meshnet or anything else.
     ``early_demux``: the same for that sysctl. It is only read if a plan or the namespace has its marker route.
+    ``overridden_rules``: foreign NOTRACK rules that must precede the proxy's zone, but follow it.
     """
 
     managed: Plan = Plan()
@@ -148,6 +149,7 @@ class Observed:
     notices: tuple[str, ...] = ()
     route_localnet: bool = False
     early_demux: bool = True
+    overridden_rules: tuple[EarlierRule, ...] = ()
 
 
 @rare_value

@@ -16,6 +16,7 @@ from meshnet.model.names import (
     COMMENT_PREFIX,
     DNS_PROXY_PORT,
     ISTIO_PREFIX,
+    PROXY_ZONE_CHAIN,
 )
 from meshnet.model.plan import ChainText, EarlierRule, EntryText, Observed, Plan, TableText
 from meshnet.model.text import MAX_DISPLAY_LENGTH, UNRECOGNISED_MARKER, printable
@@ -23,7 +24,7 @@ from meshnet.reconciler.leftovers import find_istio_rules
 from meshnet.render.rewrite import requote_iptables_rule
 from meshnet.rules.iptables import saved
 from meshnet.rules.iptables.saved import SavedRule, SavedTable
-from meshnet.rules.terminating import terminating_rules
+from meshnet.rules.terminating import terminating_rules, untracking_rules
 
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 USER_CHAIN_POLICY = "-"  # what iptables-save prints as the policy of a user-defined chain
@@ -41,6 +42,7 @@ def find_managed_rules(
     managed_tables: list[TableText] = []
     meshnet_only_tables: set[tuple[Family, str]] = set()
     earlier_rules: list[EarlierRule] = []
+    overridden_rules: list[EarlierRule] = []
     notices: list[str] = []
     all_tables = [(backend, family, table) for (backend, family), parsed in tables.items() for table in parsed]
     for backend, family, table in all_tables:
@@ -48,6 +50,7 @@ def find_managed_rules(
         if managed.chains or managed.entries:
             managed_tables.append(managed)
         earlier_rules += _earlier_rules(managed, table)
+        overridden_rules += _overridden_rules(managed, table)
         if backend == "iptables-nft" and _has_only_meshnet_content(managed, table):
             meshnet_only_tables.add((family, table.name))
         if lookalikes:  # foreign rules that use meshnet's comment or jump to its chains
@@ -62,6 +65,7 @@ def find_managed_rules(
         frozenset(meshnet_only_tables),
         earlier_rules=tuple(earlier_rules),
         notices=tuple(notices),
+        overridden_rules=tuple(overridden_rules),
     )
 
 
@@ -126,6 +130,16 @@ def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRul
                 if position < last_position and position not in entry_positions:
                     text = printable(rule.text, MAX_DISPLAY_LENGTH)
                     yield EarlierRule(managed.backend, managed.family, table.name, hook, position, text)
+
+
+def _overridden_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRule]:
+    """Yield the NOTRACK rules after the jump to the proxy's zone. The first of the two decides for a packet."""
+    for entry in managed.entries:
+        if entry.rule.endswith(PROXY_ZONE_CHAIN):
+            for position, rule in untracking_rules(table, entry.hook):
+                if position > entry.position:
+                    text = printable(rule.text, MAX_DISPLAY_LENGTH)
+                    yield EarlierRule(managed.backend, managed.family, table.name, entry.hook, position, text)
 
 
 def _has_only_meshnet_content(managed: TableText, table: SavedTable) -> bool:

@@ -236,11 +236,12 @@ def _reconcile_iptables(
                 continue
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
             new, old = planned.get((family, name), empty), current.get((family, name), empty)
-            lines = table_differences(new, old, observed.earlier_rules)
+            moves = _moves_to_the_end(new, observed.overridden_rules)
+            lines = [*table_differences(new, old, observed.earlier_rules), *moves.values()]
             if lines or (rewrite and (family, name) in planned):
                 if merged := merged_tables.get(name):
                     text, old = _restore_input(merged, old) + text, merged
-                text += _restore_input(new, old)
+                text += _restore_input(new, old, moves)
                 differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []
     return steps, differences
@@ -352,6 +353,17 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
         yield from lines[:1]  # one line per chain is enough
 
 
+def _moves_to_the_end(new: TableText, overridden_rules: Sequence[EarlierRule]) -> dict[str, str]:
+    """Map each built-in chain whose appended entry must move behind a foreign rule to a diff line."""
+    return {
+        entry.hook: f"+ -A {entry.hook} {entry.rule} # now before: {foreign.rule}"
+        for foreign in overridden_rules
+        if (foreign.backend, foreign.family, foreign.table) == (new.backend, new.family, new.table)
+        for entry in new.entries
+        if (entry.hook, entry.position) == (foreign.hook, APPENDED)
+    }
+
+
 def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
     """Yield (built-in chain, new entries, old entries) for each built-in chain that has entries in either table."""
     for hook in dict.fromkeys(entry.hook for table in (new, old) for entry in table.entries):
@@ -360,7 +372,7 @@ def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, lis
         yield hook, new_entries, old_entries
 
 
-def _restore_input(new: TableText, old: TableText) -> str:
+def _restore_input(new: TableText, old: TableText, reordered_hooks: Container[str] = ()) -> str:
     """Return the iptables-restore transaction that turns table ``old`` into ``new``.
 
     If any entry of a built-in chain differs, all entries of that chain are rewritten, because their order matters.
@@ -369,10 +381,11 @@ def _restore_input(new: TableText, old: TableText) -> str:
     stale_chains = [chain.name for chain in old.chains if chain.name not in chain_names]
     to_add: list[EntryText] = []
     to_delete: list[EntryText] = []
-    for _, new_entries, old_entries in _entries_by_hook(new, old):
-        if len(new_entries) != len(old_entries) or not all(
+    for hook, new_entries, old_entries in _entries_by_hook(new, old):
+        are_in_place = len(new_entries) == len(old_entries) and all(
             _is_in_place(*pair, new.family) for pair in zip(new_entries, old_entries, strict=True)
-        ):
+        )
+        if hook in reordered_hooks or not are_in_place:
             to_add += new_entries
             to_delete += old_entries
     # Insert in ascending order, so that a later insertion doesn't shift an earlier one.

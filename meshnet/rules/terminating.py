@@ -1,4 +1,4 @@
-"""Find terminating rules, such as ACCEPT or REDIRECT, after which a packet skips the rest of the table."""
+"""Find the rules whose order matters: those that end a packet's way through the table, such as ACCEPT, and NOTRACK."""
 
 from __future__ import annotations
 
@@ -29,6 +29,25 @@ def terminating_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, Saved
             # Both RETURN and a goto skip the rest of a built-in chain.
             if rule.is_multiline or is_goto or target == "RETURN" or _may_terminate(target, chain_terminates):
                 yield position, rule
+
+
+def untracking_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, SavedRule]]:
+    """Yield ``(1-based position, rule)`` for each rule in ``hook`` that is a NOTRACK, or leads to one."""
+
+    def target_of(rule: SavedRule) -> str:
+        _, target = _parse_target(rule)
+        return "NOTRACK" if target == "CT" and "--notrack" in split_tokens(rule.text) else target
+
+    callers: dict[str, set[str]] = {}
+    for rule in table.rules:
+        callers.setdefault(target_of(rule), set()).add(rule.chain)
+    untracking, pending = set(), ["NOTRACK"]
+    while pending:
+        untracking.add(target := pending.pop())
+        pending += callers.pop(target, ())
+    for position, rule in enumerate((rule for rule in table.rules if rule.chain == hook), 1):
+        if target_of(rule) in untracking:
+            yield position, rule
 
 
 def _classify_chains(table: SavedTable) -> dict[str, bool]:

@@ -99,6 +99,7 @@ def run_change(judge, random, name, spec, kill=None, may_refuse=False):
     judge.log(_indented(f"{output}{'killed' if code is None else f'exit code {code}'} after {pauses} pauses"))
     if code == 0:
         judge.unfinished_change, judge.pauses = None, pauses
+        judge.behind_the_zone.clear()
         judge.set_policies(after)
     elif code is None and kill:
         judge.unfinished_change = name

@@ -240,6 +240,8 @@ def load(judge, random, name):
     judge.log(f"  load {loaded}")
     judge.count_arrivals()
     judge.programs.append(loaded)
+    if judge.has_proxy_zone and not loaded.is_first:
+        judge.behind_the_zone.append(loaded)
     for site in judge.sites:
         loaded.load(site.host)
     judge.review()

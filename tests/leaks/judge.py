@@ -30,6 +30,7 @@ class Judge:
         self.subject, self.control = self.sites = Site(stack, self.loop), Site(stack, self.loop)
         self._traffic = traffic
         self.policies, self.programs = [Policy({}, meshnet.has_own_proxy, meshnet.has_late_exemptions)], []
+        self.behind_the_zone = []  # programs that appended their rules since the last apply
         self.unfinished_change, self.pauses = None, 0
         self.is_tracking = False
         self.flows, self.open_flows = {}, []
@@ -110,11 +111,16 @@ class Judge:
                 flow.must_work = flow.is_inbound and not flow.was_untracked
 
     def _is_tracked_one_way(self, flow):
-        """In iptables, the proxy's zone keeps a later NOTRACK rule from the requests, but not from the replies."""
-        if self.backend == "nftables":
-            return False
+        """Whether the proxy's zone precedes a NOTRACK rule, which then holds only for the flow's replies."""
         is_proxy_udp = flow.traffic.transport == "udp" and flow.traffic.sender.uid == PROXY_ID
-        return is_proxy_udp and self.is_untracked(flow) and any(policy.has_proxy_zone for policy in self.policies)
+        if self.backend == "nftables" or not is_proxy_udp or not self.has_proxy_zone:
+            return False
+        untracking = (one for one in self.programs if one.program.untracks(*flow.service))
+        return all(one.tool != self.backend or one in self.behind_the_zone for one in untracking)
+
+    @property
+    def has_proxy_zone(self):
+        return any(policy.has_proxy_zone for policy in self.policies)
 
     def note_lost_entries(self, flows, is_certain=True):
         self.count_arrivals()

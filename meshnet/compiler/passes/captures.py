@@ -21,7 +21,7 @@ from meshnet.model import labels
 from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.captures import Direction as Direction
 from meshnet.model.hooks import TableName
-from meshnet.model.names import CHAIN_PREFIX, ZONE_SIDECAR
+from meshnet.model.names import CHAIN_PREFIX, PROXY_ZONE_CHAIN, ZONE_SIDECAR
 from meshnet.model.ports import PortRange
 from meshnet.rules.extensions.connlabel import HasLabel, SetLabel, lacks_label
 from meshnet.rules.extensions.connmark import SetConnectionMark
@@ -179,14 +179,15 @@ def _assign_proxy_zone(draft: Draft) -> None:
     """Keep a proxy's datagrams from joining a local flow that was redirected earlier from the same source port."""
     if not any("udp" in (one.selector.transports or ()) for one in _with_action(draft, "out", "redirect")):
         return
-    # In nftables, a zone cancels another program's NOTRACK, but not for the replies, whose NAT would not be undone.
+    # A zone cancels another program's NOTRACK, but not for the replies, whose NAT would not be undone.
     has_hosts = any(spec.is_host for spec in draft.intent.captures)
     tracked = [UDP, in_state("UNTRACKED", negated=True)] if has_hosts else [UDP]
     for spec in draft.intent.captures:
+        chain = PROXY_ZONE_CHAIN if spec.is_host else OUTPUT_CHAIN
         for capture in spec.proxy:
             if capture.selector.transports or capture.selector.sources:  # a sidecar's way to its application
                 continue
             for _, matches in alternatives(capture.selector, draft.facts):
                 rule_id = f"out.capture.zone.{capture_label(capture, spec.name)}{generation(draft, matches)}"
                 target = Track(original_zone=ZONE_SIDECAR)
-                draft.add(("raw", OUTPUT_CHAIN), rule_id, [*tracked, *matches], target, capture.origin, spec=spec.name)
+                draft.add(("raw", chain), rule_id, [*tracked, *matches], target, capture.origin, spec=spec.name)

@@ -51,7 +51,8 @@ def _nft_urgency(event: Event, interest: Interest) -> Urgency | None:
     if interest.backend != "iptables-nft" or change.table not in BUILT_IN_CHAINS:
         return None
     may_hide_entry = change.is_insertion and change.chain in BUILT_IN_CHAINS[change.table]
-    return "doubt" if may_hide_entry or change.is_to_table else None
+    may_untrack = change.table == "raw" and change.chain != "PREROUTING"  # where Docker adds rules for each container
+    return "doubt" if may_hide_entry or may_untrack or change.is_to_table else None
 
 
 def is_relevant_to_routing(event: Event, interest: Interest) -> bool:
