@@ -37,7 +37,7 @@ def name(scratch):
     return namespace.ref.text
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
 def test_init_container(name, profile, mode):

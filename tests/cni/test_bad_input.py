@@ -242,6 +242,7 @@ def test_invalid_container_id(config: ConfigFactory, value: str) -> None:
     assert (process.returncode, json.loads(process.stdout)["code"]) == (1, 4)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("value", ["..", ".", "", "a/b", "x" * 16, "a b", "a:b", "\N{SNOWMAN}" * 6])
 def test_invalid_interface_name(config: ConfigFactory, value: str) -> None:
     text = json.dumps(config()).encode()

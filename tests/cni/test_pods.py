@@ -230,6 +230,7 @@ def test_invalid_annotations_fail_the_pod_and_are_listed(
     assert snapshot(pod) == before
 
 
+@pytest.mark.slow
 def test_non_kubernetes_container_gets_no_rules(api_config: ConfigFactory, api: FakeApi, pod: Namespace) -> None:
     """podman on a node takes its networks from the same directory as kubelet's runtime."""
     before = snapshot(pod)

@@ -114,7 +114,7 @@ def running_application(pod: Pod, mode: str) -> Iterator[None]:
         yield
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_port_in_use_falls_back_to_another(pod: Pod, mode: str, family: int) -> None:
@@ -127,7 +127,7 @@ def test_port_in_use_falls_back_to_another(pod: Pod, mode: str, family: int) -> 
         assert observed_port(pod, family, POD[family], stack, 900) >= 1024  # the proxy lacks CAP_NET_BIND_SERVICE
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_port_in_time_wait_is_reused(pod: Pod, mode: str, family: int) -> None:

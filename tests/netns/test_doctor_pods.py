@@ -80,6 +80,7 @@ def test_healthy_meshnet_pod(sidecar: Sidecar, spec: str, backend: str) -> None:
     assert snapshot(sidecar.pod.pod) == before
 
 
+@pytest.mark.slow
 def test_healthy_istio_pod(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_application()
@@ -95,6 +96,7 @@ def test_a_pod_without_a_mesh(sidecar: Sidecar) -> None:
     assert (len(diagnosis), diagnosis.setup) == (0, "")
 
 
+@pytest.mark.slow
 def test_the_proxy_listens_on_another_port(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_application()
@@ -226,6 +228,7 @@ def test_a_sysctl_that_breaks_tproxy(sidecar: Sidecar) -> None:
     assert f"ip netns exec {sidecar.pod.name} sysctl -w net.ipv4.conf.all.src_valid_mark=0" in text
 
 
+@pytest.mark.slow
 def test_a_proxy_that_listens_for_outbound_traffic_only(sidecar: Sidecar) -> None:
     sidecar.set_up()
     sidecar.start_envoy(1337, 15001)
@@ -372,6 +375,7 @@ def test_rules_on_two_backends(sidecar: Sidecar) -> None:
     assert "two-backends" in sidecar.findings("warning")
 
 
+@pytest.mark.slow
 def test_interface_excluded_in_one_table_only(sidecar: Sidecar) -> None:
     sidecar.pod.add_second_network()
     sidecar.set_up(TPROXY)
@@ -401,6 +405,7 @@ def test_verify_with_a_running_proxy(sidecar: Sidecar, spec: str, backend: str) 
     assert snapshot(sidecar.pod.pod) == before
 
 
+@pytest.mark.slow
 def test_verify_detects_wrong_proxy_port(sidecar: Sidecar) -> None:
     sidecar.set_up(REDIRECT)
     sidecar.start_envoy(1337, 15001, 15016)

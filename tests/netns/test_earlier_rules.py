@@ -40,7 +40,7 @@ def edit_output_chain(namespace: Namespace, backend: str, rule: str, verb: str =
     foreign.restore(namespace, backend, 4, f"*nat\n{verb} OUTPUT {rule}\nCOMMIT\n")
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("profile", ["meshnet", "istio"])
 def test_foreign_rule_inserted_first(namespace: Namespace, backend: str, profile: str) -> None:

@@ -134,6 +134,7 @@ def test_remove_restores_the_setting(site, pretend, spec, original):
     assert setting(site) == original and snapshot(site.host) == before
 
 
+@pytest.mark.slow
 def test_it_stays_off_until_the_last_spec_goes(site, pretend):
     for spec in (FRONT, GATEWAY):
         meshnet.apply(spec, **where(site))

@@ -138,7 +138,7 @@ def test_open_connections_stay_inside_after_a_disturbance(vpn, disturbance):
     assert vpn.leaving(sockets) == set()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 def test_connections_that_a_peer_opened_through_the_tunnel_stay_inside(vpn):
     vpn.wire.apply(host(confinement()))

@@ -146,6 +146,7 @@ def test_br_netfilter_defeats_tproxy(scratch, listen, family):
         assert explain(gateway, family, dst=REMOTE[family]).receiver_sees == seen
 
 
+@pytest.mark.slow
 def test_ports_select_the_source_and_the_reverse_path(pod, listen):
     shell(
         pod.pod,

@@ -32,7 +32,7 @@ def connect(site, namespace, source, listener, host):
     return client, server
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["embedded", "envoy"])
 @pytest.mark.parametrize(("mode", "original_source"), [("tproxy", False), ("tproxy", True), ("redirect", True)])
 @every_backend
@@ -51,6 +51,7 @@ def test_the_server_sees_the_proxy_or_the_client(site, kind, mode, original_sour
     assert proxy.counts().outbound == 4 * len(ports)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["embedded", "envoy"])
 def test_own_services_stay_reachable_and_the_listener_does_not_loop(site, kind):
     site.apply(GUESTS + "outbound: {mode: tproxy, originalSource: true}")
@@ -68,6 +69,7 @@ def test_own_services_stay_reachable_and_the_listener_does_not_loop(site, kind):
     assert proxy.counts().outbound <= 2  # Envoy counts a connection after it has closed it
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_original_port(site, family):
     site.apply(ORIGINAL_PORT)

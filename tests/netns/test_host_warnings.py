@@ -24,6 +24,7 @@ def warnings(pod, loaded, topic="", **options):
     return [warning for warning in meshnet.apply(loaded, netns=pod.name, **options).warnings if topic in warning]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize(
     "rule",
@@ -44,7 +45,7 @@ def test_ssh_lockout(pod, servers, family, rule):
         assert connect_from(pod.client, family, POD[family], 22)[0] == "ssh"
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["tproxy", "redirect"])
 @pytest.mark.parametrize(("families", "transparent"), [((), False), ((4,), True), ((4, 6), False), ((4, 6), True)])
 def test_missing_proxy(pod, servers, action, families, transparent):
@@ -59,6 +60,7 @@ def test_missing_proxy(pod, servers, action, families, transparent):
     assert all(("IPv6 TCP" in warning) == (families == (4,)) and "port 12345" in warning for warning in found)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("loaded", "loops"),
     [

@@ -73,6 +73,7 @@ def test_table_name_cannot_include_a_file(
     assert snapshot(namespace) == before
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("desired", [None, pod_spec("tproxy")], ids=["remove", "apply"])
 @pytest.mark.parametrize(
     "name", ['x\ninclude "{secret}"\n', "counter", "\udcff\n"], ids=["include", "keyword", "bytes"]
@@ -89,7 +90,7 @@ def test_chain_or_set_name_cannot_include_a_file(
     assert snapshot(namespace) == (before if desired is None else applied)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy"])
 def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family: int) -> None:
@@ -117,6 +118,7 @@ def test_a_namespace_full_of_garbage(namespace: Namespace, backend: str, family:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_forged_rule_in_the_save_output(namespace: Namespace, family: int) -> None:
     """A chain name injects lines into the iptables-save output. Those rules don't exist, so they can't be deleted."""

@@ -54,6 +54,7 @@ def test_accepts_the_flags_of_the_istio_shell_script(namespace: Namespace) -> No
     assert "-A ISTIO_IN_REDIRECT" in rules
 
 
+@pytest.mark.slow
 def test_connect_to_loopback(namespace: Namespace) -> None:
     args = ("-m", "TPROXY", "-i", "*", "--connect-to", "loopback")
     assert "the istio profile" in init(namespace, *args, "-b", "80", code=2).err
@@ -230,7 +231,7 @@ def test_remove_keeps_istio_leftovers(namespace: Namespace, variant: str) -> Non
     assert snapshot(namespace) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize(
     "args", [DUAL_STACK_FLAGS, (*TPROXY_FLAGS, "-x", "10.0.0.0/8", "-u", "0,7")], ids=["redirect", "tproxy"]
@@ -247,7 +248,7 @@ def test_printed_spec_produces_the_same_rules(
     assert snapshot(first_namespace) == snapshot(second_namespace)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_dry_run_prints_valid_tool_input_and_changes_nothing(scratch: Scratch, variant: str) -> None:
     namespace, other = scratch(), scratch()
     before = snapshot(namespace)
@@ -318,6 +319,7 @@ def test_environment_variables_are_equivalent_to_flags(scratch: Scratch) -> None
     assert snapshot(first_namespace) == snapshot(second_namespace)
 
 
+@pytest.mark.slow
 def test_ipv6_selection_matches_istio_iptables(pod: Pod, scratch: Scratch) -> None:
     dual = init(pod.pod, *REDIRECT_FLAGS)
     assert "only IPv4 is intercepted" in dual.err
@@ -330,6 +332,7 @@ def test_ipv6_selection_matches_istio_iptables(pod: Pod, scratch: Scratch) -> No
     assert "ISTIO" in run(pod.pod, "ip6tables-nft-save")
 
 
+@pytest.mark.slow
 def test_warns_about_known_bugs_in_the_istio_profile(namespace: Namespace) -> None:
     loops = init(namespace, "-m", "TPROXY", "-b", "*", "-u", "1337")
     assert [line for line in loops.err_lines if "warning" in line and "--profile meshnet" in line]
@@ -344,7 +347,7 @@ def test_warns_about_known_bugs_in_the_istio_profile(namespace: Namespace) -> No
         assert "warning" not in init(namespace, *args).err
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_force_apply_rewrites_identical_rules(namespace: Namespace, variant: str) -> None:
     init(namespace, *DUAL_STACK_FLAGS, "--force-iptables-binary", variant)
     before = snapshot(namespace)
@@ -367,6 +370,7 @@ def test_trace_logging_adds_a_log_rule_before_each_rule(namespace: Namespace, va
     assert "NFLOG" not in run(namespace, f"iptables-{variant}-save")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 def test_starts_one_process_per_family(scratch: Scratch, tmp_path: Path, profile: str, variant: str) -> None:
     """The first run needs only iptables-restore, and the second only iptables-save."""

@@ -226,6 +226,7 @@ def test_switching_backends(namespace: Namespace, backend: str, other_backend: s
     assert snapshot(namespace) == before
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("other_backend", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_backend_switch_deletes_sets_after_rules(
     namespace: Namespace, backend: str, other_backend: str, monkeypatch: pytest.MonkeyPatch

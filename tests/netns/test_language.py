@@ -186,6 +186,7 @@ def test_numgen_shares(network):
     check_shares(network, table({NAT: [rule]}, network.family))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, pytest.param(6, marks=pytest.mark.long)])
 def test_iptables_extensions(family):
     network = FuzzNetwork(family, "nft")

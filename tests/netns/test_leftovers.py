@@ -100,7 +100,7 @@ def clean(namespace: Namespace) -> None:
     assert result.code == 0, result.err
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
 def test_clean_up_removes_only_istio_state(namespace: Namespace, variant: str, name: str) -> None:
     add_foreign_rules(namespace, variant)
@@ -142,6 +142,7 @@ COMMIT
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_resolvers", [True, False], ids=["resolvers", "all dns"])
 def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, has_resolvers: bool) -> None:
     """If left in the built-in chains, they would redirect queries to a listener that no longer exists."""
@@ -156,6 +157,7 @@ def test_dns_rules_of_earlier_releases(namespace: Namespace, variant: str, has_r
     assert snapshot(namespace) == before
 
 
+@pytest.mark.quick_cases(1)
 def test_foreign_return_after_the_guest_rules_is_kept(namespace: Namespace, variant: str) -> None:
     """istio-iptables inserts its rules at the top, directly before any existing ones."""
     for family in (4, 6):
@@ -196,6 +198,7 @@ def test_foreign_mark_and_table_are_kept(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_mark_is_found_in_the_other_variant(namespace: Namespace, variant: str) -> None:
     add_foreign_rules(namespace, variant)
     before = snapshot(namespace)
@@ -239,7 +242,7 @@ COMMIT
     assert snapshot(namespace) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["istio", "meshnet"])
 @pytest.mark.parametrize("name", ["another mark and table", "guests", "resolvers"])
 def test_apply_replaces_istio_rules(namespace: Namespace, variant: str, name: str, profile: str) -> None:
@@ -314,7 +317,7 @@ def test_istio_nftables_tables_are_removed(namespace: Namespace, flags: tuple[st
     assert snapshot(namespace) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 def test_istio_tables_are_deleted_last(namespace: Namespace, after: bool) -> None:
     """They can't be restored, and an error after their deletion must say so."""

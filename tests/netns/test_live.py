@@ -78,7 +78,7 @@ class DnsClient:
         return self.socket.recv(512).decode().split()[0]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_repeated_queries_follow_the_new_rules(pod: Pod, listeners: Listeners, backend: str, family: int) -> None:
     """One socket queries before the rules exist, under them, with another DNS port, and after their removal."""
@@ -242,7 +242,7 @@ def test_draining_an_empty_namespace(pod: Pod) -> None:
     assert snapshot(pod.pod) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_a_spec_that_is_applied_while_draining_stays(pod: Pod, backend: str) -> None:
     apply(pod, pod_spec("redirect"), backend)
     intercepted = ProxiedConnection(pod, 4)
@@ -310,7 +310,7 @@ WITHOUT_REDIRECTION = {
 }
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("new_settings", WITHOUT_REDIRECTION)
 def test_redirected_connections_survive_removal_of_the_last_redirect_rule(
@@ -370,6 +370,7 @@ def test_notice_about_connections_that_the_new_rules_break(
     intercepted.close()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("other", ["iptables-nft", "iptables-legacy", "nftables"])
 def test_notice_about_broken_connections_when_switching_backends(pod: Pod, backend: str, other: str) -> None:
     apply(pod, pod_spec("redirect"), backend)

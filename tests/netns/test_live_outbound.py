@@ -75,6 +75,7 @@ def test_drain(pod, servers, backend, family, from_guest):
     assert snapshot(pod.pod) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_open_connections_at_a_switch(pod, backend, family):
     pod.add_guest()
@@ -125,7 +126,7 @@ SWITCHES = [
 ]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("modes", sample(SWITCHES, every=4, name=str))
 def test_nothing_escapes_during_a_switch(pod, servers, backend, modes, monkeypatch):
     """Connections are made after every transaction, and by a thread all the time."""

@@ -131,6 +131,7 @@ def test_reused_source_port_is_intercepted(
         assert ":41555" in run(pod.pod, "ss", "-tan", "state", "time-wait")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", MODES)
 def test_open_inbound_connection_survives(pod: Pod, backend: str, mode: str, family: int) -> None:
@@ -232,6 +233,7 @@ def test_foreign_mark_bits_are_preserved(pod: Pod, listeners: Listeners, backend
         assert len(counted) == 2 and not any(line.startswith("[0:0]") for line in counted), counted
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("drop", [True, False])
 def test_drop_invalid(pod: Pod, backend: str, drop: bool, family: int) -> None:

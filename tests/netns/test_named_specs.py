@@ -232,6 +232,7 @@ def test_a_container_that_shares_the_store_forgets_no_other_namespace(pod, optio
     assert commands.meshnet("remove", prefix=("unshare", "--net", *options.split())).code == 0 and names(pod)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["rules", "draft", "commit"])
 def test_rules_and_store_agree_after_a_failure(pod, failing):
     meshnet.apply(host(JAIL), netns=pod.name)

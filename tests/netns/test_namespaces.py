@@ -257,6 +257,7 @@ def test_libiptc_creates_only_the_requested_tables(inside):
     assert legacy_tables(6) == ()
 
 
+@pytest.mark.slow
 def test_libiptc_handles_thousands_of_rules(inside):
     rules = "".join(
         f"-A MESHNET_B -d 10.{number >> 8}.{number & 255}.0/24 -p tcp -m tcp --dport {number % 999 + 1} -j RETURN\n"

@@ -48,6 +48,7 @@ def beside(host, spec, rules, first):
     meshnet.remove(netns=host.ref.text)
 
 
+@pytest.mark.slow
 @FIRST
 def test_return_path_and_a_port_published_on_localhost(network, first):
     pod, servers = Pod(network), Listeners()

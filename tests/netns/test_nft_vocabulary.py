@@ -68,6 +68,7 @@ def test_a_thousand_interfaces(namespace: Namespace) -> None:
     assert_round_trip(namespace, render(Program("p", (4, 6), (SpecChain("mangle", "MESHNET_X", rules),)), "t"))
 
 
+@pytest.mark.slow
 def test_ten_thousand_entries(namespace: Namespace) -> None:
     cidrs = tuple(parse_cidr(f"10.{n >> 8}.{n & 255}.{2 * (n % 128)}/32") for n in range(10000))
     odd_ports = tuple(PortRange(2 * n + 1, 2 * n + 1) for n in range(10000))

@@ -52,7 +52,7 @@ def test_apply_adds_only_one_table(namespace: Namespace) -> None:
         assert now[section] == before[section]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "diff", "verify"])
 def test_foreign_table_with_the_same_name_is_an_error(namespace: Namespace, command: str) -> None:
     run(namespace, "nft", "-f", "-", text=FOREIGN_TABLE)
@@ -137,7 +137,7 @@ def test_a_table_is_removed_without_nft(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("keyword", ["counter", "set"])
 def test_table_name_cannot_be_an_nft_keyword(namespace: Namespace, keyword: str) -> None:
     before = snapshot(namespace)
@@ -189,7 +189,7 @@ def test_auto_ignores_foreign_tables(namespace: Namespace) -> None:
         assert session.backend != "nftables"
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("iptables_backend", IPTABLES_BACKENDS)
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_switching_backends_in_both_directions(namespace: Namespace, iptables_backend: str, mode: str) -> None:
@@ -285,6 +285,7 @@ def test_custom_table_name(namespace: Namespace) -> None:
     assert snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_compiled_rules_refer_to_their_spec_line(namespace: Namespace, tmp_path: Path) -> None:
     path = tmp_path / "spec.yaml"
     path.write_text(f"{SPEC_HEADER}outbound:\n  excludePorts: [1, 3]\n  groups: [5]\ndns: {{capture: all}}\n")
@@ -298,6 +299,7 @@ def test_compiled_rules_refer_to_their_spec_line(namespace: Namespace, tmp_path:
     run(namespace, "nft", "-f", "-", text=nft)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["4", "6"])
 def test_one_family_is_compiled_alone(family: str) -> None:
     text = meshnet("compile", "-", "--backend", "nftables", "--family", family, text=SPEC_HEADER).out

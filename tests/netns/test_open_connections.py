@@ -104,6 +104,7 @@ def test_a_reset_udp_flow_follows_the_spec(router, action, outcome):
     assert not router.arrivals()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("senders", [f'{{macs: ["{MACS["lan0"]}"]}}', "{groups: [0]}"])
 def test_senders_are_recognised_by_mac_and_group(router, senders):
     start_tracking(router.site.host)
@@ -183,6 +184,7 @@ def test_a_router_without_conntrack_learns_its_active_connections(router, backen
     assert router.outcome(router.open(CLIENT)) == 12345
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("action", "port"), [("tproxy", 12345), ("redirect", 1053)])
 def test_a_flow_without_replies_moves_to_the_proxy(router, action, port):
     start_tracking(router.site.host)

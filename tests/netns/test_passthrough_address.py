@@ -128,7 +128,7 @@ def test_the_kernel_never_chooses_the_address_for_an_unnumbered_link(site, famil
     assert words[words.index("src") + 1] != ADDRESS[family]
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("family", "address", "reason"),
     [

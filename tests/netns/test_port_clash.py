@@ -186,7 +186,7 @@ def test_next_apply_completes_an_interrupted_upgrade(site):
     assert "moving" not in str(snapshot(site.host))
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("site", BACKENDS, indirect=True)
 @pytest.mark.parametrize("missing", ["zone", "dnat"])
 @pytest.mark.parametrize("is_upgrade", [False, True], ids=["new", "upgrade"])

@@ -52,7 +52,7 @@ def test_all_table_rows_are_parsed() -> None:
     assert len(ROWS) == PAGE.read_text().count("\n| `") >= 15
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row['flags']} {row['packet']}")
 def test_profiles_behave_as_documented(pod: Pod, listeners: Listeners, variant: str, row: dict[str, str]) -> None:
     packet = PACKET.fullmatch(row["packet"])
@@ -103,6 +103,7 @@ def test_existing_connection_survives_only_with_the_meshnet_profile(
     assert survived is (profile == "meshnet")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_foreign_marks_survive_only_with_the_meshnet_profile(
     pod: Pod, listeners: Listeners, variant: str, profile: str
@@ -124,6 +125,7 @@ def test_foreign_marks_survive_only_with_the_meshnet_profile(
     assert (int(line[1:].partition(":")[0]) > 0) is (profile == "meshnet"), line
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_ipv6_without_the_dual_stack_flag(pod: Pod, listeners: Listeners, variant: str, profile: str) -> None:
     init(pod, profile, variant, "-b", "*", dual_stack=False)
@@ -131,6 +133,7 @@ def test_ipv6_without_the_dual_stack_flag(pod: Pod, listeners: Listeners, varian
     assert connect_from(pod.client, 6, POD[6], 80)[0] == ("application" if profile == "istio" else "inbound-proxy")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_invalid_packets_of_an_excluded_interface(pod: Pod, variant: str, profile: str) -> None:
     """Send a SYN+FIN segment, which conntrack considers invalid, and check whether it reaches INPUT."""

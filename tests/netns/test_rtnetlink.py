@@ -264,6 +264,7 @@ def test_global_address_detection(
     assert gathered.families == (4, 6)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "rules",
     [

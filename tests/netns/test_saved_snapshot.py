@@ -72,6 +72,7 @@ def test_whole_network_is_saved(namespace):
     assert saved.dumps.nft_tables == live.dumps.nft_tables
 
 
+@pytest.mark.slow
 @pytest.mark.needs("envoy")
 @pytest.mark.parametrize("site", ["istio_tproxy"], indirect=True)
 def test_evidence_about_envoy_without_secrets(site, tmp_path):
@@ -103,6 +104,7 @@ def test_owner_outside_the_namespace(namespace, monkeypatch):
         assert [gap.kind for gap in read_programs(namespace).unseen] == ["processes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["linkerd"], indirect=True)
 def test_unreadable_sockets_are_not_a_missing_proxy(site, monkeypatch):
     monkeypatch.setitem(TRANSPORTS, "udp", (253, 1))  # no diag module exists for this protocol
@@ -111,6 +113,7 @@ def test_unreadable_sockets_are_not_a_missing_proxy(site, monkeypatch):
     assert not diagnosis.with_severity("error")
 
 
+@pytest.mark.slow
 @pytest.mark.needs("haproxy")
 @pytest.mark.parametrize("site", ["gateway_haproxy"], indirect=True)
 def test_configuration_of_a_running_haproxy(site, tmp_path):

@@ -122,6 +122,7 @@ def test_an_ordinary_pod_has_no_seal(pod):
     assert not stopped(pod) and "seal" not in str(meshnet.status(netns=pod.name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SPECS)
 def test_a_lost_rule_is_not_counted_as_zero(pod, kind):
     meshnet.apply(SPECS[kind], netns=pod.name, backend="nftables")

@@ -68,6 +68,7 @@ def selecting(tree, mode="redirect"):
     return spec(f"inbound: {{mode: none}}\noutbound: {{mode: {mode}, cgroups: [{tree}/a.service, {tree}/b.service]}}\n")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_users(pod, listeners, backend, mode):
     text = f"inbound: {{mode: none}}\noutbound: {{mode: {mode}, users: [nobody, 1000, 2000-2002]}}\n"
@@ -79,6 +80,7 @@ def test_users(pod, listeners, backend, mode):
     assert not meshnet.diff(spec(text), netns=pod.name)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_cgroups(pod, listeners, tree, backend, mode):
@@ -135,6 +137,7 @@ def test_other_programs_while_the_cgroup_is_gone(pod, tree, backend):
     assert bool(result.returncode) == any("other programs can't" in warning for warning in warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 def test_an_earlier_unit_warns_about_the_proxy_that_it_does_not_run(pod, tree, tmp_path):
     path = tmp_path / "spec.yaml"
@@ -144,6 +147,7 @@ def test_an_earlier_unit_warns_about_the_proxy_that_it_does_not_run(pod, tree, t
     assert result.code == 0 and "needs a proxy that this unit" in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 def test_the_unit_creates_the_cgroup(pod, listeners, tree, tmp_path):
     path = tmp_path / "spec.yaml"
@@ -153,7 +157,7 @@ def test_the_unit_creates_the_cgroup(pod, listeners, tree, tmp_path):
     assert landing_from(pod, f"{tree}/new.service") == PROXY
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.needs("cgroup v2")
 @pytest.mark.parametrize("backend", ["iptables-nft", "iptables-legacy", "nftables", "libiptc"])
 @pytest.mark.parametrize(

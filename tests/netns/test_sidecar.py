@@ -74,7 +74,7 @@ def is_syn_ack_lost(run: Run) -> bool:
     return name in always_lost or (name in lost_without_localnet and not run.variant.rules.route_localnet)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("original_source", [True, False], ids=["original_source", "passthrough"])
@@ -91,6 +91,7 @@ def test_the_application_sees_the_client_or_the_passthrough_address(
         assert wait_for_stats(sidecar)["accepted_inbound"] == 21
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 @pytest.mark.parametrize("intercepted", [True, False], ids=["intercepted", "no-rules"])
@@ -107,7 +108,7 @@ def test_direct_connection_does_not_loop(pod: Pod, family: int, mode: str, inter
     assert stats["direct_refused"] == refused == stats["accepted_inbound"] + stats["accepted_outbound"]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 def test_outbound_is_intercepted_exactly_once(pod: Pod, family: int) -> None:
     pod.load(family, rules(family, "redirect"))
@@ -119,7 +120,7 @@ def test_outbound_is_intercepted_exactly_once(pod: Pod, family: int) -> None:
         assert sidecar.stats()["upstream_failures"] == 1
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_connection_back_to_the_pod_uses_both_listeners(pod: Pod, family: int, mode: str) -> None:
@@ -162,7 +163,7 @@ def exchange(pod: Pod, family: int, payload: bytes) -> bytes:
     return received
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_concurrent_large_transfers_survive_half_close(pod: Pod, family: int, mode: str) -> None:
@@ -188,6 +189,7 @@ def test_concurrent_large_transfers_survive_half_close(pod: Pod, family: int, mo
         assert wait_for_stats(sidecar)["broken"] == 0
 
 
+@pytest.mark.slow
 def test_a_closed_port_resets_the_client_at_once(pod: Pod) -> None:
     pod.load(4, rules(4, "tproxy"))
     with start_sidecar(Settings(), pod.pod) as sidecar:
@@ -195,6 +197,7 @@ def test_a_closed_port_resets_the_client_at_once(pod: Pod) -> None:
         assert "refused" in sidecar.stats()["last_failure"]
 
 
+@pytest.mark.slow
 def test_the_log_has_a_line_for_each_connection(pod: Pod, tmp_path: Path) -> None:
     pod.load(4, rules(4, "tproxy"))
     log = tmp_path / "log"
@@ -213,6 +216,7 @@ def test_the_log_has_a_line_for_each_connection(pod: Pod, tmp_path: Path) -> Non
     assert records[0]["received"] > len(CLIENT[4])
 
 
+@pytest.mark.slow
 def test_connection_limit_is_enforced_and_slots_are_freed(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     settings = Settings(inbound_mode="redirect", inbound_ports=PortRange(15006, 15009), max_connections=3)
@@ -227,7 +231,7 @@ def test_connection_limit_is_enforced_and_slots_are_freed(pod: Pod) -> None:
         assert pod.get(4) == CLIENT[4]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 def test_source_ports_never_collide_with_the_client(pod: Pod, mode: str) -> None:
     """The sidecar connects from the client's address, so it must avoid ports that the client may use next.
@@ -259,6 +263,7 @@ def test_it_runs_as_the_sidecar_with_one_capability(pod: Pod) -> None:
     assert int(status["CapEff"][0], 16) == int(status["CapPrm"][0], 16) == 1 << 12
 
 
+@pytest.mark.slow
 def test_stops_promptly_with_open_connections(pod: Pod) -> None:
     pod.load(4, rules(4, "tproxy"))
     with (

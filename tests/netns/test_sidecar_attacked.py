@@ -24,7 +24,7 @@ FAMILIES = pytest.mark.parametrize("family", [4, 6])
 MODES = pytest.mark.parametrize("mode", ["redirect", "tproxy"])
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @FAMILIES
 @MODES
 @pytest.mark.parametrize("original_source", [True, False], ids=["original_source", "hidden"])
@@ -54,7 +54,7 @@ def route_localhost_to_pod(pod: Pod) -> None:
         file.write("1")
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @MODES
 def test_a_packet_to_127_0_0_1_from_another_host_reaches_nothing(pod: Pod, mode: str) -> None:
     """With route_localnet on, the kernel accepts such packets and the rules redirect them to the sidecar."""
@@ -89,6 +89,7 @@ def idle_connections(pod: Pod, count: int, source: str = CLIENT[4]) -> Iterator[
         yield sockets
 
 
+@pytest.mark.slow
 def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     pod.client.run("ip", "addr", "add", "10.99.0.2", "dev", "lo")
@@ -108,6 +109,7 @@ def test_idle_connections_do_not_lock_out_other_clients(pod: Pod) -> None:
     assert 1 <= sidecar.stderr.count(f"sidecar: refused {CLIENT[4]}:") < 3
 
 
+@pytest.mark.slow
 def test_inbound_connections_do_not_use_up_the_outbound_limit(pod: Pod) -> None:
     pod.load(4, rules(4, "redirect"))
     settings = Settings(inbound_mode="redirect", max_connections=3, max_per_client=3)
@@ -142,7 +144,7 @@ def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
     assert (stats["expired"], stats["open"]) == (1, 0)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["download", "upload"])
 @pytest.mark.parametrize(("read_first", "limit"), [(0, 700_000), (16 << 20, 4 << 20)])
 def test_a_stalled_transfer_uses_little_memory(pod: Pod, direction: str, read_first: int, limit: int) -> None:

@@ -70,7 +70,7 @@ def test_it_runs_as_an_ordinary_user_without_capabilities(pod):
         assert pod.get(4, port=15021, namespace=pod.pod) == pod.get(6, port=15021, namespace=pod.pod) == "ready\n"
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
 @pytest.mark.needs("setpriv")
 @pytest.mark.parametrize(
     ("fields", "granted", "missing"),

@@ -47,6 +47,7 @@ def exchange(client, server):
         assert receiver.recv(9) == b"hello"
 
 
+@pytest.mark.slow
 def test_a_client_may_use_the_port_of_a_new_upstream_connection(pod, stack, family):
     pod.load(family, OWN_ZONE + rules(family, "redirect"))
     listener = listen(stack, pod.pod, family)
@@ -62,6 +63,7 @@ def test_a_client_may_use_the_port_of_a_new_upstream_connection(pod, stack, fami
         socket.create_server(("", pairs[0][1].getpeername()[1]), family=listener.family).close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", ["", OWN_ZONE], ids=["one-zone", "own-zone"])
 def test_a_loop_from_the_clients_address_is_refused(pod, stack, family, zone):
     loop = "-A OUTPUT -p tcp -m mark --mark 1337 -j REDIRECT --to-ports 15006"
@@ -73,6 +75,7 @@ def test_a_loop_from_the_clients_address_is_refused(pod, stack, family, zone):
     assert (stats["accepted_inbound"], stats["loops_refused"], stats["open"]) == (2, 1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("original_source", [True, False])
 def test_closed_connections_do_not_block_a_later_listener(pod, stack, family, original_source):
     pod.load(family, rules(family, "tproxy"))
@@ -102,6 +105,7 @@ def test_outbound_connections_go_on_when_the_ephemeral_ports_run_out(pod, stack,
     assert [port in SOURCE_PORTS for port in ports] == [False] * 4 + [True] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["tproxy", "redirect"])
 def test_a_client_may_use_the_port_of_a_closed_upstream_connection(site, mode, family):
     """Under TPROXY, the compiler's rules then change the destination port, and only conntrack knows the original."""

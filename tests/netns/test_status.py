@@ -148,6 +148,7 @@ def test_a_printed_spec_can_be_applied_from_anywhere(router, tmp_path):
     assert "use one of jail, lan" in status(router, "--spec", "wan").stderr
 
 
+@pytest.mark.slow
 def test_rules_without_a_stored_spec(router):
     assert str(meshnet.status(netns=router.name)).startswith("nothing is applied")
     with Session(namespace_ref(router.name)) as session:

@@ -203,7 +203,7 @@ def test_a_background_upload_is_reset(host):
     assert process.returncode == 0
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("preamble", [b"", b"STARTTLS\r\n"])
 @pytest.mark.parametrize("name", ["shop.test", "other.test"])
 def test_a_hello_after_the_greeting_is_checked(host, preamble, name):

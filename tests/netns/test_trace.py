@@ -121,6 +121,7 @@ def test_repeated_trace(pod: Pod, variant: str, capsys: pytest.CaptureFixture[st
         assert "nat OUTPUT 1" in locations(report["real"])
 
 
+@pytest.mark.slow
 def test_empty_tables_of_the_other_variant_are_ignored(pod: Pod, capsys: pytest.CaptureFixture[str]) -> None:
     """Listing creates them. Their "mangle:OUTPUT:policy:1" log line must not be mistaken for nft's first rule."""
     load(pod, "nft")
@@ -130,6 +131,7 @@ def test_empty_tables_of_the_other_variant_are_ignored(pod: Pod, capsys: pytest.
     assert (report["agree"], report["real"]) == (True, []), report
 
 
+@pytest.mark.slow
 def test_undecidable_match(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The prediction stops at that rule, so the rest of the real path is not a mismatch."""
     rules = (
@@ -156,6 +158,7 @@ def test_long_lists(pod: Pod, capsys: pytest.CaptureFixture[str], tmp_path: Path
         assert (report["agree"], report["result"]) == (True, expected), report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("groups", "expected"), [("8,77", ["mangle OUTPUT 1"]), ("8", [])])
 def test_supplementary_groups(
     pod: Pod, variant: str, groups: str, expected: list[str], capsys: pytest.CaptureFixture[str]
@@ -166,6 +169,7 @@ def test_supplementary_groups(
     assert (report["agree"], locations(report["real"])) == (True, expected), report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("to", ["127.0.0.1", "::1"])
 def test_connection_to_loopback_has_a_loopback_source(
     pod: Pod, variant: str, to: str, capsys: pytest.CaptureFixture[str]
@@ -176,6 +180,7 @@ def test_connection_to_loopback_has_a_loopback_source(
     assert (report["result"], report["real"]) == ("direct", []), report
 
 
+@pytest.mark.slow
 def test_text_output(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
     assert (
@@ -187,7 +192,7 @@ def test_text_output(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str])
     assert "nat OUTPUT:1" in out and "--to-ports 15001" in out
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.CaptureFixture[str]) -> None:
     load(pod, variant)
     with Servers(pod.pod) as servers:
@@ -198,6 +203,7 @@ def test_accepting_process_is_reported(pod: Pod, variant: str, capsys: pytest.Ca
     assert (code, report["refused_port"]) == (0, 0) and report["listener"].startswith("envoy (pid ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nft_filter", ["", "tcp dport 80 tcp flags syn"])
 def test_live_packets(pod: Pod, variant: str, nft_filter: str) -> None:
     load(pod, variant)
@@ -216,6 +222,7 @@ def test_live_packets(pod: Pod, variant: str, nft_filter: str) -> None:
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_nothing(pod: Pod, variant: str) -> None:
     load(pod, variant)
     before = rule_snapshot(pod)
@@ -226,6 +233,7 @@ def test_ctrl_c_leaves_nothing(pod: Pod, variant: str) -> None:
     assert "meshnet_trace" not in run(pod.pod, "nft", "list", "tables")
 
 
+@pytest.mark.slow
 def test_next_trace_cleans_up_after_a_killed_one(pod: Pod, variant: str) -> None:
     load(pod, variant)
     before = rule_snapshot(pod)

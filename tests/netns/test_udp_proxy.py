@@ -149,7 +149,7 @@ def pem(tmp_path_factory):
     return directory / "certificate", directory / "key"
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.needs("openssl")
 @setups(SETUPS, quick=("in-tproxy", "out-redirect", "loopback-redirect", "gateway-source-tproxy", "envoy"))
 @every_backend
@@ -279,6 +279,7 @@ def test_a_pause_is_survived_but_a_deleted_entry_is_noticed(site, setup):
     assert exchange(client, server)[0] == setup.sees[4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_datagrams_to_the_listeners_go_nowhere(site, mode):
     site.apply(inbound(mode, ports="udpPort: 15006") + outbound(mode))
@@ -319,6 +320,7 @@ def test_the_hosts_own_address_is_refused_as_a_source(site, mode):
     assert is_silent(server)
 
 
+@pytest.mark.slow
 @setups(["in-tproxy", "gateway-source-redirect"], quick=("in-tproxy",))
 def test_a_flood_of_flows_displaces_only_its_own(site, setup):
     proxy = setup.start(site, max_flows=8)
@@ -333,6 +335,7 @@ def test_a_flood_of_flows_displaces_only_its_own(site, setup):
     assert (stats["udp_open"], stats["udp_evicted"]) == (8, 43)
 
 
+@pytest.mark.slow
 @setups(["out-tproxy", "out-redirect"], quick=("out-tproxy",))
 def test_reused_source_ports_neither_loop_nor_escape(site, setup):
     """The application and the proxy draw from the same few ephemeral ports, as a busy resolver does in time."""

@@ -42,6 +42,7 @@ def has_no_leftovers(namespace: Namespace) -> bool:
     return not sockets and not pids.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS, ids=["iptables", "nftables"])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
@@ -60,7 +61,7 @@ def test_a_redirected_connection_is_seen_in_both_families(
     assert has_no_leftovers(pod.pod)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS, ids=["iptables", "nftables"])
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
@@ -85,6 +86,7 @@ def test_firewall_is_not_mistaken_for_tproxy_without_capabilities(pod: Pod, mode
     assert (result.code, result.err.count("connection timed out")) == (126, 2), result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.parametrize("mode", MODES)
 def test_without_rules_it_fails_and_says_what_to_do(pod: Pod, mode: str, profile: str) -> None:
@@ -111,6 +113,7 @@ def test_dropped_connection_times_out(pod: Pod, mode: str) -> None:
     assert has_no_leftovers(pod.pod)
 
 
+@pytest.mark.slow
 def test_rejected_connection_fails_at_once(pod: Pod) -> None:
     assert init(pod.pod, *INTERCEPT_ALL).code == 0
     run(pod.pod, "iptables-nft", "-I", "INPUT", "-p", "tcp", "--syn", "-j", "REJECT")
@@ -118,6 +121,7 @@ def test_rejected_connection_fails_at_once(pod: Pod) -> None:
     assert (result.code, "Connection refused" in result.err) == (126, True), result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_proxy_is_already_running(pod: Pod, profile: str) -> None:
     assert init(pod.pod, *INTERCEPT_ALL, "--profile", profile).code == 0
@@ -219,6 +223,7 @@ def test_two_pods_at_once(pods: Callable[[], Pod]) -> None:
     assert init(two_pods[0].pod, *INTERCEPT_ALL, *VALIDATE_ONLY).code == 0
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("identity_args", [("-u", "0"), ("-u", "7", "-g", "8"), ("-u", "7,9")], ids=" ".join)
 @pytest.mark.parametrize("mode", MODES)
 def test_any_sidecar_identity(pod: Pod, mode: str, identity_args: tuple[str, ...]) -> None:

@@ -157,6 +157,7 @@ def test_full_spec_passes(namespace: Namespace, backend: str, mode: str) -> None
     assert full_snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_a_packet_that_is_lost_once_is_sent_again(namespace: Namespace) -> None:
     """A busy kernel may lose a packet once. Only repeated loss counts as a drop."""
     desired = pod_spec("redirect")
@@ -168,6 +169,7 @@ def test_a_packet_that_is_lost_once_is_sent_again(namespace: Namespace) -> None:
     assert result.ok, "\n".join(failures(result))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 def test_single_family(namespace: Namespace, backend: str, mode: str, family: int) -> None:
     desired = pod_spec(mode, str(family))
@@ -218,6 +220,7 @@ def delete_nft_rule(namespace: Namespace, family: int, rule_id: str) -> None:
     run(namespace, "nft", "-f", "-", text="\n".join(commands) + "\n")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 def test_missing_inbound_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
     """Inbound traffic of that family reaches the application directly. The other family is unaffected."""
@@ -232,6 +235,7 @@ def test_missing_inbound_rule_is_detected(namespace: Namespace, backend: str, mo
     assert all(probe.predicted == "inbound-proxy" for probe in failed), failures(result)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 def test_missing_outbound_rule_is_detected(namespace: Namespace, backend: str, family: int) -> None:
     desired = pod_spec("tproxy")
@@ -242,6 +246,7 @@ def test_missing_outbound_rule_is_detected(namespace: Namespace, backend: str, f
     assert failed == {("outbound: application to outside", "direct", family)}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 def test_missing_passthrough_rule_is_detected(namespace: Namespace, backend: str, mode: str, family: int) -> None:
     """Without the bypass, the sidecar's connection from 127.0.0.6 or ::6 loops back to the sidecar."""
@@ -271,7 +276,7 @@ def test_missing_own_pod_rule_is_detected(namespace: Namespace, backend: str, mo
     assert all(probe.flow.family == family for probe in failed)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 def test_existing_peer(pod: Pod, backend: str, mode: str) -> None:
     """Probes are sent from an existing client over its own link, which is unchanged afterwards."""
     desired = pod_spec(mode)
@@ -291,6 +296,7 @@ def test_unconnected_peer_is_rejected(namespace: Namespace, scratch: Scratch) ->
     assert full_snapshot(namespace) == before
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("port", [15006, 15001, 80])
 def test_a_port_in_use(namespace: Namespace, port: int, family: int) -> None:
@@ -303,6 +309,7 @@ def test_a_port_in_use(namespace: Namespace, port: int, family: int) -> None:
     assert full_snapshot(namespace) == before
 
 
+@pytest.mark.slow
 def test_existing_interface_is_skipped(pod: Pod) -> None:
     """An excluded interface that already exists is not touched, and is reported as not probed."""
     desired = pod_spec("tproxy", extra_yaml="interfaces: {exclude: [eth0]}\n")

@@ -52,7 +52,7 @@ def failures(spec, host, **options):
     return {(probe.name, probe.family): probe.observed for probe in result.probes if not probe.ok}
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize(
     ("example", "probe", "outcome"),
@@ -99,6 +99,7 @@ def test_return_path_is_checked_beside_a_running_proxy(host):
     assert len(lost) == 2 + 6
 
 
+@pytest.mark.slow
 def test_source_nat_before_the_return_path_is_noticed(host):
     host, _ = host
     spec = applied(host, "front-proxy", "iptables-nft")
@@ -127,7 +128,7 @@ def test_gateway_is_probed_on_its_real_interface(host, through_peer):
     assert ("guest lan0: to outside", 6) in failures(spec, host, **options)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["tproxy", "redirect"])
 def test_return_path_beside_inbound_interception(host, mode):
     host, _ = host
@@ -147,6 +148,7 @@ def test_br_netfilter_fails(host, data):
         assert set(failures(spec, host)) == expected
 
 
+@pytest.mark.slow
 def test_strict_rp_filter_is_not_mistaken_for_a_fault(host):
     host, _ = host
     links.write_sysctl(host, "net/ipv4/conf/lan0/rp_filter", 1)
@@ -175,6 +177,7 @@ def test_recreated_cgroup(host, backend):
         directory.rmdir()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("server_address", ["::1", "fd00:1::2"])
 def test_return_path_is_not_for_unprivileged_sockets(host, backend, server_address):
@@ -237,6 +240,7 @@ def test_losses_that_cannot_be_traced_stay_failures(host):
     assert not result.ok and "cannot tell whether a firewall" in result.notices[0]
 
 
+@pytest.mark.slow
 def test_firewall_on_an_excluded_port_of_a_pod_still_fails(host):
     host, _ = host
     spec = applied(host, {}, "iptables-nft")
@@ -264,6 +268,7 @@ def test_masquerade_on_a_real_interface_is_noticed(host, example):
     shell(host, 'test -z "$(nft list tables | grep meshnet_probe)"')
 
 
+@pytest.mark.slow
 def test_backend_with_strict_rp_filter(host):
     host, lan = host
     links.add_veth(host, "wan0", lan, "eth1")

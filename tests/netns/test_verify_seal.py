@@ -96,6 +96,7 @@ def test_a_real_peer_gets_no_local_segments(pod):
     assert [skipped.spec_field for skipped in result.not_probed] == ["the seal"]
 
 
+@pytest.mark.slow
 def test_an_ordinary_pod_gets_none(pod):
     ordinary = spec("dropInvalid: true\ninterfaces: {guest: [tap0]}")
     meshnet.apply(ordinary, netns=pod.name)

@@ -173,6 +173,7 @@ def proxied_connections(wire):
     return clients, proxy
 
 
+@pytest.mark.slow
 def test_before_the_rules(wire):
     assert wire.leaving() == SELECTED
     wire.apply()
@@ -198,6 +199,7 @@ def test_the_proxys_own_traffic(wire):
     assert (wire.leaving(LOCAL, uid=PROXY_USER), wire.leaving(LOCAL)) == (LOCAL, set())
 
 
+@pytest.mark.slow
 def test_older_connections(wire):
     start_tracking(wire.site.host)
     ends, _ = connections(wire, REJECTED, wire.site.server, REJECTED)
@@ -229,6 +231,7 @@ def test_replies(wire, sender):
         assert wire.source_ports() == {port_of(listener)}
 
 
+@pytest.mark.slow
 def test_a_reused_udp_entry(wire):
     wire.apply()
     for family in FAMILIES:
@@ -270,6 +273,7 @@ def send_raw(wire, family, port):
         sock.sendto(stray_segment(family, port), (SERVER[family], 0))
 
 
+@pytest.mark.slow
 def test_packet_sockets(wire):
     """The same segment is stopped if it comes from a raw IP socket, which netfilter sees."""
     wire.apply()
@@ -281,6 +285,7 @@ def test_packet_sockets(wire):
         assert wire.source_ports() == {1002}
 
 
+@pytest.mark.slow
 def test_bridged_traffic(wire):
     """A second machine shares a bridge with the server, and the spec rejects all that arrives."""
     site, address = wire.site, "10.2.0.9"
@@ -304,6 +309,7 @@ def test_bridged_traffic(wire):
         site.socket(machine, address, kind=TCP).connect((UPLINK[4], REJECTED))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("otherwise", "ports"), [("direct", {1004, 1006}), ("reject", set())])
 def test_an_ordinary_pod(wire, otherwise, ports):
     wire.apply(spec(POD % otherwise))
@@ -313,7 +319,7 @@ def test_an_ordinary_pod(wire, otherwise, ports):
     assert wire.source_ports() == ports
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 def test_proxy_down(wire):
     wire.apply()
@@ -327,7 +333,7 @@ def test_proxy_down(wire):
     assert wire.leaving() == set()
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @every_backend
 def test_conntrack_flush(wire):
     wire.apply()
@@ -356,6 +362,7 @@ def test_a_proxy_that_speaks_first_behind_an_early_accept(wire):
     assert wire.arrivals() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", SENDERS)
 def test_a_peer_that_speaks_first(wire, sender):
     start_tracking(wire.site.host)

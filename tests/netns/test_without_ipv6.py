@@ -87,6 +87,7 @@ def test_rejected_rules_skip_ipv6_without_a_global_address(namespace: Namespace,
         assert session.changes(ONLY4).empty
 
 
+@pytest.mark.slow
 def test_rejected_rules_are_an_error_with_a_global_address(namespace: Namespace, failing_ip6tables: None) -> None:
     add_global_ipv6(namespace)
     before = snapshot(namespace)

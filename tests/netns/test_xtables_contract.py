@@ -50,6 +50,7 @@ def test_all_supported_syntax_round_trips(backend, family):
     assert sections(backend.save(other_family)) == []
 
 
+@pytest.mark.quick_cases(1)
 def test_saved_output_can_be_restored(backend, family):
     backend.restore(family, vocabulary.text(family))
     before = backend.save(family)
@@ -60,6 +61,7 @@ def test_saved_output_can_be_restored(backend, family):
     assert vocabulary.without_comments(backend.save(family)) == vocabulary.without_comments(before)
 
 
+@pytest.mark.quick_cases(1)
 def test_every_rule_can_be_deleted_by_its_text(backend, family):
     backend.restore(family, vocabulary.text(family))
     undo = []
@@ -117,6 +119,7 @@ INVALID_INPUTS = {
 }
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", sorted(INVALID_INPUTS))
 def test_invalid_input_is_rejected(backend, family, case):
     with pytest.raises(ToolError) as caught:
@@ -152,6 +155,7 @@ def test_validation_changes_nothing(backend, family):
     assert all(section.empty for section in sections(backend.save(family)))
 
 
+@pytest.mark.quick_cases(1)
 def test_both_families_in_parallel(backend):
     tasks = [backend.begin_restore(family, vocabulary.text(family)) for family in (4, 6)]
     for task in tasks:
@@ -160,6 +164,7 @@ def test_both_families_in_parallel(backend):
         assert vocabulary.rules(backend.save(family)) == vocabulary.rules(vocabulary.text(family))
 
 
+@pytest.mark.quick_cases(1)
 def test_non_empty_table_is_kept(backend, family):
     for text in (
         "*nat\n-A OUTPUT -j ACCEPT\nCOMMIT\n",

@@ -16,6 +16,7 @@ from tests.unit.simulate.pods import number, table
 CLIENT = "10.0.0.7"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["auto", "nftables"])
 @pytest.mark.parametrize(
     ("name", "path"),

@@ -111,6 +111,7 @@ def run(capsys, tmp_path):
     return run
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("text", LAYOUTS.values(), ids=LAYOUTS)
 def test_injection_is_idempotent_and_removal_restores_every_byte(text):
     injected = inject(text).text

@@ -268,6 +268,7 @@ def test_bad_input_prints_no_manifest(run, annotations, flags, message):
     assert (code, out) == (2, "") and message in err
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("flags", "spec", "validation_port"),
     [

@@ -82,6 +82,7 @@ def test_dry_run_prints_jobs_that_end_by_themselves(plugin, cluster):
     assert template["automountServiceAccountToken"] is False and "volumes" not in template
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("status", "log", "reason"),
     [

@@ -28,6 +28,7 @@ def test_pod_uid(cgroup, uid):
     assert (match and match[1]) == uid
 
 
+@pytest.mark.slow
 def test_workers_that_hang_or_crash_stop_no_other(tmp_path):
     def work(item):
         if item == "crash":

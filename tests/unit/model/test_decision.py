@@ -130,6 +130,7 @@ def test_a_port_stays_when_another_spec_selects_all_of_its_senders():
     assert sender([NAMES]).port == sender([NAMES], [NO_TEN]).port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_name_reaches_exactly_the_addresses_that_the_other_specs_leave_open(seed):
     random, outcomes = Random(f"{SEED} {seed}"), set()

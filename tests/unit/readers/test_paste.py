@@ -40,6 +40,7 @@ def results(rules):
     return [meshnet.explain(rules, packet).result for packet in PACKETS]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("form", [*COMPLETE, "utf16"])
 def test_forms(form):
     assert results(DATA / f"pasted/{form}.txt") == HEALTHY

@@ -138,6 +138,7 @@ def test_dormant_and_arp_tables_are_ignored() -> None:
     assert parse_nftables("table arp a { chain b { drop; } }") == ()
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.name)
 @pytest.mark.parametrize("traced", [False, True])
 def test_rendered_tables_parse_completely(path: Path, traced: bool) -> None:

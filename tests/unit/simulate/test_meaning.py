@@ -189,6 +189,7 @@ def build_flow(flow: dict[str, Any], family: int, pod: Pod) -> Flow:
     )
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda path: path.name)
 def test_flows_of_each_case_reach_the_expected_destination(case: Path) -> None:
     pod, _ = case_pod(case)

@@ -30,6 +30,7 @@ def test_round_trip(spec: Spec) -> None:
     assert from_record(json.loads(json.dumps(to_record(spec))), "store") == spec
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("routing", ["", "returnPath: true", "replyVia: [10.0.0.1], replyPorts: [80]"])
 def test_no_choice_of_keys_changes_a_spec_that_is_written_again(routing: str) -> None:
     for sections in itertools.product(

@@ -118,6 +118,7 @@ def test_a_loop_needs_evidence(server, kinds):
     assert [finding.kind for finding in diagnosis] == kinds and diagnosis.complete
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["$(id)", "a;b", "a`id`"])
 def test_an_odd_chain_name_gets_no_command(name):
     rules = f"*filter\n:{name} - [0:0]\n-A INPUT -j {name}\n-A {name} -p tcp --dport 8080 -j DROP\nCOMMIT\n"

@@ -25,6 +25,7 @@ def test_predictions_match_expectations(scenario: Scenario) -> None:
     assert disagreements(scenario) == []
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("number", range(20))
 def test_predictions_match_measurements(number: int) -> None:
     scenario = conformance.scenarios()[number]
