@@ -6,16 +6,18 @@ on the machine has little effect.
 
 `--tcp` and `--udp` select one transport. UDP includes the embedded proxy's memory use over 100,000 flows.
 
-With `--dns`, compare the DNS answers of `meshnet up` with dnsmasq. This also runs without an option.
+With `--dns`, compare the DNS answers of `meshnet up` with dnsmasq.
 
-With `--unwrap`, compare `meshnet unwrap` with go-mmproxy instead, which may use every core.
+With `--unwrap`, compare `meshnet unwrap` with go-mmproxy, which may use every core.
 
 With `--upstream`, compare `meshnet up` with redsocks and v2ray, all through the same SOCKS server. Then report what
-100,000 domains cost it. Without an option, this runs last.
+100,000 domains cost it.
 
 With `--stalled`, report the memory that each proxy holds for 400 transfers whose receiver has stopped reading.
 
-With `--endurance`, report the embedded proxy's memory use instead, over 100,000 connections and with 10,000 open.
+With `--endurance`, report the embedded proxy's memory use over 100,000 connections and with 10,000 open.
+
+Without an option, all parts but the last run.
 """
 
 from __future__ import annotations
@@ -62,8 +64,8 @@ if TYPE_CHECKING:
 
     from meshnet.kernel.netns import Namespace
 
-DEFAULT_OPTIONS = ("--tcp", "--udp", "--dns", "--upstream")
-OPTIONS = (*DEFAULT_OPTIONS, "--unwrap", "--stalled", "--endurance")
+DEFAULT_OPTIONS = ("--tcp", "--udp", "--dns", "--unwrap", "--stalled", "--upstream")
+OPTIONS = (*DEFAULT_OPTIONS, "--endurance")
 CLIENT, POD = "10.111.0.1", "10.111.0.2"
 ECHO_PORT, SINK_PORT = 8080, 8081
 ROUNDS, SECONDS = 5, 0.5
