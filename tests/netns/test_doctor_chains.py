@@ -1,10 +1,13 @@
 """On a chain of real proxies, what doctor calls observed agrees with the client's result and the server's log."""
 
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
 
 from tests.netns.chains.cases import run_case
+from tests.netns.commands import ROOT
 
 PROGRAMS = ("haproxy", "nginx", "nginx-stream", "envoy", "socat", "redsocks", "microsocks", "openssl")
 pytestmark = [pytest.mark.root, pytest.mark.needs(*PROGRAMS)]
@@ -17,7 +20,8 @@ def test_a_few_chains():
 
 @pytest.mark.long
 def test_many_chains():
-    assert grades(range(300))["unknown"] <= 30
+    """The command runs 300 cases, three at a time. It fails for a wrong answer, and for over 30 unknown ones."""
+    assert subprocess.run([sys.executable, "-m", "tests.netns.chains"], cwd=ROOT).returncode == 0
 
 
 def grades(seeds):

@@ -78,6 +78,13 @@ def redsocks(rig, hop):
     settings = f"local_ip = 0.0.0.0; local_port = {port}; ip = 127.0.0.1; port = {port + 100}; type = socks5;"
     config = f"base {{ log = stderr; daemon = off; redirector = iptables; }} redsocks {{ {settings} }}\n"
     rig.launch(hop.listen, "redsocks", "-c", rig.file(config))
+    if hop.target[0].startswith("203.0.113."):
+        # Another redsocks follows. A connection is translated only once, so both take the same address.
+        earlier_senders = f"ip saddr != {hop.source}-{hop.source[:-1]}9"
+        for hook in ("prerouting", "output"):
+            rule = f"{earlier_senders} ip daddr {hop.target[0]} tcp dport 80 redirect to {port}"
+            run(rig.host, "nft", f"insert rule inet chains {hook} {rule}")
+        return hop.target
     nat(rig, "output", f"ip saddr {hop.source} ip daddr {virtual} tcp dport 80 dnat ip to {text(hop.target)}")
     for hook in ("prerouting", "output"):
         nat(rig, hook, f"ip daddr {virtual} tcp dport 80 redirect to {port}")
