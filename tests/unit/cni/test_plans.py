@@ -25,8 +25,10 @@ PLAN = Setup(Precedent(render(compile_spec(TPROXY, Facts()), "iptables-nft"), "h
 def test_a_plan_comes_back_equal_and_suits_a_sidecar_of_any_name(tmp_path_factory, backend, spec):
     saved = SavedPlans(str(tmp_path_factory.mktemp("state")))
     plan = Setup(Precedent(render(compile_spec(spec, FACTS), backend), "here"), "{}", overrides=("a", "b"))
-    saved.keep((spec, backend), plan)
-    assert saved.find((spec, backend)) == plan
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(plans, "MAX_BYTES", 16 << 20)  # a random plan can be too large to be kept
+        saved.keep((spec, backend), plan)
+        assert saved.find((spec, backend)) == plan
     if spec.is_only_a_sidecar:
         assert render(compile_spec(replace(spec, name="other"), FACTS), backend) == plan.precedent.plan
 
