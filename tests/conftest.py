@@ -8,6 +8,7 @@ import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests import prerequisites
 from tests.combinations import mark_redundant_combinations
@@ -28,6 +29,9 @@ settings.load_profile("short")
 def pytest_configure(config: pytest.Config) -> None:
     if not IS_FIXED:
         config.option.hypothesis_seed = str(SEED)
+    elif not config.option.hypothesis_profile:
+        # Hypothesis also draws constants from the loaded modules, so the examples would depend on the earlier tests.
+        providers.is_local_module_file = lambda _path: False
     if "PYTEST_XDIST_WORKER" in os.environ:
         # An xdist worker has a second thread, which makes fork() warn. In production, meshnet has only one thread.
         config.addinivalue_line("filterwarnings", "ignore:This process .* is multi-threaded:DeprecationWarning")
