@@ -158,12 +158,11 @@ Specs with different names are active together, beside at most one `Interception
 
 [The seal](../guides/status.md#what-the-seal-stopped) needs conntrack labels. meshnet keeps its state in labels 34-127.
 
-- Selected traffic under another program's NOTRACK rule is dropped.
+- Selected traffic under another program's [NOTRACK rule](other-programs.md#notrack) is dropped.
 - After a conntrack flush, local proxied connections may hang. A confined server's connections from outside recover
   only when the peer sends something.
 - While a rule redirects local UDP, as `action: proxy` does, the datagrams of `proxy` have their own conntrack zone.
-  When that starts or ends, the proxy's open UDP flows may get another source port. With an iptables backend, the zone
-  also overrides a later NOTRACK rule, but not for replies, so those are lost if NAT changes such a flow.
+  When that starts or ends, the proxy's open UDP flows may get another source port.
 - A closed socket has no owner. Without a conntrack entry, its data is dropped if any user's would be.
 - On a router whose conntrack was off, the first `apply` waits one second to learn the open connections. Idle forwarded
   ones that the spec selects hang.
