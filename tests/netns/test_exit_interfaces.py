@@ -1,6 +1,7 @@
 """``to.interfaces`` confines a user to a VPN. lan0 stands for the tunnel, and packets are counted on the uplink."""
 
 import contextlib
+import errno
 import itertools
 import os
 import socket
@@ -11,11 +12,11 @@ import meshnet
 from meshnet.kernel import cgroups, links
 from meshnet.probe.traffic.cgroup_socket import open_in_cgroup
 from tests.leaks.packets import INET
-from tests.netns.landing import socket_owner
+from tests.netns.landing import make_transparent, socket_owner
 from tests.netns.sites import ANY, CLIENT, HOST, SERVER, every_backend
 from tests.netns.sites import site as site
 from tests.netns.snapshot import run
-from tests.netns.specs import host
+from tests.netns.specs import host, spec
 from tests.netns.test_what_can_leave import DIRECT, FAMILIES, TCP, UDP, USER, port_of, send
 from tests.netns.test_what_can_leave import wire as wire
 from tests.sweep import fresh_name
@@ -233,3 +234,30 @@ def test_the_specs_together_have_at_most_eight_interfaces(vpn):
     vpn.wire.apply(host(confinement(", ".join(f"tun{number}" for number in range(8)))))
     with pytest.raises(meshnet.SpecError, match="the specs list 9 interfaces"):
         vpn.wire.apply(host(confinement().replace("name: vpn", "name: second")))
+
+
+@pytest.mark.slow
+@every_backend
+@pytest.mark.parametrize("action", ["tproxy", "redirect"])
+@pytest.mark.parametrize("other", ["earlier", "later", "Interception"])
+def test_a_confined_client_is_refused_what_another_spec_gives_to_a_foreign_proxy(wire, other, action):
+    if other == "Interception":
+        outbound = f"{{mode: {action}, port: 3129, udpPort: 3129, excludePorts: [{DIRECT}]}}"
+        wire.apply(spec(f"families: [ipv4, ipv6]\ninterfaces: {{guest: [lan0]}}\noutbound: {outbound}"))
+    else:
+        rule = f"from: {{interfaces: [lan0]}}, to: {{ports: [{PORT}]}}, transport: all, action: {action}, port: 3129"
+        wire.apply(host(f"name: {other}\nrules: [{{{rule}}}]"))
+    for interface, has_listeners in (("wg0", False), ("wan0", True)):
+        rules = confinement(interface).replace("name: vpn", "name: guests")
+        wire.apply(host(rules.replace(f"users: [{USER}]", "interfaces: [lan0]")))
+        for family in FAMILIES if has_listeners else ():
+            wire.listen(wire.site.host, family, 3129)
+            make_transparent(wire.site.socket(wire.site.host, ANY[family], 3129))
+        for family, kind in KINDS:
+            sock = wire.socket("forwarded", family, kind)
+            with pytest.raises(OSError) as refusal:
+                sock.connect((SERVER[family], PORT))
+                sock.send(b"secret")
+                sock.recv(1)
+            assert refusal.value.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EACCES), (family, kind)
+        assert wire.arrivals() == []

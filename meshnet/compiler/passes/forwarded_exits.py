@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from meshnet.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, Draft
 from meshnet.compiler.passes import bound_interfaces
 from meshnet.compiler.passes.capture_chain import CaptureChain, capture_label, decision_id
-from meshnet.compiler.passes.seal import NEW, ORIGINAL, REPLY
+from meshnet.compiler.passes.seal import JUDGE_CHAINS, NEW, ORIGINAL, REPLY
 from meshnet.model import labels
 from meshnet.model.captures import Capture, CaptureList
 from meshnet.model.hooks import TableName
@@ -19,11 +19,12 @@ from meshnet.model.names import CHAIN_PREFIX, SEAL_DROPS
 from meshnet.model.ranges import merge_ranges
 from meshnet.model.value import replace
 from meshnet.rules.extensions.connlabel import HasLabel, SetLabel, lacks_label
+from meshnet.rules.extensions.connmark import has_connection_mark
 from meshnet.rules.extensions.conntrack import in_state
 from meshnet.rules.extensions.ports import Port
 from meshnet.rules.extensions.protocol import TCP, UDP
 from meshnet.rules.extensions.verdicts import Drop, Jump, Return
-from meshnet.rules.match import Target
+from meshnet.rules.match import Match, Target
 
 Chain = tuple[TableName, str]
 Targets = Callable[[Capture], Target]
@@ -67,6 +68,7 @@ def add_entries(draft: Draft) -> None:
     bound_interfaces.add_check(draft, origin)
     draft.add(forward, "forward.seal.judge-routed", [IS_DEFERRED, NEW], Jump(ROUTED_CHAIN[1]), origin)
     draft.add(("mangle", INPUT_CHAIN), "input.seal.delivered", [IS_DEFERRED, NEW], Jump(DELIVERED_CHAIN[1]), origin)
+    _reject_before_tproxy(draft, origin)
 
     def bind(capture: Capture) -> Target:
         return Jump(_binding_chain(draft, bound_interfaces.label_for(draft, capture), capture.origin))
@@ -74,6 +76,21 @@ def add_entries(draft: Draft) -> None:
     for spec in draft.intent.captures:
         captures = bound_interfaces.by_sender(spec, "in")
         CaptureChain(draft, forward, bind, _counting(lambda _: False), bind).decide(captures, spec.name, "in.seal")
+
+
+def _reject_before_tproxy(draft: Draft, origin: str) -> None:
+    """Reject the deferred connections that another spec selects for TPROXY.
+
+    INPUT is too late: TPROXY drops a packet without a listener, and the kernel can't refuse one for a foreign address.
+    """
+    selections: list[Match] = [
+        has_connection_mark(spec.tproxy_mark) if spec.tproxy_mark else HasLabel(labels.TPROXY)
+        for spec in draft.intent.captures
+        if any(one.action == "tproxy" and one.selector.direction == "in" for one in spec.captures)
+    ]
+    chain: Chain = ("mangle", JUDGE_CHAINS["in"])
+    for selected in dict.fromkeys(selections):
+        draft.add(chain, "in.seal.not-routed", [IS_DEFERRED, selected, NEW], Jump(DELIVERED_CHAIN[1]), origin)
 
 
 def _judge_routed(draft: Draft, chain: Chain, name: str, captures: Sequence[Capture], target: Targets) -> None:
