@@ -5,7 +5,7 @@ from meshnet.model.own_proxy import Names
 from meshnet.model.ports import PortRange
 from meshnet.model.spec import IdRange
 from meshnet.model.value import replace
-from tests.leaks.traffic import OWN_PORTS, PROXY_ID, PROXY_MARK
+from tests.leaks.traffic import OWN_PORTS, PROXY_ID, PROXY_MARK, VPN
 from tests.random_hosts import PORTS, random_rule
 
 NAMES = ["lan", "a-b", "ab"]
@@ -41,7 +41,7 @@ def random_spec(random, name, policy):
 
 def _unmet_exemptions(random, reject, name):
     """Return rules for a VPN that is down, or for names that nobody has looked up. The ``reject`` must still hold."""
-    targets = [Targets(interfaces=("wg0",))] + [Targets(domains=("*.example",))] * (name == NAMES[0])
+    targets = [Targets(interfaces=(VPN,))] + [Targets(domains=("*.example",))] * (name == NAMES[0])
     return [HostRule("direct", reject.senders, to) for to in targets if random.random() < 0.5]
 
 

@@ -6,10 +6,12 @@ from typing import NamedTuple
 from meshnet.model.cidr import parse_address
 from meshnet.model.flow import Flow
 from meshnet.model.ports import PortRange
+from meshnet.model.value import replace
 from tests.random_hosts import CLIENTS, PORTS, ROUTER, SERVERS, expected, without_own_proxy
 
 DIRECT, REJECTED = "direct", "rejected"
 PROXY_ID, PROXY_MARK, WIREGUARD_MARK = 2000, 255, 51820
+VPN = "wg0"
 OWN_PORTS = PortRange(61000, 61031)
 """For ``action: proxy``. The echo server stands in for that proxy too, and these count as one port."""
 MACS = {interface: mac for interface, mac, _ in CLIENTS}
@@ -106,6 +108,15 @@ class Policy:
             flow = Flow("out", *packet, "wan", sender.uid, sender.gid, sender.mark, cgroup="")
         else:
             flow = Flow("in", *packet, sender.interface, forwarded=True, mac=MACS[sender.interface])
-        verdict = expected([without_own_proxy(spec, flow, OWN_PORTS.first) for spec in self.specs.values()], flow)
+        specs = [without_own_proxy(spec, flow, OWN_PORTS.first) for spec in self.specs.values()]
+        # meshnet's own proxy gets what a VPN could exempt, and refuses it by the route. tests/leaks/law checks that.
+        if expected([spec for spec in specs if not _depends_on_route(spec, flow)], flow) == OWN_PORTS.first:
+            return OWN_PORTS.first
+        verdict = expected(specs, flow)
         assert verdict is not None, f"two specs proxy {traffic}"
         return verdict
+
+
+def _depends_on_route(spec, flow):
+    """Whether a spec rejects an arriving flow only because it doesn't leave through the VPN."""
+    return expected([spec], flow) == REJECTED and expected([spec], replace(flow, exit=VPN)) == DIRECT
