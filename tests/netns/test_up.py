@@ -208,7 +208,8 @@ def test_cached_answers_survive_restarts_and_a_crash_stops_the_traffic(office):
     kill_all(up.workers())
     assert office.fetch(address) in WAN.values()
     up.expect("killed by signal 9")
-    workers = eventually(up.workers)
+    eventually(lambda: len(up.workers()) == default_worker_count())  # one that is still starting isn't listed
+    workers = up.workers()
     up.stop(signal.SIGKILL)
     eventually(lambda: all(map(has_ended, workers)))
     destinations = office.watch_uplink()
