@@ -10,6 +10,7 @@ import pytest
 import meshnet
 from meshnet.host.store import read_store, store_path
 from meshnet.kernel import cgroups
+from meshnet.kernel.process.locks import NamespaceLock
 from tests.netns import commands
 from tests.netns.landing import Listeners, connect_from
 from tests.netns.pods import CLIENT, ELSEWHERE, POD, REMOTE
@@ -211,6 +212,28 @@ def test_flushed_ipset(pod, start, tmp_path):
     shell(pod, "ipset flush")
     watch.expect("repaired", "ipsets")
     assert landing(pod, 1002, {4: REMOTE[4]}) == REFUSED
+
+
+@pytest.mark.parametrize(
+    ("script", "subject"),
+    [
+        ("ipset flush", "the ipsets"),
+        ("iptables-legacy -w -F", "the iptables-legacy rules"),
+        ("ip rule del pref 109", "the routes or policy rules"),
+    ],
+)
+def test_damage_just_before_a_check_is_among_its_causes(pod, start, tmp_path, script, subject):
+    (tmp_path / "spec.yaml").write_text(HEAD + LISTED)
+    (file := tmp_path / "list.txt").write_text("".join(f"11.{n}.0.0/24\n" for n in range(200)))
+    for one in (tmp_path / "spec.yaml", host(JAIL)):
+        meshnet.apply(one, netns=pod.name, backend="iptables-legacy")
+    watch = start()
+    assert not watch.rest()
+    with NamespaceLock(pod.pod):  # holds up the check that the list asks for
+        file.touch()
+        assert not watch.rest(1)
+        shell(pod, script)
+    assert f"{subject} changed" in watch.expect("repaired")["causes"]
 
 
 def test_overrun(pod, start):

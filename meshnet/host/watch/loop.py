@@ -241,7 +241,7 @@ class Watcher:
             if reading is list_files.Unfinished.RECENT:
                 self._survey_due[source] = now + list_files.QUIET_SECONDS / 2
             elif subject not in last or reading != last[subject]:
-                self._pace.request(now, f"{subject.name} changed", "damage" if subject.is_own else "input")
+                self._pace.request(now, subject.cause, "damage" if subject.is_own else "input")
 
     def _check(self) -> None:
         started, causes = time.monotonic(), self._pace.causes

@@ -38,6 +38,10 @@ class Subject(NamedTuple):
     name: str
     is_own: bool = False
 
+    @property
+    def cause(self) -> str:
+        return f"{self.name} changed"
+
 
 STORE = Subject("files", "the stored specs")
 CONTAINER_LINKS, DOCKER = Subject("network", "the containers' links"), Subject("files", "Docker")

@@ -23,6 +23,7 @@ from meshnet.host.watch.readings import (
     survey,
 )
 from meshnet.host.watch.reapply import Apply, Restore, combine
+from meshnet.host.watch.schedule import MAX_CAUSES
 from meshnet.kernel.container_senders import look_up_senders
 from meshnet.kernel.netlink.events import Subscription
 from meshnet.kernel.netns import Namespace
@@ -119,10 +120,8 @@ class Check:
             return
         with self._session(stored) as session:
             update = Restore(session, stored, stored.specs)
-            if not update.changes().empty and not (changes := update.repair()).empty:
-                self._outcome.is_repaired = True
-                message = f"restored {', '.join(self._state.interest.names)} with {_size(changes)}"
-                self._log(Entry("repaired", message, self._causes, changes.differences))
+            if not update.changes().empty:
+                self._restore(update)
             self._report_warnings(session)
             reloaded = self._reload_lists(session, update)
             self._state.readings[STORE] = store_signature(self._namespace)
@@ -130,6 +129,20 @@ class Check:
             # Another program's change can hide among our own, so look once more.
             self._forget_own_changes()
             self._outcome.is_undone = not self._matches(stored, reloaded.kept)
+
+    def _restore(self, update: Restore) -> None:
+        causes = list(dict.fromkeys([*self._causes, *self._late_causes()]))[:MAX_CAUSES]
+        if not (changes := update.repair()).empty:
+            self._outcome.is_repaired = True
+            message = f"restored {', '.join(self._state.interest.names)} with {_size(changes)}"
+            self._log(Entry("repaired", message, causes, changes.differences))
+
+    def _late_causes(self) -> Iterator[str]:
+        """Name each reading that has changed by now. The loop can't see what changes and is repaired in one check."""
+        last = self._last.readings
+        for subject, reading in survey(self._namespace, self._state.interest, last, lambda one: one in last).items():
+            if reading not in (last[subject], list_files.Unfinished.RECENT):
+                yield subject.cause
 
     def _matches(self, stored: Stored, entries: tuple[StoredSpec, ...]) -> bool:
         with self._session(stored) as session:
