@@ -34,10 +34,11 @@ rules:
 routing: {returnPath: true}
 """
 FLUSH = ("nft", "flush", "ruleset")
+FLUSH_LEGACY = ("sh", "-c", r"printf '*%s\nCOMMIT\n' filter mangle | iptables-legacy-restore -w")
 CASES = (
     ("nftables", 100, FLUSH),
     ("iptables-nft", 100, FLUSH),
-    ("iptables-legacy", 100, ("iptables-legacy", "-w", "-F")),
+    ("iptables-legacy", 100, FLUSH_LEGACY),
     ("nftables", LENGTH, FLUSH),
 )
 
