@@ -121,7 +121,7 @@ def add_seal(draft: Draft, specs: Sequence[CaptureList]) -> None:
         _judge_arriving_strays(draft, specs, origin)
         _stop_redirects(draft, arriving)
     if local:
-        _judge_closed_sockets(draft, specs)
+        _judge_closed_sockets(draft, specs, JUDGE_CHAINS["out"], CLOSED_CHAIN)
     if arriving or local:
         _judge_skipped_local_packets(draft, specs, origin)
     if has_hosts and (arriving or local):
@@ -178,25 +178,35 @@ def _late_judge(draft: Draft, specs: Sequence[CaptureList], direction: Direction
     judge = Jump(JUDGE_CHAINS[direction], goto=True)
     _add(draft, name, f"{step}.untranslated", [in_state("DNAT", negated=True)], judge, origin)
     _add(draft, name, f"{step}.seen-late", [], SetLabel(labels.SEEN), origin)
-    for number, spec in enumerate(specs, 1):
-        by_sender = {_to_anywhere(one.selector): one for one in _sealed_captures((spec,), direction)}
-        if not by_sender:
+    by_sender = [_by_sender(spec, direction) for spec in specs]
+    for number, spec in enumerate(by_sender, 1):
+        if not spec.captures:
             continue
         view = draft.limited_to(spec.families)
         _add(view, name, f"{step}.translated", [], Jump(f"{name}{number}"), origin)
         chain = CaptureChain(view, ("mangle", f"{name}{number}"), lambda _: SetLabel(labels.SEALED), _check_id)
         chain.exempt_proxies((spec,) if direction == "out" else ())
-        chain.decide([replace(one, selector=selector) for selector, one in by_sender.items()], spec.name, step)
+        chain.decide(spec.captures, spec.name, step)
+    if direction == "out":
+        _judge_closed_sockets(draft, by_sender, name, f"{CLOSED_CHAIN}_NAT")
     return Jump(name)
+
+
+def _by_sender(spec: CaptureList, direction: Direction) -> CaptureList:
+    """Return a spec that rejects the senders of this one's sealed captures, for every destination."""
+    captures = {_to_anywhere(one.selector): one for one in _sealed_captures((spec,), direction)}
+    rejections = (replace(one, selector=selector, action="reject") for selector, one in captures.items())
+    return replace(spec, captures=tuple(rejections))
 
 
 def _to_anywhere(selector: Selector) -> Selector:
     return replace(selector, destinations=None, ports=None)
 
 
-def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList]) -> None:
-    """A closed socket still sends its data, but has no owner. Without an entry, treat it as anyone's.
+def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList], judge: str, closed: str) -> None:
+    """Send closed sockets' segments from the chain ``judge`` to a new one, ``closed``.
 
+    A closed socket still sends its data, but has no owner. Without an entry, treat it as anyone's.
     A segment with SYN comes from an open socket, or answers a connection.
     """
     for number, spec in enumerate(specs, 1):
@@ -204,12 +214,12 @@ def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList]) -> None:
         captures = [_for_closed_sockets(one) for one in spec.captures if _can_select_closed_sockets(one)]
         if not by_owner or all(capture.action == "direct" for capture in captures):
             continue
-        origin, name = by_owner[0].origin, f"{CLOSED_CHAIN}{number}"
-        if not draft.rules(("mangle", CLOSED_CHAIN)):
-            _add(draft, JUDGE_CHAINS["out"], "out.seal.closed", [TCP, TcpFlags(SYN, 0)], Jump(CLOSED_CHAIN), origin)
-            _add(draft, CLOSED_CHAIN, "out.seal.owned", [Owner("uid", ALL_IDS)], Return(), origin)
+        origin, name = by_owner[0].origin, f"{closed}{number}"
+        if not draft.rules(("mangle", closed)):
+            _add(draft, judge, "out.seal.closed", [TCP, TcpFlags(SYN, 0)], Jump(closed), origin)
+            _add(draft, closed, "out.seal.owned", [Owner("uid", ALL_IDS)], Return(), origin)
         view = draft.limited_to(spec.families)
-        _add(view, CLOSED_CHAIN, "out.seal.closed-enter", [], Jump(name), origin)
+        _add(view, closed, "out.seal.closed-enter", [], Jump(name), origin)
         chain = CaptureChain(view, ("mangle", name), lambda one: Jump(sealing_chain(draft, one), goto=True), _check_id)
         chain.exempt_proxies((replace(spec, proxy=tuple(filter(_can_select_closed_sockets, spec.proxy))),))
         chain.decide(captures, spec.name, "out.seal")
