@@ -40,6 +40,8 @@ class Vpn:
     def __init__(self, wire):
         self.wire, self.site = wire, wire.site
         self.servers = {}
+        # Packets are told apart by port, and the kernel may give the same one to a TCP and a UDP socket.
+        self._ports = itertools.count(30000)
         for family in FAMILIES:
             links.add_address(self.site.client, "lo", FAR[family])
             self.ip(family, f"route add default via {SERVER[family]}")
@@ -58,7 +60,7 @@ class Vpn:
         with self.site.host.entered(), socket_owner(uid, uid):
             sock = self.site.stack.enter_context(socket.socket(INET[family], kind))
         sock.settimeout(8)
-        sock.bind((ANY[family], 0))
+        sock.bind((ANY[family], next(self._ports)))
         return sock
 
     def conversations(self):
