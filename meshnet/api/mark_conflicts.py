@@ -5,15 +5,16 @@ meshnet overrules such rules in its own tables. Another table runs at the same p
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from meshnet.diagnosis.subject import LoadedRules
+from meshnet.model.hooks import BaseChain
 from meshnet.model.names import COMMENT_PREFIX, MARK_MASK
 from meshnet.model.text import printable
 from meshnet.rules.extensions.connmark import RestoreMark
 from meshnet.rules.extensions.mark import SetMark
 from meshnet.rules.extensions.verdicts import Jump
-from meshnet.rules.ruleset import Chain, Rule, RuleSet, Table
+from meshnet.rules.ruleset import Rule, RuleSet, Table
 
 MANGLE_PRIORITY = -150
 MAX_WARNINGS = 5
@@ -31,14 +32,20 @@ def mark_conflicts(loaded: LoadedRules) -> list[str]:
 def _conflicts(rules: RuleSet) -> Iterator[tuple[str, str]]:
     if not any(rule.id.has_pass("late") for rule in rules.rules()):
         return  # the specs route nothing by a mark
+    for table, rule in rules_in_other_tables(rules, _decides_route):
+        if _overwrites_mark(rule):
+            yield table, rule.display_text
+
+
+def rules_in_other_tables(rules: RuleSet, selects: Callable[[BaseChain], bool]) -> Iterator[tuple[str, Rule]]:
+    """Yield each rule that the selected base chains lead to, with its table's name. Skip tables that meshnet uses."""
     for table in rules.tables:
         if not any(_is_own(rule) for chain in table.chains for rule in chain.rules):
-            yield from ((table.name, rule.display_text) for rule in _before_routing(table) if _overwrites_mark(rule))
+            yield from ((table.name, rule) for rule in _reachable_rules(table, selects))
 
 
-def _before_routing(table: Table) -> Iterator[Rule]:
-    """Yield the rules that a packet can meet after meshnet's, and before its route is looked up."""
-    waiting = [chain for chain in table.chains if _decides_route(table, chain)]
+def _reachable_rules(table: Table, selects: Callable[[BaseChain], bool]) -> Iterator[Rule]:
+    waiting = [chain for chain in table.chains if (base := table.base_chain_info(chain)) and selects(base)]
     seen = {chain.name for chain in waiting}
     while waiting:
         for rule in waiting.pop().rules:
@@ -48,9 +55,9 @@ def _before_routing(table: Table) -> Iterator[Rule]:
                 waiting += filter(None, [table.chain(rule.target.chain)])
 
 
-def _decides_route(table: Table, chain: Chain) -> bool:
-    base = table.base_chain_info(chain)
-    if base is None or base.devices or base.priority < MANGLE_PRIORITY:
+def _decides_route(base: BaseChain) -> bool:
+    """Return whether a packet can meet this chain after meshnet's, and before its route is looked up."""
+    if base.devices or base.priority < MANGLE_PRIORITY:
         return False
     return base.hook == "PREROUTING" or (base.hook, base.kind) == ("OUTPUT", "route")
 

@@ -1,4 +1,4 @@
-"""Warn about other programs' rules that intercept beside a ``Host`` spec, undo its marks, or miss its proxy."""
+"""Warn about other programs' rules that intercept beside a ``Host`` spec, undo its work, or miss its proxy."""
 
 from __future__ import annotations
 
@@ -62,6 +62,7 @@ def _foreign_text(session: Session) -> Iterator[str]:
 
 def _warnings(session: Session, proxy_ports: Collection[int], *, checks_marks: bool) -> list[str]:
     from meshnet.api.mark_conflicts import mark_conflicts
+    from meshnet.api.notrack_conflicts import notrack_conflicts
     from meshnet.diagnosis.conversations.system import System
     from meshnet.diagnosis.doctor.checks.leftover_rules import find_leftovers
     from meshnet.diagnosis.pod import FAMILIES, PodSettings
@@ -76,4 +77,5 @@ def _warnings(session: Session, proxy_ports: Collection[int], *, checks_marks: b
     leftovers = dict.fromkeys(
         printable(f"{one.summary}, so {one.details[0]}. To fix that, {one.fix}", 1000) for one in findings
     )
-    return [*list(leftovers)[:MAX_WARNINGS], *(mark_conflicts(loaded) if checks_marks else ())]
+    conflicts = [*mark_conflicts(loaded), *notrack_conflicts(loaded)] if checks_marks else []
+    return [*list(leftovers)[:MAX_WARNINGS], *conflicts]

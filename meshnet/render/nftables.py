@@ -37,9 +37,9 @@ SHARED_HOST_OFFSETS = {("nat", "PREROUTING"): -1, ("nat", "OUTPUT"): -1, ("mangl
 """At equal priority, the table that was loaded last comes first. Captures precede a container engine's DNAT, and follow
 wg-quick's rule that overwrites the mark of every UDP packet."""
 
-HOST_OFFSETS = {**SHARED_HOST_OFFSETS, ("mangle", "OUTPUT"): -1, ("mangle", "POSTROUTING"): -1, ("raw", "OUTPUT"): 1}
+HOST_OFFSETS = {**SHARED_HOST_OFFSETS, ("mangle", "OUTPUT"): -1, ("mangle", "POSTROUTING"): -1, ("raw", "OUTPUT"): 99}
 """A ``Host`` also reads its proxy's mark before another program changes it, and clears its own before one saves it.
-It chooses zones after their NOTRACK rules."""
+It chooses zones right before conntrack, so after their NOTRACK rules at any priority."""
 
 LATE_PRIORITY = 109
 """After the chains in which other programs set marks, including nat and filter."""

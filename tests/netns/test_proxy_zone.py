@@ -24,7 +24,18 @@ def load(office, backend, place):
     replies = "$tool -t raw -A PREROUTING -p udp -j NOTRACK"
     nat = "$tool -t nat -A POSTROUTING -p udp -j MASQUERADE --to-ports 2000"
     tools = f"'iptables-{variant} -w' 'ip6tables-{variant} -w'"
-    sh(office.router, f"for tool in {tools}; do {replies}; {nat}; {NOTRACK[place]}; done")
+    sh(office.router, f"for tool in {tools}; do {replies}; {nat}; {NOTRACK.get(place, ':')}; done")
+
+
+def load_native(office, priority, statement="meta l4proto udp notrack", hook="output"):
+    load(office, "nftables", "nowhere")
+    chains = f"chain dns {{ {statement}; }}; chain out {{ type filter hook {hook} priority {priority}; jump dns; }}"
+    sh(office.router, f"nft 'table inet other {{ {chains}; }}'")
+
+
+def notrack_warnings(office, backend, spec=SPEC):
+    with office.router.entered():
+        return [text for text in meshnet.apply(host(spec), backend=backend).warnings if "proxy's own UDP" in text]
 
 
 def gets_replies(office):
@@ -61,3 +72,46 @@ def test_watch_moves_the_zone_behind_a_new_rule(office, backend):
         assert gets_replies(office)
     finally:
         watch.stop()
+
+
+@pytest.mark.parametrize("is_loaded_first", [True, False])
+@pytest.mark.parametrize("priority", [-350, -300, -290, -202])
+def test_nftables_follows_a_native_rule_at_any_priority(office, priority, is_loaded_first):
+    if is_loaded_first:
+        load_native(office, priority)
+    assert not notrack_warnings(office, "nftables")
+    if not is_loaded_first:
+        load_native(office, priority)
+    assert gets_replies(office)
+
+
+@pytest.mark.parametrize("place", ["appended", "in-a-chain", "native"])
+@pytest.mark.parametrize(
+    ("backend", "other"), [("iptables-nft", "iptables-legacy"), ("iptables-legacy", "iptables-nft")]
+)
+def test_iptables_names_a_rule_that_it_cannot_follow(office, backend, other, place):
+    if place == "native":
+        load_native(office, -290)
+    else:
+        load(office, other, place)
+    (warning,) = notrack_warnings(office, backend)
+    assert "notrack`" in warning.lower() and "--backend nftables" in warning
+    assert not notrack_warnings(office, backend, SPEC.replace("udp", "tcp"))
+    assert not notrack_warnings(office, "nftables")
+    assert gets_replies(office)
+
+
+@pytest.mark.parametrize(
+    ("priority", "statement", "hook", "is_named"),
+    [
+        (-300, "udp dport 53 counter notrack accept", "output", True),
+        (-300, "meta l4proto != tcp notrack", "output", True),
+        (-300, "tcp dport 443 notrack", "output", False),
+        (-300, "notrack", "prerouting", False),
+        (-301, "notrack", "output", False),
+        (0, "notrack", "output", False),
+    ],
+)
+def test_only_a_rule_that_can_lose_udp_is_named(office, priority, statement, hook, is_named):
+    load_native(office, priority, statement, hook)
+    assert len(notrack_warnings(office, "iptables-nft")) == is_named
