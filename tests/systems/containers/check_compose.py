@@ -128,6 +128,8 @@ def test_unwrap(machine, meshnet_image):
 def test_egress(machine, meshnet_image):
     """The application sends to a forbidden address from its first moment."""
     machine.run("nft -f -", machine.client, COUNTERS)
+    # Limit only echo requests. The floods would use up the ICMP errors, and a rejected datagram would time out.
+    machine.run("sysctl -qw net.ipv4.icmp_ratemask=256 net.ipv6.icmp.ratemask=128")
     machine.serve()
     floods = "".join(f"peer flood {CLIENT[family]} 7009 & peer ask tcp {CLIENT[family]} 7009 & " for family in (4, 6))
     compose = start(machine, meshnet_image, "egress", ["sh", "-c", f"{floods} echo started; exec sleep 9999"])
