@@ -245,7 +245,13 @@ def report_tcp(load_binary: str, kinds: dict[str, str], metrics: tuple[Metric, .
                 for metric in metrics:
                     before = sum(map(cpu_seconds, pids))
                     arguments = (metric.mode, address, str(metric.port + offset), str(SECONDS), *metric.options)
-                    rate = measure_rate(client, load_binary, *arguments)
+                    try:
+                        rate = measure_rate(client, load_binary, *arguments)
+                    except subprocess.TimeoutExpired:
+                        if kind == next(iter(kinds)):  # meshnet's own proxy
+                            raise
+                        print(f"{kinds[kind]} hung at {metric.rate_label!r}, so its round {number + 1} ends there.\n")
+                        break
                     seconds = sum(map(cpu_seconds, pids)) - before
                     rates[metric.rate_label][kind].append(rate)
                     costs[metric.cpu_label][kind].append(seconds / (rate * SECONDS) * metric.scale)
