@@ -15,6 +15,7 @@ from meshnet.cni.install.agents import Agent
 from meshnet.cni.install.installer import BACKUP_SUFFIX
 from meshnet.model.errors import BusyError, NotReady, PermissionMissing
 from tests import conformance
+from tests.clock import patch_time
 from tests.prerequisites import ROOT, available
 from tests.unit.cni.nodes import CONFLIST, PLUGIN, Node
 
@@ -336,7 +337,7 @@ def test_concurrent_reinstall_keeps_the_binary(tmp_path: Path, monkeypatch: pyte
     node = Node(tmp_path, build_dir=make_build_dir(tmp_path, "one"))
     node.put("10-a.conflist", CONFLIST)
     node.installer.install()
-    monkeypatch.setattr(module.time, "sleep", lambda _: node.installer.install())
+    patch_time(monkeypatch, "sleep", lambda _: node.installer.install())
     with pytest.raises(NotReady, match="has just reinstalled meshnet-cni"):
         node.installer.uninstall()
     assert (node.bin_dir / "meshnet-cni").read_text() == PLUGIN + "one"

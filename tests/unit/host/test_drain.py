@@ -14,6 +14,7 @@ from meshnet.host.drain import drain
 from meshnet.kernel.netlink.conntrack import DESTINATION_TRANSLATED, TCP, UDP, Entry
 from meshnet.kernel.netns import CURRENT_NAMESPACE
 from meshnet.model.plan import ChainText, ChangeSet, Plan, TableText
+from tests.clock import patch_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -82,8 +83,8 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     monkeypatch.setattr(module.netns, "open_namespace", fake)
     monkeypatch.setattr(module.conntrack, "list_entries", fake.entries)
     monkeypatch.setattr(module.tracked, "require_listing", lambda: None)
-    monkeypatch.setattr(module.time, "sleep", fake.sleep)
-    monkeypatch.setattr(module.time, "monotonic", lambda: fake.clock)
+    patch_time(monkeypatch, "sleep", fake.sleep)
+    patch_time(monkeypatch, "monotonic", lambda: fake.clock)
     return fake
 
 

@@ -10,6 +10,7 @@ from meshnet.kernel.netfilter import ipsets
 from meshnet.kernel.process.run import CommandResult
 from meshnet.model.errors import PermissionMissing, ToolError
 from meshnet.model.plan import SetText
+from tests.clock import patch_time
 from tests.unit.kernel.datagrams import dump_replies, error_reply, fake_netlink
 
 NAME0 = (  # MESHNET_6_1
@@ -87,8 +88,8 @@ class FakeKernel:
     def __init__(self, monkeypatch, **codes):
         self.codes, self.requests, self.clock = codes, [], 0.0
         monkeypatch.setattr(ipsets, "Netlink", lambda *_: self)
-        monkeypatch.setattr(ipsets.time, "sleep", self.sleep)
-        monkeypatch.setattr(ipsets.time, "monotonic", lambda: self.clock)
+        patch_time(monkeypatch, "sleep", self.sleep)
+        patch_time(monkeypatch, "monotonic", lambda: self.clock)
 
     def __enter__(self):
         return self

@@ -3,7 +3,6 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from meshnet.probe import verify as module
 from meshnet.probe.cases.flows import generate_probes
 from meshnet.probe.verify import (
     MAX_PORT,
@@ -18,6 +17,7 @@ from meshnet.probe.verify import (
     probe_result,
     source_ports,
 )
+from tests.clock import patch_time
 from tests.unit.probe.layouts import make_layout, spec
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class FakeSelector:
             {},
         )
         self.run._spec, self.run._selector, self.run._frames = spec(), self, {}
-        monkeypatch.setattr(module.time, "monotonic", lambda: self.clock)
+        patch_time(monkeypatch, "monotonic", lambda: self.clock)
 
     def select(self, _: float) -> list[Any]:
         self.poll_count += 1

@@ -12,6 +12,7 @@ import pytest
 from meshnet.cni.agent import watcher
 from meshnet.cni.install.manifests import AGENT_ACCOUNT
 from meshnet.cni.kubernetes import Credentials
+from tests.clock import patch_time
 from tests.cni.api import TOKEN, FakeApi, rbac_rules
 from tests.unit.cli.invocation import parse_json
 from tests.unit.cni.nodes import CONFLIST, Node
@@ -108,7 +109,7 @@ def test_install_waits_and_logs_each_reason_once(on_node: Any, node: Node, monke
         if len(pauses) == 3:
             node.put("10-a.conflist", CONFLIST)
 
-    monkeypatch.setattr("time.sleep", sleep)
+    patch_time(monkeypatch, "sleep", sleep)
     code, out, err = on_node("install", "--wait", "60")
     assert (code, out, len(pauses)) == (0, "installed\n", 3)
     assert err.count("waiting: ") == 1

@@ -4,6 +4,7 @@ import pytest
 
 from meshnet.lab.runs import zookeeper
 from meshnet.lab.runs.zookeeper import MAX_FAILED_ROUNDS, configuration, logged_peers
+from tests.clock import patch_time
 
 ROUND = "INFO FastLeaderElection - Notification time out: 800 ms\n"
 REQUEST = "INFO QuorumCnxManager - Received connection request from /10.244.9.11:40312\n"
@@ -46,8 +47,8 @@ class Member:
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Replace the clock with a fake one, and return the list of sleep durations."""
     slept: list[float] = []
-    monkeypatch.setattr("time.sleep", slept.append)
-    monkeypatch.setattr("time.monotonic", lambda: sum(slept))
+    patch_time(monkeypatch, "sleep", slept.append)
+    patch_time(monkeypatch, "monotonic", lambda: sum(slept))
     return slept
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from meshnet.model.errors import UsageError
 from meshnet.sandbox.launch import trust
+from tests.clock import patch_time
 
 CERTIFICATE = f"{trust.PEM_BEGIN}\nown\n-----END CERTIFICATE-----\n"
 
@@ -35,7 +36,7 @@ def test_invalid_ca_file_is_rejected(system_bundle: Path, tmp_path: Path) -> Non
 
 def test_waits_for_the_ca_file_to_appear(system_bundle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca_file = tmp_path / "own.pem"
-    monkeypatch.setattr(trust.time, "sleep", lambda _: ca_file.write_text(CERTIFICATE))
+    patch_time(monkeypatch, "sleep", lambda _: ca_file.write_text(CERTIFICATE))
     with pytest.raises(UsageError, match="No such file"):
         trust.build_bundle(str(ca_file))
     assert trust.build_bundle(str(ca_file), timeout=60).endswith(CERTIFICATE)
