@@ -76,7 +76,7 @@ test-hosts: setup-systems binary deb
 
 # Real Docker, Compose, podman and WireGuard, each test on a machine of its own; `CONTAINERS='-k podman'` selects.
 test-containers: setup-containers
-	MESHNET_TEST_STRICT=1 $(PYTHON) -m pytest -n $(shell nproc) -o 'python_files=check_*.py' tests/systems/containers $(CONTAINERS)
+	MESHNET_TEST_STRICT=1 $(PYTHON) -m pytest -n $(shell nproc) --timeout 3600 -o 'python_files=check_*.py' tests/systems/containers $(CONTAINERS)
 
 # Debian's kernels, ARM and 32 bits under QEMU; `KERNELS="5.10 6.1"` selects guests, and GUEST=--help lists the options.
 test-kernels: setup-kernels
