@@ -10,6 +10,8 @@ from dataclasses import replace
 import pytest
 
 import meshnet
+from meshnet.kernel.netlink.sockets import processes_in
+from meshnet.model.names import SIDECAR_ID
 from meshnet.observe.processes import read_programs
 from meshnet.observe.proxies.config import master_pid
 from meshnet.observe.proxies.discover import add_proxy_configurations
@@ -270,6 +272,13 @@ def test_doctor_knows_the_targets_without_a_connection(site, udp):
     with site.host.entered():
         diagnosis = meshnet.doctor()
     assert diagnosis.complete and not diagnosis.with_severity("error", "warning"), str(diagnosis)
+
+
+@pytest.mark.parametrize("udp", [False, True])
+def test_the_workers_have_their_identity_once_it_is_ready(site, udp):
+    proxy = site.unwrap(BOTH.format(25) + " --udp" * udp)
+    workers = [one for one in processes_in(os.fstat(site.host.fd)) if one.pid != proxy.pid]
+    assert {(one.uid, one.net_admin, one.net_raw) for one in workers} == {(SIDECAR_ID, True, False)}
 
 
 def test_doctor_reads_the_arguments_whichever_process_it_finds_first(site):

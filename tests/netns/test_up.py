@@ -225,8 +225,8 @@ def test_a_reload_and_a_flush_keep_open_connections(office):
     office.write("names.txt", "a.test\n")
     spec = office.spec(ALLOWLIST % "domainFiles: [names.txt]")
     up = office.up(spec)
-    eventually(lambda: len(up.workers()) == default_worker_count())
     workers = up.workers()
+    assert len(workers) == default_worker_count()  # they have all left root before `ready`
     listener, client = office.socket(office.internet, SERVER[4]), office.socket(office.phone, SERVER[4])
     listener.bind((SERVER[4], 8443))
     listener.listen()

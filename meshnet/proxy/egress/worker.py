@@ -11,7 +11,7 @@ import importlib
 import json
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from meshnet.model.own_proxy import PROXY_ID
@@ -57,7 +57,7 @@ class Worker:
     writer: RecordWriter | None
     program: str
 
-    async def serve(self, control: socket.socket) -> None:
+    async def serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         for name in LATE_IMPORTS:
             importlib.import_module(name)
         log, report = LimitedLog(program=self.program), self.writer.write if self.writer else None
@@ -66,6 +66,7 @@ class Worker:
         settings = fit_limits(SETTINGS, replace(resources, files=files, memory=resources.memory // self.count))
         unreachable = Unreachable() if has_udp else None
         drop_privileges(PROXY_ID, PROXY_ID, (CAP_NET_ADMIN,))
+        on_unprivileged()
         updates = _Updates(self.key)
         first = updates.receive_first(control)
         if first is None:

@@ -42,6 +42,9 @@ STABLE_SECONDS, MAX_PAUSE_SECONDS = 1.0, 8.0
 Commands = Mapping[bytes, Callable[[Sequence[int]], None]]
 """Further commands, each with a function that takes the descriptors that came with it."""
 
+Serve = Callable[[socket.socket, Callable[[], None]], Coroutine[Any, Any, None]]
+"""A worker's main function. It takes the control socket, and a function to call once it has dropped its privileges."""
+
 
 def default_worker_count() -> int:
     return min(len(os.sched_getaffinity(0)), MAX_DEFAULT_WORKERS)
@@ -129,14 +132,20 @@ class Workers:
                 slot.control = None
 
 
-def start_worker(
-    namespace: Namespace, shared_fds: Collection[int], serve: Callable[[socket.socket], Coroutine[Any, Any, None]]
-) -> tuple[int, socket.socket]:
-    """Fork a worker into a namespace, and return its pid and control socket. It keeps only ``shared_fds``."""
+def start_worker(namespace: Namespace, shared_fds: Collection[int], serve: Serve) -> tuple[int, socket.socket]:
+    """Fork a worker into a namespace, and return its pid and control socket. It keeps only ``shared_fds``.
+
+    This waits for the worker's final ids and capabilities, because ``doctor`` judges a proxy by them.
+    """
     control, inner = socket.socketpair(type=socket.SOCK_SEQPACKET)
     control.setblocking(False)
-    with inner:
-        return fork(partial(_work, namespace, {*shared_fds, inner.fileno()}, partial(serve, inner))), control
+    watched, held = socket.socketpair()
+    with watched:
+        with inner, held:
+            kept_fds = {*shared_fds, inner.fileno(), held.fileno()}
+            pid = fork(partial(_work, namespace, kept_fds, partial(serve, inner, held.close)))
+        await_readable([watched.fileno()], REPLY_SECONDS)
+    return pid, control
 
 
 def _work(namespace: Namespace, shared_fds: set[int], serve: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, BinaryIO
 
@@ -62,12 +62,13 @@ class Worker:
         with health or contextlib.nullcontext():
             return start_worker(namespace, [one.fileno() for one in (*self._files, health) if one], self._serve)
 
-    async def _serve(self, control: socket.socket) -> None:
+    async def _serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         resources = claim_resources()
         share = replace(resources, memory=resources.memory // self._unwrap.workers)
         settings = fit_limits(self._unwrap.proxy_settings(), share)
         addresses = Addresses(self._unwrap, self._log)
         _drop_privileges()
+        on_unprivileged()
         if self._unwrap.transport == "tcp":
             proxy = UnwrapProxy(settings, addresses, self._report, self._log)
             listeners = [Listener("inbound", sock.getsockname()[1], sock) for sock in self._listeners]
