@@ -46,7 +46,7 @@ def _dials(command: Any, target: str, options: Options) -> Any:
                 hint="set `inbound.connectTo: loopback` in the spec, and list the application's ports in inbound.ports",
             )
     load_data(document, f"--dials {target}: spec")  # report conflicts under a name that the user knows
-    with tempfile.TemporaryFile("w") as file:  # unnamed, because `meshnet sidecar` never returns to delete it
+    with tempfile.TemporaryFile("w") as file:  # unnamed, so that a killed `meshnet sidecar` leaves nothing
         json.dump(document, file)
         file.flush()
         return command(**options | {"spec": f"/proc/self/fd/{file.fileno()}"})

@@ -147,3 +147,10 @@ class LimitedLog:
         suppressed = self._suppressed.pop(kind, 0)
         count = f" ({suppressed} more since the last such line)" if suppressed else ""
         self._write(f"{self._program}: {message}{count}")
+
+    def warn_of_exception(self, _loop: object, context: dict[str, Any]) -> None:
+        """Log an exception that no task has caught. This is an event loop's exception handler."""
+        import traceback  # asyncio has loaded it
+
+        lines = traceback.format_exception(context["exception"]) if "exception" in context else []
+        self.warn("exception", f"internal error: {context['message']}\n{''.join(lines).rstrip()}")

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from meshnet.core.model.cidr import Family
+from meshnet.core.model.ports import Transport
 from meshnet.proxy.ledger import Direction
 from meshnet.proxy.settings import Settings
 
@@ -28,31 +30,57 @@ class Listener:
     socket: socket.socket
 
 
-def open_listeners(settings: Settings) -> list[Listener]:
-    """Open all of the sidecar's listeners. If one fails, close the others and raise OSError.
+class Binding(NamedTuple):
+    """How a listener is set up. A reload keeps the sockets whose binding stays the same."""
+
+    transport: Transport
+    family: Family
+    port: int
+    direction: Direction
+    host: str
+    is_transparent: bool
+    mark: int | None = None
+
+    @property
+    def port_key(self) -> tuple[Transport, Family, int]:
+        return self.transport, self.family, self.port
+
+
+def tcp_bindings(settings: Settings) -> Iterator[Binding]:
+    """Yield the listeners that the settings need.
 
     An outbound listener binds only to loopback, so that other hosts cannot reach it, unless it is public.
     """
-    mss_by_direction = dict(zip(("inbound", "outbound"), settings.segment_sizes, strict=False))
-    listeners: list[Listener] = []
-
-    def listen(direction: Direction, family: Family, port: int, host: str, *, transparent: bool) -> None:
-        try:
-            sock = create_listener(family, port, host, transparent=transparent, mss=mss_by_direction.get(direction))
-        except OSError as error:
-            close_all(listeners)
-            raise listen_error(settings, f"IPv{family} port {port}", error) from error
-        listeners.append(Listener(direction, port, sock))
-
     for family in settings.families:
+        first, last = settings.inbound_ports.first, settings.inbound_ports.last
         if settings.listens_inbound:
-            for port in range(settings.inbound_ports.first, settings.inbound_ports.last + 1):
-                listen("inbound", family, port, "", transparent=settings.transparent)
+            for port in range(first, last + 1):
+                yield Binding("tcp", family, port, "inbound", "", settings.transparent)
         elif settings.checks_passthrough:  # the rules redirect the test connection to this port in every mode
-            listen("inbound", family, settings.inbound_ports.first, LOOPBACK[family], transparent=False)
+            yield Binding("tcp", family, first, "inbound", LOOPBACK[family], is_transparent=False)
         for outbound in settings.outbound_listeners("tcp"):
             host = "" if outbound.is_public else LOOPBACK[family]
-            listen("outbound", family, outbound.port, host, transparent=settings.is_transparent(outbound))
+            yield Binding("tcp", family, outbound.port, "outbound", host, settings.is_transparent(outbound))
+
+
+def open_tcp_listener(settings: Settings, binding: Binding) -> socket.socket:
+    mss = dict(zip(("inbound", "outbound"), settings.segment_sizes, strict=False)).get(binding.direction)
+    try:
+        return create_listener(binding.family, binding.port, binding.host, transparent=binding.is_transparent, mss=mss)
+    except OSError as error:
+        raise listen_error(settings, f"IPv{binding.family} port {binding.port}", error) from error
+
+
+def open_listeners(settings: Settings, inherited: Mapping[Binding, socket.socket] | None = None) -> list[Listener]:
+    """Return the sidecar's TCP listeners. If one can't be opened, close the others and raise OSError."""
+    listeners: list[Listener] = []
+    try:
+        for binding in tcp_bindings(settings):
+            sock = inherited[binding] if inherited else open_tcp_listener(settings, binding)
+            listeners.append(Listener(binding.direction, binding.port, sock))
+    except OSError:
+        close_all(listeners)
+        raise
     return listeners
 
 

@@ -53,7 +53,6 @@ class Settings:
         max_total: Limit on open connections in both directions together. ``fit_limits`` sets it and lowers the others.
         silence_seconds: Drop a connection if a peer leaves data or window probes unanswered for this long.
         host_listeners: The listeners for a Host spec. The ``outbound_`` mode and ports then describe only the first.
-        namespace_holder: The pid, or 0 for a mount, that keeps the namespace alive. If set, the proxy exits with it.
         ends_with_parent: Be killed when the process that started the proxy exits.
         check_port: Be ready only while the rules send the proxy's own connections to this port back to it.
         checks_passthrough: Make those connections to 127.0.0.6 and ::6, instead of the pod's addresses.
@@ -95,7 +94,6 @@ class Settings:
     max_total: int = 2 * MAX_CONNECTIONS
     silence_seconds: float = 80.0
     host_listeners: tuple[OutboundListener, ...] = ()
-    namespace_holder: int | None = None
     ends_with_parent: bool = True
     check_port: int | None = None
     checks_passthrough: bool = False

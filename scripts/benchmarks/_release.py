@@ -70,4 +70,5 @@ def _pod(load_binary: str, program: tuple[str, ...]) -> Iterator[_upstream.Site]
             start("server", (load_binary, "serve", str(ECHO_PORT), str(SINK_PORT)), pod) as server,
             start("sidecar", (*program, "sidecar", spec.name), pod) as proxy,
         ):
-            yield _upstream.Site(client, [proxy.pid], POD, server.pid)
+            workers = Path(f"/proc/{proxy.pid}/task/{proxy.pid}/children").read_text().split()
+            yield _upstream.Site(client, [proxy.pid, *map(int, workers)], POD, server.pid)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any
 
 import click
@@ -11,13 +12,14 @@ import meshnet
 from meshnet.api.inputs import require_own_network
 from meshnet.cli import output
 from meshnet.cli.options import PORT, Seconds, netns_options
+from meshnet.core.kernel import netns as namespaces
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.host_spec import AnySpec, HostSpec
 from meshnet.host.user_files import parse_spec
 from meshnet.proxy.ignored_settings import host_warnings, sidecar_warnings
-from meshnet.proxy.runtime.launch import exec_sidecar
-from meshnet.proxy.runtime.rule_check import check_settings
-from meshnet.proxy.settings import DEFAULT_FLOWS, DRAIN_SECONDS, MAX_CONNECTIONS, settings_from_spec
+from meshnet.proxy.runtime.sidecar_settings import sidecar_settings
+from meshnet.proxy.settings import DEFAULT_FLOWS, DRAIN_SECONDS, MAX_CONNECTIONS, Settings, settings_from_spec
+from meshnet.service.supervisor.sidecar import supervise_sidecar
 
 SPEC_VARIABLE = "MESHNET_SPEC"
 
@@ -96,7 +98,7 @@ def sidecar(spec: str | None, netns: str | None, pid: int | None, ports: tuple[i
     The proxy takes the first user, group and mark in `sidecar` or `proxy`, and prints `ready` once it is listening.
     SIGTERM lets open connections finish, and the next sidecar can start meanwhile. SIGINT or a second SIGTERM stops it
     at once. On exit and on SIGUSR1, it prints its counters to standard error as JSON. SIGUSR1 also reopens the log.
-    Without SPEC, the variable MESHNET_SPEC holds the spec's text.
+    SIGHUP reads SPEC again. Without SPEC, the variable MESHNET_SPEC holds the spec's text.
     It exits with code 3 when the namespace that it entered is gone, as after a restart of the container.
 
     \b
@@ -105,16 +107,31 @@ def sidecar(spec: str | None, netns: str | None, pid: int | None, ports: tuple[i
       meshnet sidecar host.yaml --port 15001
     """
     require_own_network(pid)
-    loaded_spec = _spec_from_environment() if spec is None else meshnet.load(spec)
+    loaded_spec, ref = _load(spec, ports, options), namespace_ref(netns, pid)
+    if ref.kind != "current":
+        namespaces.require_capabilities(("CAP_SYS_ADMIN",), "running the sidecar in another network namespace")
+
+    def read_again() -> Settings:
+        is_stream = spec is None or spec == "-" or Path(spec).is_fifo() or Path(spec).is_char_device()
+        if is_stream:
+            raise meshnet.UsageError("the spec didn't come from a file", "send SIGTERM, and start the next sidecar")
+        return sidecar_settings(_load(spec, ports, options), ports, **options)
+
+    with namespaces.open_namespace(ref) as namespace, namespace.entered():
+        supervise_sidecar(namespace, sidecar_settings(loaded_spec, ports, **options), read_again)
+
+
+def _load(path: str | None, ports: tuple[int, ...], options: dict[str, Any]) -> AnySpec:
+    """Return the spec, and warn about settings that have no effect."""
+    spec = _spec_from_environment() if path is None else meshnet.load(path)
     limits = options["max_per_client"], options["max_flows"]
-    if isinstance(loaded_spec, HostSpec):
-        warnings = host_warnings(settings_from_spec(loaded_spec, ports=ports), *limits)
+    if isinstance(spec, HostSpec):
+        warnings = host_warnings(settings_from_spec(spec, ports=ports), *limits)
     else:
-        warnings = sidecar_warnings(loaded_spec, options["max_connections"], *limits)
-        options |= check_settings(loaded_spec)
+        warnings = sidecar_warnings(spec, options["max_connections"], *limits)
     for warning in warnings:
         output.print_log(f"warning: {warning}")
-    exec_sidecar(loaded_spec, namespace_ref(netns, pid), ports=ports, **options)
+    return spec
 
 
 def _spec_from_environment() -> AnySpec:

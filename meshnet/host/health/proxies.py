@@ -115,8 +115,7 @@ def _ask(name: str, command: _Command, listeners: Sequence[ListeningSocket], dea
     try:
         reports = [_receive(connection, deadline) for connection in command.connections]
     except (TimeoutError, BlockingIOError):  # the latter if another proxy has used up the time
-        proxy = _unknown(name, NO_ANSWER)
-        return replace(proxy, state="unhealthy", faults=(HUNG_WORKER,), reason="") if _is_unwrap(name) else proxy
+        return replace(_unknown(name, ""), state="unhealthy", faults=(HUNG_WORKER,))
     except (OSError, ValueError):
         return _unknown(name, NO_ANSWER)
     if not (reports and command.is_complete):

@@ -61,6 +61,12 @@ class Reports:
         if self._listener is not None:
             asyncio.get_running_loop().add_reader(self._listener, self._answer, self._listener)
 
+    def close(self) -> None:
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
+
     def _answer(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         loop.remove_reader(listener)

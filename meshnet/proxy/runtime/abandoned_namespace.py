@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import os
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from meshnet.core.kernel.netlink.rtnetlink import addresses
@@ -14,8 +13,6 @@ from meshnet.core.model.errors import MeshnetError
 
 MOUNTED = 0
 """The holder of a namespace that was opened by its name or mount point. Other holders are pids."""
-
-POLL_SECONDS = 1.0
 
 
 def holder_of(ref: NamespaceRef) -> int | None:
@@ -27,18 +24,17 @@ def holder_of(ref: NamespaceRef) -> int | None:
     return MOUNTED if ref.kind != "current" and _is_mounted() else None
 
 
-async def wait_until_abandoned(holder: int) -> None:
-    """The holder may end while the namespace lives on, as in a pod whose application restarts."""
-    while True:
-        await asyncio.sleep(POLL_SECONDS)
-        with contextlib.suppress(OSError, MeshnetError):  # what can't be read is no reason to stop
-            if (holder != MOUNTED and _is_here(holder)) or _is_mounted():
-                continue
-            neighbour = _find_neighbour()
+def find_holder(holder: int, own_pids: Collection[int]) -> int | None:
+    """Return what keeps the namespace alive now, or None if only ``own_pids`` do.
+
+    The last ``holder`` may end while the namespace lives on, as in a pod whose application restarts.
+    """
+    with contextlib.suppress(OSError, MeshnetError):  # what can't be read is no reason to stop
+        is_held = (holder != MOUNTED and _is_here(holder)) or _is_mounted()
+        if not is_held:
             is_connected = any(address.is_reachable for address in (*addresses(4), *addresses(6)))
-            if neighbour is None or not is_connected:
-                return
-            holder = neighbour
+            return _find_neighbour(own_pids) if is_connected else None
+    return holder
 
 
 def _is_mounted() -> bool:
@@ -55,6 +51,6 @@ def _is_here(pid: int) -> bool:
         return not Path("/proc/1").exists()  # with hidepid, nothing is known
 
 
-def _find_neighbour() -> int | None:
+def _find_neighbour(own_pids: Collection[int]) -> int | None:
     pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit())
-    return next((pid for pid in pids if pid != os.getpid() and _is_here(pid)), None)
+    return next((pid for pid in pids if pid not in own_pids and _is_here(pid)), None)

@@ -1,4 +1,4 @@
-"""The settings of a pod's proxy. Unlike ``launch.py``, this doesn't load the compiler."""
+"""The settings of a pod's proxy. Unlike ``sidecar_settings.py``, this doesn't load the compiler."""
 
 from __future__ import annotations
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import itertools
 import os
 import signal
@@ -16,7 +15,7 @@ CAP_DAC_OVERRIDE, CAP_KILL, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_SYS_PTRACE 
 """From linux/capability.h. SO_MARK and IP_TRANSPARENT both require CAP_NET_ADMIN."""
 
 CAPABILITY_VERSION_3 = 0x20080522
-PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, PR_SET_KEEPCAPS, PR_SET_CHILD_SUBREAPER = 1, 2, 8, 36
+PR_SET_PDEATHSIG, PR_SET_KEEPCAPS, PR_SET_CHILD_SUBREAPER = 1, 8, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 47, 2
 PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 24, 38
 
@@ -54,6 +53,18 @@ def change_ids(uid: int | None, gid: int | None) -> None:
         os.setresuid(uid, uid, uid)
 
 
+def set_socket_owner(uid: int | None, gid: int | None) -> None:
+    """Give this thread's new sockets other ids, and drop supplementary groups. None leaves an id unchanged.
+
+    Call this in a thread of its own, because it also clears the setting of ``die_with_parent``.
+    """
+    for function, number in (("setfsgid", gid), ("setfsuid", uid)):
+        if number is not None:
+            with contextlib.suppress(PermissionError):  # the ids are already right then
+                os.setgroups([])
+            libc.call(function, number)
+
+
 def limit_capabilities(capabilities: Iterable[int]) -> None:
     """Drop all capabilities except the listed ones, and clear the inheritable set."""
     _capset(tuple(capabilities))
@@ -79,11 +90,17 @@ def die_with_parent() -> None:
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def dies_with_parent() -> bool:
-    """Return whether this process gets a signal when its parent exits."""
-    number = ctypes.c_int()
-    libc.call_described("prctl", "prctl", PR_GET_PDEATHSIG, ctypes.byref(number), 0, 0, 0)
-    return bool(number.value)
+def kill_child(pid: int) -> None:
+    """Kill a child that has switched to another user, even in a container without CAP_KILL."""
+    try:
+        os.kill(pid, signal.SIGKILL)
+    except PermissionError:
+        own_uid = os.getuid()
+        os.setresuid(os.stat(f"/proc/{pid}").st_uid, -1, -1)  # noqa: PTH116
+        try:
+            os.kill(pid, signal.SIGKILL)
+        finally:
+            os.setresuid(own_uid, -1, -1)
 
 
 def set_subreaper(*, enabled: bool = True) -> None:

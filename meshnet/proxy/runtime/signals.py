@@ -1,4 +1,4 @@
-"""What a signal asks of a long-running command. The supervisor and the sidecar both follow this table."""
+"""What a signal asks of a long-running command. The supervisor and a pod's proxy both follow this table."""
 
 from __future__ import annotations
 

@@ -15,7 +15,6 @@ import select
 import signal
 import socket
 import time
-import traceback
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,6 +27,7 @@ from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.proxy.ledger import Ledger
 from meshnet.proxy.limited_log import STDERR_FD, LimitedLog, print_line, protect_output
 from meshnet.proxy.poller import ProxyLoop
+from meshnet.proxy.runtime.privilege import kill_child
 from meshnet.proxy.runtime.signals import REQUESTS
 
 DRAIN, SEND_STATS, REPLACE_FD = b"d", b"s", b"="
@@ -116,6 +116,10 @@ class Workers:
     def controls(self) -> list[socket.socket]:
         return [slot.control for slot in self._slots if slot.control]
 
+    @property
+    def pids(self) -> list[int]:
+        return [slot.pid for slot in self._slots if slot.control]
+
     def start_missing(self) -> list[socket.socket]:
         """Start the workers that don't run and needn't wait. Return their control sockets."""
         started = []
@@ -154,7 +158,7 @@ class Workers:
             elif now >= slot.asked + ASK_SECONDS:
                 self._ask(slot)
             if slot.is_hung:
-                os.kill(slot.pid, signal.SIGKILL)
+                kill_child(slot.pid)
 
     def await_answers(self, seconds: float = REPLY_SECONDS) -> bool:
         """Wait a while until the workers have obeyed the commands so far. Return False if one has ended."""
@@ -175,7 +179,7 @@ class Workers:
                 try:
                     socket.send_fds(slot.control, [command], fds)
                 except OSError:
-                    os.kill(slot.pid, signal.SIGKILL)
+                    kill_child(slot.pid)
 
     def replace_fd(self, fd: int) -> None:
         """Give the workers the file that one of their ``shared_fds`` now has in the supervisor."""
@@ -208,7 +212,7 @@ class Workers:
             if slot.control:
                 with slot.control:
                     if not slot.await_end(deadline):
-                        os.kill(slot.pid, signal.SIGKILL)
+                        kill_child(slot.pid)
                 os.waitpid(slot.pid, 0)
                 slot.control = None
 
@@ -267,7 +271,7 @@ async def obey(
 ) -> None:
     """Serve until the control socket ends, or a drain has finished."""
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(lambda _, context: _log_exception(log, context))
+    loop.set_exception_handler(log.warn_of_exception)
     serving = loop.create_task(serve)
     draining: list[asyncio.Future[None]] = []
 
@@ -299,8 +303,3 @@ async def obey(
         await asyncio.wait([serving], timeout=START_SECONDS)
         loop.add_reader(control, read_command)
         await serving
-
-
-def _log_exception(log: LimitedLog, context: dict[str, Any]) -> None:
-    lines = traceback.format_exception(context["exception"]) if "exception" in context else []
-    log.warn("exception", f"internal error: {context['message']}\n{''.join(lines).rstrip()}")

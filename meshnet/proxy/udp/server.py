@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import groupby
 
 from meshnet.core.kernel.netns import missing_capabilities
 from meshnet.core.model.cidr import Family
@@ -15,7 +16,7 @@ from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.events.stream import Report, as_stream
 from meshnet.proxy.ledger import Direction, Ledger, Usage
 from meshnet.proxy.limited_log import LimitedLog
-from meshnet.proxy.listener import LOOPBACK, listen_error, set_transparent
+from meshnet.proxy.listener import Binding
 from meshnet.proxy.local_addresses import is_local, reaches_this_host
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.settings import Settings
@@ -24,6 +25,7 @@ from meshnet.proxy.udp import sockets
 from meshnet.proxy.udp.conntrack import Conntrack, Original, Timeouts, read_timeouts
 from meshnet.proxy.udp.dial import choose_path, open_upstream, unconnected_calls
 from meshnet.proxy.udp.flows import Flow
+from meshnet.proxy.udp.listeners import open_udp_listener, udp_bindings
 from meshnet.proxy.udp.relay import DatagramRelay
 
 EARLY_DATAGRAMS = 8
@@ -46,7 +48,13 @@ COUNTERS = (
 class UdpProxy:
     """Opens its sockets at once, in ``stack``. Raises OSError if that fails."""
 
-    def __init__(self, settings: Settings, stack: contextlib.ExitStack, report: Report = None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        stack: contextlib.ExitStack,
+        report: Report = None,
+        inherited: Mapping[Binding, socket.socket] | None = None,
+    ) -> None:
         self.settings = settings
         self.ledger = Ledger()
         self.log = LimitedLog()
@@ -61,28 +69,9 @@ class UdpProxy:
             ):
                 for family in settings.families:
                     self.raw[family] = stack.enter_context(sockets.create_raw_socket(family, settings.outbound_mark))
-        if settings.udp_listeners:
-            relay = InterceptedRelay(self, "inbound", report)
-            for port, _ in settings.udp_listeners:
-                self._listen(stack, relay, port, on_loopback=relay.has_tproxy, transparent=relay.has_tproxy)
-        if outbound := settings.outbound_listeners("udp"):
-            relay = InterceptedRelay(self, "outbound", report)
-            for entry in outbound:
-                self._listen(stack, relay, entry.port, on_loopback=not entry.is_public, transparent=entry.is_tproxy)
-
-    def _listen(
-        self, stack: contextlib.ExitStack, relay: InterceptedRelay, port: int, *, on_loopback: bool, transparent: bool
-    ) -> None:
-        for family in self.settings.families:
-            try:
-                sock = stack.enter_context(sockets.create_socket(family, self.settings.outbound_mark))
-                if transparent:
-                    set_transparent(sock)
-                sockets.enlarge_buffers(sock)
-                sock.bind((LOOPBACK[family] if on_loopback else "", port))
-            except OSError as error:
-                raise listen_error(self.settings, f"IPv{family} UDP port {port}", error) from error
-            self._relays.setdefault(relay, []).append(sock)
+        for direction, bindings in groupby(udp_bindings(settings), lambda binding: binding.direction):
+            listeners = (inherited[one] if inherited else open_udp_listener(settings, one) for one in bindings)
+            self._relays[InterceptedRelay(self, direction, report)] = [stack.enter_context(one) for one in listeners]
 
     async def serve(self) -> None:
         async with asyncio.TaskGroup() as tasks:

@@ -1,4 +1,4 @@
-"""The supervisor: the one loop behind ``up``, ``watch``, ``unwrap`` and the units.
+"""The supervisor: the one loop behind ``up``, ``watch``, ``unwrap``, ``sidecar`` and the units.
 
 A command gives it tasks, and services or a task that adds them. The supervisor answers the signals, keeps the
 services' workers running, and drains them at the end.
@@ -118,7 +118,7 @@ class Supervisor:
                     service.step()
                 self._services_due = time.monotonic() + POLL_SECONDS
 
-    def _answer_signals(self, tasks: Sequence[Task]) -> list[Request]:
+    def _answer_signals(self, tasks: Sequence[Task], *, is_draining: bool = False) -> list[Request]:
         """Do what the signals ask for, and return the requests to stop."""
         requests = read_requests(self.signals)
         stops = [request for request in requests if request in STOPS]
@@ -126,7 +126,7 @@ class Supervisor:
             self._reopen_log()
             for task in tasks:
                 task.report()
-        if "reload" in requests and not stops:
+        if "reload" in requests and not (stops or is_draining):
             for task in tasks:
                 task.reload()
         return stops
@@ -153,14 +153,14 @@ class Supervisor:
         services = self.services.values()
         deadline = time.monotonic() + max((service.drain_seconds for service in services), default=0)
         while any(task.awaits_successor() for task in tasks) and any(one.is_busy() for one in services):
-            if not self._pause_before(deadline):
+            if not self._pause_before(deadline, tasks):
                 return
         for service in services:
             service.drain()
-        while self.services and self._pause_before(deadline):
+        while self.services and self._pause_before(deadline, tasks):
             self.close(key for key, service in self.services.items() if service.has_drained())
 
-    def _pause_before(self, deadline: float) -> bool:
+    def _pause_before(self, deadline: float, tasks: Sequence[Task]) -> bool:
         """Wait for a moment, and return whether the drain goes on."""
         is_signalled = await_readable([self.signals], min(DRAIN_POLL_SECONDS, deadline - time.monotonic()))
-        return not (is_signalled and self._answer_signals(())) and time.monotonic() < deadline
+        return not (is_signalled and self._answer_signals(tasks, is_draining=True)) and time.monotonic() < deadline

@@ -90,7 +90,8 @@ class Command:
         """Return the carrier of each worker by its pid."""
         pids = [pid for one in self.processes for pid in _proc(one.pid, f"task/{one.pid}/children").split()]
         uids = {int(pid): _status(pid, "Uid") for pid in pids}
-        return {pid: "proxy" if uid == PROXY_ID else "unwrap" for pid, uid in uids.items() if uid}
+        other = "proxy" if self.name == "sidecar" else "unwrap"
+        return {pid: "proxy" if uid == PROXY_ID else other for pid, uid in uids.items() if uid}
 
     def is_stopped(self, pid):
         return _proc(pid, "stat").rpartition(") ")[2].startswith("T")
@@ -98,7 +99,7 @@ class Command:
     def resources(self):
         """Return the KiB of anonymous memory of all its processes, and the number of files that supervisors have."""
         pids = [one.pid for one in self.processes]
-        files = 0 if self.name == "sidecar" else sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+        files = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
         return sum(_status(pid, "RssAnon") for pid in (*pids, *self.workers())), files
 
     @contextlib.contextmanager

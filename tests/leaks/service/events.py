@@ -67,6 +67,9 @@ async def edit(path, outcomes, judge):
 
 async def signal_worker(number, judge):
     workers = judge.command.workers()
+    if not workers:
+        judge.report(FAULT, "it has no worker that could be replaced")
+        return
     pid = judge.random.choice(sorted(workers))
     may_fail(judge.carried_by(workers[pid]))
     os.kill(pid, number)
@@ -80,15 +83,6 @@ async def signal_worker(number, judge):
     if number == signal.SIGSTOP:
         await judge.await_fault("worker-hung", lambda: not judge.command.is_stopped(pid))
     await judge.until(is_replaced, lambda: (FAULT, f"a worker of {workers[pid]} isn't replaced"))
-
-
-async def stop_sidecar(judge):
-    """Nothing is lost, because the kernel queues it."""
-    judge.command.send_signal(signal.SIGSTOP)
-    code, metrics = await judge.command.ask("status", "--strict", "-o", "prometheus")
-    if code == 0:
-        judge.report(FAULT, f"status calls a stopped sidecar healthy: {metrics}")
-    judge.command.send_signal(signal.SIGCONT)
 
 
 async def cut_upstream(judge):
@@ -162,7 +156,6 @@ async def obstruct(obstacle, judge):
 async def rotate_log(judge):
     LOG.unlink(missing_ok=True)
     LOG.touch()
-    os.chown(LOG, 1337 if judge.command.name == "sidecar" else 0, 0)
     judge.command.send_signal(signal.SIGUSR1)
     if judge.command.has_log:
         await judge.await_record()
@@ -178,21 +171,19 @@ async def restart(number, judge):
     await judge.await_healthy(is_starting=True)
 
 
-WITH_WORKERS = (*SUPERVISED, "unwrap")
 EVENTS = {
     "reload": (reload, COMMANDS, 2),
-    "reload-invalid": (reload_invalid, SUPERVISED, 1),
+    "reload-invalid": (reload_invalid, (*SUPERVISED, "sidecar"), 1),
     "edit-rule": (partial(edit, "edited", (RELAYED, "b", NOTHING)), SUPERVISED, 3),
     "edit-sidecar-rule": (partial(edit, "edited", (RELAYED, NOTHING)), ("sidecar",), 3),
     "edit-sender": (partial(edit, "guest", (RELAYED, NOTHING)), SUPERVISED, 2),
     "edit-list": (partial(edit, "listed", (RELAYED, NOTHING)), SUPERVISED, 2),
     "edit-trust": (partial(edit, "untrusted", (UNWRAPPED, NOTHING)), SUPERVISED, 2),
-    "kill-worker": (partial(signal_worker, signal.SIGKILL), WITH_WORKERS, 4),
-    "stop-worker": (partial(signal_worker, signal.SIGSTOP), WITH_WORKERS, 1),
-    "stop-sidecar": (stop_sidecar, ("sidecar",), 1),
+    "kill-worker": (partial(signal_worker, signal.SIGKILL), COMMANDS, 4),
+    "stop-worker": (partial(signal_worker, signal.SIGSTOP), COMMANDS, 1),
     "cut-upstream": (cut_upstream, SUPERVISED, 1),
     "cut-resolver": (cut_resolver, (*SUPERVISED, "sidecar"), 1),
-    "cut-application": (cut_application, WITH_WORKERS, 1),
+    "cut-application": (cut_application, (*SUPERVISED, "unwrap"), 1),
     "flush-rules": (flush, COMMANDS, 1),
     "flush-routes": (flush_routing, COMMANDS, 1),
     "block-output": (partial(obstruct, Command.blocked_output), COMMANDS, 1),

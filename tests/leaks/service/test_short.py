@@ -15,7 +15,7 @@ ROUNDS = {
     "watch": ("iptables-nft", ["kill-worker", "flush-rules"]),
     "unit": ("nftables", ["edit-trust", "cut-resolver"]),
     "unwrap": ("nftables", ["reload", "stop-worker"]),
-    "sidecar": ("nftables", ["reload", "fill-log"]),
+    "sidecar": ("nftables", ["kill-worker", "fill-log"]),
 }
 
 

@@ -3,6 +3,7 @@
 import os
 import signal
 import socket
+from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -10,11 +11,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from meshnet.lab.testbed.process import start, start_application
 from tests.netns.rigging.proxied import CLIENT, POD, rules
 from tests.netns.rigging.proxied import pod as pod
-from tests.netns.rigging.sidecars import sidecar_command, wait_for_stats
+from tests.netns.rigging.sidecars import sidecar_command, wait_for_stats, workers_of
 from tests.netns.rigging.sites import ANY, HOST
 from tests.netns.rigging.sites import CLIENT as SITE_CLIENT
 from tests.netns.rigging.sites import site as site
 from tests.netns.rigging.sockets import read_all
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 BEHIND_A_BALANCER = f"inbound: {{clientAddress: proxy-protocol, trustedPeers: [{CLIENT[4]}]}}"
@@ -64,16 +66,17 @@ def test_a_full_proxy_answers_and_counts_and_a_stopped_one_does_not(pod):
         assert [total(page, "refused_connections_total", reason=reason) for reason in ("header", "limit")] == [1, 1]
         assert total(page, "connections_without_client_address_total") == 1
 
-        os.kill(sidecar.pid, signal.SIGSTOP)
+        (worker,) = workers_of(sidecar)
+        os.kill(worker, signal.SIGSTOP)
         try:
+            wait_until(lambda: "(stopped)" in Path(f"/proc/{worker}/status").read_text())
             with pod.client.socket(4) as probe, pytest.raises(TimeoutError):
-                os.waitid(os.P_PID, sidecar.pid, os.WSTOPPED | os.WNOWAIT)
                 probe.connect((POD[4], 15021))
                 probe.sendall(REQUEST)
                 probe.settimeout(0.2)
                 probe.recv(1)
         finally:
-            os.kill(sidecar.pid, signal.SIGCONT)
+            os.kill(worker, signal.SIGCONT)
 
 
 def test_slow_clients_do_not_keep_a_probe_out(pod):

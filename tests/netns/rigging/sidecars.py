@@ -1,5 +1,7 @@
 """Start ``meshnet sidecar``, and wait for its counters."""
 
+from pathlib import Path
+
 from meshnet.lab.testbed.process import Child
 from meshnet.proxy.runtime.launch import module_command
 from tests.waiting import wait_until
@@ -9,6 +11,10 @@ HEAD = "apiVersion: meshnet/v1\nkind: Interception\n"
 
 def sidecar_command(fields, *options):
     return ["/usr/bin/env", f"MESHNET_SPEC={HEAD}{fields}", *module_command("meshnet", "sidecar", *options)]
+
+
+def workers_of(process):
+    return [int(pid) for pid in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()]
 
 
 def wait_for_stats(sidecar: Child, count: int = 0, counter: str = "open") -> dict[str, int]:

@@ -12,6 +12,7 @@ from meshnet.lab.testbed.process import start
 from tests.fake_engine import FakeDocker, container
 from tests.netns.rigging.commands import MESHNET
 from tests.netns.rigging.processes import resident_in
+from tests.netns.rigging.sidecars import workers_of
 from tests.netns.rigging.specs import host
 from tests.netns.rigging.unwrapping import CLIENT, HOST, LOOPBACK, SENDER, UnwrapSite, exchange, v2
 from tests.running import run_command
@@ -114,9 +115,10 @@ def test_a_sidecar_that_does_not_trust_its_balancer(site, tmp_path, monkeypatch)
     assert health(site) == [("unhealthy", "headers-refused")]
     assert "proxy-unhealthy" in findings(site) & findings(site, source=SENDER[4], to=f"{HOST[4]}:80")
     monkeypatch.setattr(proxies, "TIMEOUT_SECONDS", 0.2)
-    os.kill(sidecar.pid, signal.SIGSTOP)
-    site.callback(os.kill, sidecar.pid, signal.SIGCONT)
-    wait_until(lambda: health(site) == [("unknown",)])
+    for pid in (sidecar.pid, *workers_of(sidecar)):
+        os.kill(pid, signal.SIGSTOP)
+        site.callback(os.kill, pid, signal.SIGCONT)
+    wait_until(lambda: health(site) == [("unhealthy", "worker-hung")])
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from meshnet.proxy.runtime.launch import module_command, module_environment
 from meshnet.proxy.settings import Settings
 from tests.netns.rigging.proxied import OUTSIDE, POD, rules
 from tests.netns.rigging.proxied import pod as pod
-from tests.netns.rigging.sidecars import sidecar_command, wait_for_stats
+from tests.netns.rigging.sidecars import sidecar_command, wait_for_stats, workers_of
 from tests.netns.rigging.sites import ANY, CLIENT, HOST, SERVER
 from tests.netns.rigging.sites import site as site
 from tests.netns.rigging.sockets import read_all
@@ -29,7 +29,8 @@ RESTRICTED = "inbound: {mode: redirect, originalSource: false}"
 
 
 def capabilities(child):
-    return int(Path(f"/proc/{child.pid}/status").read_text().partition("CapPrm:")[2].split()[0], 16)
+    (worker,) = workers_of(child)
+    return int(Path(f"/proc/{worker}/status").read_text().partition("CapPrm:")[2].split()[0], 16)
 
 
 def start_without_capabilities(namespace, fields, *options):
@@ -85,6 +86,22 @@ def test_it_names_exactly_the_missing_capabilities(pod, fields, granted, missing
     result = run_command(command, namespace=pod.pod)
     assert result.returncode == 4
     assert set(re.findall(r"CAP_\w+", result.stderr)) == set(missing)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("setpriv")
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_worker_is_replaced_without_cap_kill_while_clients_wait(pod, number):
+    pod.load(4, rules(4, "redirect"))
+    command = ["setpriv", "--bounding-set=-all,+dac_override,+setuid,+setgid", *sidecar_command(RESTRICTED)]
+    with start_application(pod.pod), start("sidecar", command, pod.pod) as sidecar, pod.client.socket(4) as request:
+        (worker,) = workers_of(sidecar)
+        os.kill(worker, number)
+        request.settimeout(60)
+        request.connect((POD[4], 80))
+        request.sendall(b"GET /peer HTTP/1.1\r\nConnection: close\r\n\r\n")
+        assert read_all(request).endswith(b"127.0.0.6")
+        assert worker not in workers_of(sidecar) and capabilities(sidecar) == 0
 
 
 def wait_until_refused(pod, port):

@@ -14,6 +14,7 @@ from tests.netns.rigging import egress
 from tests.netns.rigging.egress import office as office
 from tests.netns.rigging.home import SERVER, WAN
 from tests.netns.rigging.shell import sh
+from tests.netns.rigging.sidecars import workers_of
 from tests.netns.rigging.sockets import TCP, UDP
 from tests.netns.rigging.unwrapping import exchange, v2
 from tests.running import background, run_command
@@ -237,10 +238,10 @@ def test_a_sidecar_survives_sighup_and_hands_over_its_ports(office, action):
     old = egress.Up(office, module_command("meshnet", "sidecar", str(spec), "--drain-timeout", "600"))
     office.stack.callback(old.stop, signal.SIGKILL)
     old.expect("ready\n")
-    assert status_of(old.process.pid)["NoNewPrivs"] == "1"
+    assert status_of(*workers_of(old.process))["NoNewPrivs"] == "1"
     stream = from_lan(office, SERVER[4])
     old.process.send_signal(signal.SIGHUP)
-    old.expect("its settings stay")
+    old.expect("reloaded the spec")
     assert office.meshnet("sidecar", str(spec)).code == 3  # only a draining one gives way
     old.process.terminate()
     wait_until(lambda: office.fetch(SERVER[4]) == "refused")
@@ -252,6 +253,40 @@ def test_a_sidecar_survives_sighup_and_hands_over_its_ports(office, action):
     stream.client.close()
     stream.server.close()
     assert old.process.wait(60) == 0
+
+
+@pytest.mark.parametrize(
+    ("user", "action", "port"), [(1337, "tproxy", 12346), (1337, "redirect", 12345), (1338, "tproxy", 12345)]
+)
+def test_a_sidecar_follows_its_spec_and_keeps_its_connections(office, user, action, port):
+    text = """proxy: {users: [%d]}
+rules:
+- {from: {interfaces: [br-lan]}, to: {ports: [8443]}, action: tproxy, port: 12000}
+- {from: {interfaces: [br-lan]}, transport: all, action: %s, port: %d}
+"""
+    spec = office.spec(text % (1337, "tproxy", 12345))
+    assert office.meshnet("apply", str(spec)).code == 0
+    sidecar = egress.Up(office, module_command("meshnet", "sidecar", str(spec), "--ready-port=15021"))
+    office.stack.callback(sidecar.stop, signal.SIGKILL)
+    sidecar.expect("ready\n")
+    stream, (first_worker,) = from_lan(office, SERVER[4]), workers_of(sidecar.process)
+    listen(office, office.router, "::1", 12347, UDP)
+    for mistake, message in ((("sideways", 12345), "sideways"), (("tproxy", 12347), "IPv6 UDP port 12347")):
+        office.spec(text % (1337, *mistake))
+        sidecar.process.send_signal(signal.SIGHUP)
+        sidecar.expect(message)
+        assert workers_of(sidecar.process) == [first_worker] and office.fetch(SERVER[4]) == WAN[4]
+    office.spec(text % (user, action, port))
+    sidecar.process.send_signal(signal.SIGHUP)
+    sidecar.expect("reloaded the spec")
+    assert office.meshnet("apply", str(spec)).code == 0
+    assert {office.fetch(SERVER[family], kind=kind) for family in (4, 6) for kind in (TCP, UDP)} == set(WAN.values())
+    assert office.meshnet("status", "--strict").code == 0
+    stream.check()
+    stream.client.close()
+    stream.server.close()
+    wait_until(lambda: first_worker not in workers_of(sidecar.process))
+    assert status_of(*workers_of(sidecar.process))["Uid"].split() == [str(user)] * 4
 
 
 def test_up_resets_a_connection_from_before_its_start(office):

@@ -100,7 +100,7 @@ def test_close_all(fake_listeners):
 def test_port_in_use_is_reported_without_errno(fake_listeners, monkeypatch, capfd):
     fake_listeners((4, 15007))
     monkeypatch.setattr(program, "claim_resources", lambda: Resources(1024, 1 << 30))
-    for name in ("check_capabilities", "become_sidecar", "die_with_parent"):
-        monkeypatch.setattr(program, name, lambda *_: None)
+    monkeypatch.setattr(program, "check_capabilities", lambda _: None)
+    monkeypatch.setattr("meshnet.proxy.runtime.sidecar.become_sidecar", lambda _: None)
     assert program.main([settings().to_json()]) == program.EXIT_FAILED
     assert capfd.readouterr().err.startswith("sidecar: cannot listen on IPv4 port 15007")

@@ -6,7 +6,8 @@ import pytest
 @pytest.fixture(autouse=True)
 def _start_nothing(monkeypatch, tmp_path):
     monkeypatch.setattr("meshnet.sandbox.run.run_command", lambda *_: 0)
-    monkeypatch.setattr("meshnet.cli.commands.sidecar.exec_sidecar", lambda *_, **__: None)
+    for name in ("sidecar_settings", "supervise_sidecar"):
+        monkeypatch.setattr(f"meshnet.cli.commands.sidecar.{name}", lambda *_, **__: None)
     monkeypatch.chdir(tmp_path)
 
 

@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import os
-import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,28 +19,26 @@ if TYPE_CHECKING:
 
 
 class FakePod(FakeNamespace):
-    """A fake namespace that records the sidecar's settings instead of calling exec."""
+    """A fake namespace that records the sidecar's settings instead of running it."""
 
     def __init__(self) -> None:
         super().__init__()
         self.settings: Settings | None = None
 
-    def start(self, program: str, argv: list[str], environment: dict[str, str]) -> None:
+    def start(self, _namespace, settings, _read_again):
         assert self.inside
-        assert [program, *argv[:4]] == [sys.executable, sys.executable, "-P", "-m", "meshnet.sidecar"]
-        assert environment["PYTHONPATH"]
-        self.settings = Settings.from_json(argv[4])
+        self.settings = settings
 
 
 @pytest.fixture
 def pod(monkeypatch: pytest.MonkeyPatch) -> FakePod:
     fake = FakePod()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
-    monkeypatch.setattr("meshnet.proxy.runtime.launch.check_capabilities", lambda _: None)
+    monkeypatch.setattr("meshnet.proxy.runtime.sidecar_settings.check_capabilities", lambda _: None)
     monkeypatch.setattr(netns, "missing_capabilities", lambda _: ())
     monkeypatch.setattr(netns, "open_namespace", fake.open)
     monkeypatch.setattr(facts, "gather_facts", lambda _: Facts((4,)))
-    monkeypatch.setattr(os, "execve", fake.start)
+    monkeypatch.setattr("meshnet.cli.commands.sidecar.supervise_sidecar", fake.start)
     return fake
 
 
