@@ -45,7 +45,7 @@ from meshnet.probe.verify import verify as send_probes
 from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION
 
 NO_CLASH_RULES = "the rules against the port clash are missing, so some clients behind a NAT hang; run `meshnet apply`"
-NO_SEAL = "the rules have no seal, like those of 0.3.0, so stray packets can leave; run `meshnet apply`"
+NO_SEAL = "the rules have no kill switch, like those of 0.3.0, so packets can leak; run `meshnet apply`"
 
 
 class Verifier:

@@ -39,7 +39,9 @@ class Bench:
         result = subprocess.run(
             **self._arguments(line, inside, environment), input=stdin, capture_output=True, timeout=300
         )
-        if "Error: No such " in result.stderr:
+        if any(
+            text in result.stderr for text in ("Error: No such ", "meshnet: unknown option", "meshnet: unknown command")
+        ):
             raise NotInRelease(result.stderr)
         return result
 

@@ -126,7 +126,7 @@ class _Writer:
         takers = (one for one in earlier if one.action != "direct")
         is_rest = any(not any(_covers(exempt.selector, one.selector) for exempt in exemptions) for one in takers)
         left_out = _left_out(capture)
-        still_open = [name for name, places in left_out.items() if not _is_taken(selector, places, before)]
+        still_open = list(_still_open(selector, left_out, before))
         is_rest = is_rest or any(one.action != "direct" for one in by_name) or len(still_open) < len(left_out)
         subject = ("other " if is_rest else "") + (_transports(selector) or "traffic")
         is_narrower = capture.action == "proxy" or self._domains(capture)
@@ -286,6 +286,18 @@ def _left_out(capture: Capture) -> dict[str, Destinations]:
     if destinations is None:  # an Interception, which rejects nothing on lo
         return {THIS_HOST: NEARBY[THIS_HOST]}
     return {name: one for name, one in NEARBY.items() if destinations.remote and not _includes(destinations, one)}
+
+
+def _still_open(selector: Selector, left_out: Mapping[str, Destinations], before: list[Capture]) -> Iterator[str]:
+    """Yield the names of the places that no earlier rule covers, with the family if only one is left."""
+    for name, places in left_out.items():
+        parts = {
+            "IPv4": replace(places, listed=Addresses(places.listed.ipv4, ())),
+            "IPv6": replace(places, listed=Addresses((), places.listed.ipv6)),
+        }
+        families = [family for family, part in parts.items() if not _is_taken(selector, part, before)]
+        if families:
+            yield name if len(families) == len(parts) else f"{families[0]} {name}"
 
 
 def _is_taken(selector: Selector, places: Destinations, before: list[Capture]) -> bool:

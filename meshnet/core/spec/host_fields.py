@@ -209,7 +209,7 @@ RULE = (
     ),
     Field(
         "address",
-        ScalarList(fields.ADDRESS, 2, min_items=1, allows_single=True),
+        ScalarList(fields.SERVER_ADDRESS, 2, min_items=1, allows_single=True),
         "The server for forward: one address, or one for each family.",
     ),
     Field(

@@ -202,6 +202,15 @@ def parse_host_address(text: str) -> Cidr:
     return Cidr(family, address, ADDRESS_BITS[family])
 
 
+def parse_server_address(text: str) -> Cidr:
+    """Like ``parse_host_address``, in a rule that has a field for the port."""
+    host, _, port = text.rpartition(":")
+    can_have_port = host.endswith("]") or text.count(":") == 1
+    if can_have_port and port.isdecimal():
+        raise InvalidValue(f"invalid address ({text})", f"give the port a field of its own, as in `port: {port}`")
+    return parse_host_address(text)
+
+
 def parse_passthrough4(text: str) -> Cidr:
     return _parse_passthrough(text, 4, PASSTHROUGH4)
 

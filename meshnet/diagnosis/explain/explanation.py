@@ -137,6 +137,9 @@ def explain(
         outcomes.append(_describe_outcome(flow, branch, steps[-1], loaded_rules))
         notes += branch.result.trace.assumptions
         notes += _arrival_notes(flow, branch.result, loaded_rules, has_sockets=sockets is not None)
+    is_address_assumed = loaded_rules.network is None and packet.dst and not settings.addresses
+    if is_address_assumed and not any(branch.result.trace.link for branch in branches):
+        notes += _router_notes(loaded_rules, flow, Routing(network, flow.family))
     if any(step.result == "undecided" for step in steps):
         notes += _undecided_notes(predictor, loaded_rules)
     if loaded_rules.network is None and any(one.source_change and not one.receiver_sees for one in outcomes):
@@ -208,6 +211,20 @@ def _missing_facts(flow: Flow, trace: Trace, rules: LoadedRules) -> Iterator[str
         yield "name the sender's cgroup with --cgroup, as `cat /proc/PID/cgroup` shows it"
     else:
         yield "to see what the kernel does, run `meshnet trace` on that host with the same packet options"
+
+
+def _router_notes(rules: LoadedRules, flow: Flow, routing: Routing) -> Iterator[str]:
+    """Say that the destination was taken for a local address, if the rules may be those of a router."""
+    hooks = (
+        base.hook
+        for table in rules.ruleset(flow.family).tables
+        for chain in table.chains
+        if (base := table.base_chain_info(chain)) and (chain.rules or chain.policy.upper() == "DROP")
+    )
+    may_be_router = rules.spec is None and not {"FORWARD", "POSTROUTING"}.isdisjoint(hooks)
+    if may_be_router and flow.direction == "in" and routing.is_local(flow.destination):
+        address = format_address(flow.family, flow.destination)
+        yield f"assuming that {address} is local; for a forwarded packet, give this host's address with --address"
 
 
 def _input_notes(rules: LoadedRules, flow: Flow) -> Iterator[str]:

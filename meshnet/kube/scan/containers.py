@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from meshnet.diagnosis.doctor.map.traffic_map import BLOCKED, group_by
 from meshnet.diagnosis.doctor.report import Diagnosis
-from meshnet.diagnosis.observe.saved.fields import MESSAGE, U64, many, pair, record
+from meshnet.diagnosis.observe.saved.fields import FLAG, MESSAGE, U64, many, pair, record
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.kube.checkup import CLIENT, MAX_ENTRIES, PROBLEM, Checkup, Problem, to_problem
 from meshnet.kube.scan.targets import Target
@@ -20,15 +20,21 @@ class HostSide:
     """``names``: each container's namespace inode and name. ``sees``: by name or address, its view of clients.
 
     ``problems``: by name or address, the host's findings about it.
+    ``hides_clients``: the host replaces some clients' addresses on their way to something that is no known container.
     """
 
     names: tuple[tuple[int, str], ...] = ()
     sees: tuple[tuple[str, str], ...] = ()
     problems: tuple[tuple[str, Problem], ...] = ()
+    hides_clients: bool = False
 
 
 HOST_SIDE = record(
-    HostSide, names=many(pair(U64, MESSAGE)), sees=many(pair(MESSAGE, MESSAGE)), problems=many(pair(MESSAGE, PROBLEM))
+    HostSide,
+    names=many(pair(U64, MESSAGE)),
+    sees=many(pair(MESSAGE, MESSAGE)),
+    problems=many(pair(MESSAGE, PROBLEM)),
+    hides_clients=FLAG,
 )
 
 
@@ -47,7 +53,9 @@ def describe_host_side(target: Target, snapshot: Snapshot, diagnosis: Diagnosis)
     if any(gap.kind in ("rules", "sockets", "relays") for gap in snapshot.unseen):
         sees += [(name, UNKNOWN) for name in (*(one.name for one in containers), *(name for name, _ in sees))]
     problems = tuple((name, to_problem(one)) for one in diagnosis.findings[:MAX_ENTRIES] for name in one.containers)
-    return HostSide(tuple((one.netns, one.name) for one in containers), tuple(dict.fromkeys(sees)), problems)
+    hides_clients = any(one.kind == "client-address" and not one.containers for one in diagnosis.findings)
+    names = tuple((one.netns, one.name) for one in containers)
+    return HostSide(names, tuple(dict.fromkeys(sees)), problems, target.is_host and hides_clients)
 
 
 class HostSides:
@@ -55,6 +63,7 @@ class HostSides:
         self._names = dict(entry for side in sides for entry in side.names)
         self._sees = group_by(entry for side in sides for entry in side.sees)
         self._problems = group_by(entry for side in sides for entry in side.problems)
+        self._hides_clients = any(side.hides_clients for side in sides)
 
     def name(self, target: Target) -> str:
         return self._names.get(target.inode, target.name)
@@ -65,7 +74,8 @@ class HostSides:
         keys: Iterable[str] = checkup.addresses if name is None else (name,)
         outside = [seen for key in keys for seen in self._sees.get(key, ())]
         if name is None and not outside:
-            outside = [UNKNOWN if target.is_container else CLIENT]
+            may_be_behind_nat = self._hides_clients and not (target.is_host or target.pod_uid)
+            outside = [UNKNOWN if target.is_container or may_be_behind_nat else CLIENT]
         sees = (seen for inner in checkup.app_sees for seen in (outside if inner == CLIENT else [inner]))
         problems = (*checkup.problems, *(problem for key in keys for problem in self._problems.get(key, ())))
         return replace(checkup, app_sees=tuple(dict.fromkeys(sees)), problems=problems)

@@ -21,6 +21,8 @@ CLIENT_STEP, OWN_POD_STEP = "measured", "own pod"
 WORKING_RULES = "current-plus-nat-mark-return"
 """The case that the broken ones are compared with. It has the same form, so few rules differ."""
 
+FAILURES = {"loop": "the proxy connects to itself in a loop", "reset": "the connection is reset"}
+
 
 @cache
 def scenarios() -> tuple[Scenario, ...]:
@@ -48,21 +50,31 @@ def _build_scenario(name: str, case: dict[str, Any], rules_text: str) -> Scenari
         for route_localnet, outcome in enumerate(outcomes)
     )
     # The first step is the client's request. A variant is broken if the application sees anything but the client's IP.
-    symptom = f"Previously measured outcomes: {', '.join(sorted({variant.steps[0].expect for variant in variants}))}"
     broken = [variant.name for variant in variants if variant.steps[0].expect != ADDRESSES["client"][4]]
     if not broken:
-        return Scenario(name, case["about"], symptom, fix="", variants=variants)
+        return Scenario(name, case["about"], "The application sees its client.", fix="", variants=variants)
     fix = f"Use the rules of {WORKING_RULES}, or meshnet's with inbound.originalSource."
     return Scenario(
         name,
         case["about"],
-        symptom,
+        _describe_symptom(case["measured"]),
         fix,
         variants,
         problem_variant=broken[0],
         fix_variant=f"{WORKING_RULES}/{broken[0]}",
         cause=case["cause"],
     )
+
+
+def _describe_symptom(outcomes_by_uid: dict[int, list[str]]) -> str:
+    """Say what goes wrong, and for which uid of the proxy if that matters."""
+    symptoms = {}
+    for uid, outcomes in outcomes_by_uid.items():
+        wrong = dict.fromkeys(one for one in outcomes if one != ADDRESSES["client"][4])
+        symptoms[uid] = ", or ".join(FAILURES.get(one, f"the application sees {one}") for one in wrong)
+    if len(set(symptoms.values())) == 1:
+        return f"{symptoms.popitem()[1].capitalize()}."
+    return " ".join(f"If the proxy has uid {uid}, {text}." for uid, text in symptoms.items() if text)
 
 
 def _build_variant(case: dict[str, Any], rules_text: str, uid: int, route_localnet: int, outcome: str) -> Variant:

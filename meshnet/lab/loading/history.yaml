@@ -75,20 +75,20 @@ cases:
     originalSource: true
     measured: {0: [reset, reset], 1337: [reset, reset]}
   original-src-mark-loopback-replies:
-    about: The first fix marks replies from 127.0.0.1
+    about: A rule marks the replies from 127.0.0.1
     cause: Without route_localnet, the kernel finds no route from 127.0.0.1 to the client, and drops the reply before a rule can mark it.
     parts: [by-socket, tproxy, loopback-replies]
     connectTo: loopback
     originalSource: true
     measured: {0: [reset, 10.244.9.20], 1337: [reset, 10.244.9.20]}
   first-fix-meets-pod-ip:
-    about: The first fix, with a proxy that connects to the pod's address
-    cause: The first fix has no rule that exempts the proxy's connection to the pod's address, so that connection is intercepted again.
+    about: Marked replies from 127.0.0.1, with a proxy that connects to the pod's address
+    cause: No rule exempts the proxy's connection to the pod's address, so that connection is intercepted again.
     parts: [by-socket, tproxy, loopback-replies]
     originalSource: true
     measured: {0: [loop, loop], 1337: [loop, loop]}
   first-fix-meets-pod-ip-marked:
-    about: The first fix, with a proxy that marks its connections to the pod's address
+    about: Marked replies from 127.0.0.1, with a proxy that marks its connections to the pod's address
     cause: The proxy marks its connection to the pod's address, but no rule exempts that mark, so the connection is intercepted again.
     parts: [by-socket, tproxy, loopback-replies]
     originalSource: true
@@ -100,21 +100,21 @@ cases:
     parts: [by-state, tproxy-wrong-port]
     measured: {0: [loop, loop], 1337: [loop, loop]}
   connmark:
-    about: The second fix copies the proxy's mark to replies with CONNMARK
+    about: CONNMARK copies the proxy's mark to the replies
     cause: The nat rule for a pod that calls itself also matches the connection that a proxy with uid 1337 opens from the client's address.
     parts: [save, skip-marked, by-state, tproxy, restore]
     originalSource: true
     mark: 1337
     measured: {0: [10.244.9.20, 10.244.9.20], 1337: [loop, loop]}
   connmark-no-mark-return:
-    about: The second fix, without exempting marked packets from TPROXY
+    about: The CONNMARK fix, without exempting marked packets from TPROXY
     cause: The proxy's marked connection passes PREROUTING on lo, where TPROXY hands it back to the proxy.
     parts: [save, by-state, tproxy, restore]
     originalSource: true
     mark: 1337
     measured: {0: [loop, loop], 1337: [loop, loop]}
   connmark-to-loopback:
-    about: The second fix, with a proxy that connects to 127.0.0.1
+    about: The CONNMARK fix, with a proxy that connects to 127.0.0.1
     cause: Without route_localnet, the kernel finds no route from 127.0.0.1 to the client, and drops the reply before CONNMARK can restore its mark.
     parts: [save, skip-marked, by-state, tproxy, restore]
     connectTo: loopback
@@ -140,14 +140,14 @@ cases:
     parts: [save, skip-marked, skip-local, by-state, tproxy, restore]
     measured: {0: [127.0.0.6, 127.0.0.6], 1337: [127.0.0.6, 127.0.0.6]}
   connmark-no-restore:
-    about: The second fix, without restoring the mark on replies
+    about: The CONNMARK fix, without restoring the mark on replies
     cause: The replies never get the connection's mark, so they are routed to the client instead of the proxy.
     parts: [save, skip-marked, by-state, tproxy]
     originalSource: true
     mark: 1337
     measured: {0: [reset, reset], 1337: [loop, loop]}
   connmark-no-save:
-    about: The second fix, without saving the mark
+    about: The CONNMARK fix, without saving the mark
     cause: The connection never gets the proxy's mark, so there is none to restore, and the replies are routed to the client.
     parts: [skip-marked, by-state, tproxy, restore]
     originalSource: true

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, get_args
@@ -190,6 +191,8 @@ def parse_scenario(text: str, name: str) -> Scenario:
 
 def _decode(text: str, name: str) -> Any:
     schema = Section(dict, (*SCENARIO_FIELDS, *POD_FIELDS))
+    if re.search(r"(?m)^apiVersion:", text):
+        raise InvalidValue("this is a spec, not a scenario", "to try it in temporary namespaces, use `meshnet lab up`")
     if "cure" not in text or not old_format.is_old_format(parse_tree(text, name)):
         return load_document(schema, text, name)
     decoder = Decoder(name)

@@ -87,7 +87,7 @@ def test_rules_without_a_seal_fail_with_advice(pod):
         session.apply(POD)
     result = meshnet.verify(POD, netns=pod.name)
     assert failed(result) == expected("FIN RST", ["out"], "dropped", ok=False)
-    assert any("no seal" in notice for notice in result.notices)
+    assert any("no kill switch" in notice for notice in result.notices)
 
 
 def test_a_real_peer_gets_no_local_segments(pod):

@@ -199,3 +199,20 @@ def test_colour_needs_a_terminal_that_wants_it(monkeypatch, stream, term, no_col
     painted = colour.paint_labels(report, stream())
     assert painted.count("\x1b[0m") == count and click.unstyle(painted) == report
     assert (colour.paint("applied", colour.SUCCESS, stream()) != "applied") == bool(count)
+
+
+@pytest.mark.parametrize("rule", [":FORWARD DROP [0:0]", "-A FORWARD -p tcp --dport 8111 -j DROP"])
+def test_explain_says_when_it_takes_a_routers_destination_for_local(run_cli, tmp_path, rule):
+    (tmp_path / "saved").write_text(f"*filter\n{rule}\nCOMMIT\n")
+    line = ("explain", "--rules", str(tmp_path / "saved"), "--from", "192.168.7.20", "--to", "203.0.113.9:8111")
+    assert "assuming that 203.0.113.9 is local" in run_cli(*line)[2]
+    _, out, err = run_cli(*line, "--address", "192.168.7.1/24")
+    assert out.startswith("dropped") and "assuming" not in err
+
+
+@pytest.mark.parametrize("address", ["10.0.0.7:8111", "[fd00::7]:8111"])
+def test_a_forward_with_a_port_in_its_address_is_told_the_field(run_cli, tmp_path, address):
+    rule = f"- {{from: {{interfaces: [wan]}}, to: {{ports: [80]}}, action: forward, address: '{address}'}}"
+    (tmp_path / "spec.yaml").write_text(HOST + rule)
+    code, _, err = run_cli("compile", str(tmp_path / "spec.yaml"))
+    assert code == 2 and "port: 8111" in " ".join(err.split())

@@ -53,6 +53,7 @@ def test_a_variant_of_a_file_can_be_started(save, monkeypatch, suffix, variant):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        ("apiVersion: meshnet/v1\nkind: Host\n", "is a spec, not a scenario"),
         ("about: nothing\n", "nothing is checked"),
         ("steps: [{name: client}]\n", "nothing is checked"),
         (STEPS + "families: []\n", "nothing would run"),
