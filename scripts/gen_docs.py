@@ -118,7 +118,8 @@ def _option_row(option: click.Option) -> str:
     if not option.is_flag and not option.count:
         usage += " " + (option.metavar or "VALUE").replace("|", " or ")
     if option.show_default:
-        description += f" [default: {option.default if option.show_default is True else option.show_default}]"
+        default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
+        description += f" [default: {default if option.show_default is True else option.show_default}]"
     return f"| `{usage}` | {' '.join(description.split())} |"
 
 

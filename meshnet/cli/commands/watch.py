@@ -62,7 +62,7 @@ def watch(
     log_path: str | None,
     output_format: str,
 ) -> int:
-    """Keep the applied specs of a network namespace true.
+    """Restore the rules of the applied specs when another program changes them.
 
     This restores rules and routes that another program removed, follows cgroups, containers, links and IPv6, and
     reloads changed list files. Each repair is logged with its cause. `apply` and `remove` work beside it, and stopping

@@ -24,7 +24,7 @@ def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRu
     condition = f" while {lost_link} is down" if lost_link else ""
     doubt = ", which can't be simulated" if culprit.effect == "unknown" else ""
     summary = (
-        f"relaying for {first.spec} passes another program's firewall: {_name_rules([first, *passages])} in "
+        f"relaying for {first.spec} bypasses another program's firewall: {_name_rules([first, *passages])} in "
         f"{printable(culprit.chain, 120)}{doubt}. For example, {_name_sender(first)} {VERBS[culprit.effect]} "
         f"on its way to {flow.transport.upper()} port {flow.port} of {format_address(flow.family, flow.destination)}"
         f"{condition}, but meshnet's proxy isn't"

@@ -8,6 +8,7 @@ from meshnet.diagnosis.observe.saved.file import parse_snapshot
 from meshnet.kube import wire
 from meshnet.kube.checkup import Checkup
 from tests.netns.rigging.container_host import Host, isolated
+from tests.netns.rigging.shell import sh
 from tests.running import output_of, run_command
 
 pytestmark = [pytest.mark.root, pytest.mark.needs("unshare")]
@@ -56,6 +57,29 @@ def test_each_namespace_gets_a_row():
     assert {"dead-2", "dead-3"} in [
         set(group["namespaces"]) for group in report["findings"]
     ]  # dead-1 has nftables rules
+
+
+def server_behind_source_nat():
+    with Host() as host:
+        pod = host.add_pod("server", spec=None, proxy_ports=())
+        script = f"""ip link add lan0 type veth peer name eth9 netns /proc/1/fd/{pod.fd}
+        ip link add wan0 type veth peer name wan9 netns /proc/1/fd/{host.router.fd}
+        ip address add 192.168.7.1/24 dev lan0; ip address add 203.0.113.2/24 dev wan0
+        for link in lo lan0 wan0; do ip link set $link up; done
+        ip route add default via 203.0.113.1; echo 1 >/proc/sys/net/ipv4/ip_forward
+        iptables -t nat -A PREROUTING -p tcp --dport 8666 -j DNAT --to 192.168.7.20:8080
+        iptables -t nat -A POSTROUTING -j MASQUERADE"""
+        output_of(["sh", "-ec", script])
+        sh(pod, "ip address add 192.168.7.20/24 dev eth9; ip link set eth9 up")
+        sh(host.router, "ip link set wan9 up")
+        doctor_all("-o", "json")
+
+
+@pytest.mark.slow
+def test_a_namespace_behind_the_hosts_source_nat_is_not_said_to_see_clients():
+    rows = {row["name"]: row for row in json.loads(in_new_host("server_behind_source_nat")[1])["namespaces"]}
+    assert "client-address" in rows["host"]["findings"]
+    assert rows["server"]["app_sees"] == ["unknown"]
 
 
 def hanging_pod():
