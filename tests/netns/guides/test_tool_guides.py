@@ -21,6 +21,7 @@ from tests.netns.guides.router import LAPTOP, Router
 from tests.netns.rigging.commands import MESHNET_INIT, ROOT
 from tests.netns.rigging.home import SERVER, WAN
 from tests.netns.rigging.sandboxed import PYTHON, public_install
+from tests.netns.rigging.sidecars import workers_of
 from tests.running import TIMEOUT_SECONDS
 from tests.unit.docs import pages
 from tests.waiting import wait_until
@@ -50,6 +51,10 @@ NOT_RUN = {
     },
     "meshnet-init": {
         "global.proxy_init.image": "it needs Kubernetes; make test-cluster has Istio",
+        **dict.fromkeys(
+            ("interceptionMode: TPROXY", "Select the meshnet profile", "send a request from another pod"),
+            "it needs Istio's injector",
+        ),
         "name: istio-init": "it needs Istio's injector",
         "kubectl meshnet doctor -A": "it needs Kubernetes; make test-cluster has Istio",
     },
@@ -499,7 +504,7 @@ def test_explain(reader):
         proxy = sidecar_guide.start("Start the proxy")
         output = page.type(*inbound)
         assert "the real path matches the prediction" in output
-        assert str(proxy.pid) in output.splitlines()[-1], output
+        assert str(*workers_of(proxy)) in output.splitlines()[-1], output
         tracer = reader.spawn(follow[0])
 
         def traced_request():
