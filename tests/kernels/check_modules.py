@@ -84,12 +84,12 @@ def test_each_row_of_the_table_names_its_module(name, backend, feature, module):
 @pytest.mark.parametrize(
     ("backend", "module"), [("nftables", "nfnetlink_log"), ("nftables", "nft_log"), ("iptables-nft", "nfnetlink_log")]
 )
-def test_up_works_without_the_packet_log(namespace, tmp_path, backend, module):
-    log = tmp_path / "output"
+def test_up_works_without_the_packet_log(scratch, tmp_path, backend, module):
+    namespace, log = scratch(), tmp_path / "output"
     argv = [*MESHNET, "up", "--from-user", "0", "--deny", "127.0.0.9", "--backend", backend]
     links.bring_up(namespace, "lo")
     with without_module(module), background(argv, namespace=namespace, log=log, stop=signal.SIGTERM) as up:
-        wait_until(lambda: "ready" in log.read_text(), 300, process=up, explain=log.read_text)
+        wait_until(lambda: "ready" in log.read_text(), seconds=300, process=up, explain=log.read_text)
         with namespace.entered(), socket.socket(type=socket.SOCK_DGRAM) as sock, pytest.raises(PermissionError):
             sock.sendto(b"", ("127.0.0.9", 9))
     text = " ".join(log.read_text().split())
