@@ -41,6 +41,7 @@ MODULES_THAT_START_PROGRAMS = {
         "diagnosis/observe/wireguard.py",
         "host/confirm.py",
         "probe/traffic/sink.py",
+        "proxy/runtime/launch.py",
         "core/kernel/netfilter/tracing.py",
     },
     "meshnet run, which starts the user's command": {

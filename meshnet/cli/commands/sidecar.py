@@ -17,6 +17,7 @@ from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.host_spec import AnySpec, HostSpec
 from meshnet.host.user_files import parse_spec
 from meshnet.proxy.ignored_settings import host_warnings, sidecar_warnings
+from meshnet.proxy.runtime.launch import exec_lone_sidecar
 from meshnet.proxy.runtime.sidecar_settings import sidecar_settings
 from meshnet.proxy.settings import DEFAULT_FLOWS, DRAIN_SECONDS, MAX_CONNECTIONS, Settings, settings_from_spec
 from meshnet.service.supervisor.sidecar import supervise_sidecar
@@ -118,7 +119,19 @@ def sidecar(spec: str | None, netns: str | None, pid: int | None, ports: tuple[i
         return sidecar_settings(_load(spec, ports, options), ports, **options)
 
     with namespaces.open_namespace(ref) as namespace, namespace.entered():
-        supervise_sidecar(namespace, sidecar_settings(loaded_spec, ports, **options), read_again)
+        settings = sidecar_settings(loaded_spec, ports, **options)
+        if ref.kind == "current" and _is_confined_root():
+            exec_lone_sidecar(settings)
+        else:
+            supervise_sidecar(namespace, settings, read_again)
+
+
+def _is_confined_root() -> bool:
+    """Return whether a container has taken even CAP_KILL from root, as the pods that 0.2.0 injected do.
+
+    Such a container counts on the proxy to leave no privileged process, and its runtime restarts it.
+    """
+    return os.geteuid() == 0 and bool(namespaces.missing_capabilities(("CAP_KILL",)))
 
 
 def _load(path: str | None, ports: tuple[int, ...], options: dict[str, Any]) -> AnySpec:

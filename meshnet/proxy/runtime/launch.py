@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import os
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import meshnet
+from meshnet.proxy.runtime.privilege import dies_with_parent
+from meshnet.proxy.settings import Settings
+
+
+def exec_lone_sidecar(settings: Settings) -> None:
+    """Replace this process with a sidecar that has no supervisor."""
+    # The proxy outlives the shell or script that started it, unless that asked for the opposite.
+    argv = module_command("meshnet.sidecar", replace(settings, ends_with_parent=dies_with_parent()).to_json())
+    os.execve(argv[0], argv, module_environment())  # noqa: S606
 
 
 def module_command(module: str, *arguments: str) -> list[str]:

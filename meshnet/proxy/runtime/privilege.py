@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import itertools
 import os
 import signal
@@ -15,7 +16,7 @@ CAP_DAC_OVERRIDE, CAP_KILL, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_SYS_PTRACE 
 """From linux/capability.h. SO_MARK and IP_TRANSPARENT both require CAP_NET_ADMIN."""
 
 CAPABILITY_VERSION_3 = 0x20080522
-PR_SET_PDEATHSIG, PR_SET_KEEPCAPS, PR_SET_CHILD_SUBREAPER = 1, 8, 36
+PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, PR_SET_KEEPCAPS, PR_SET_CHILD_SUBREAPER = 1, 2, 8, 36
 PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 47, 2
 PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 24, 38
 
@@ -88,6 +89,13 @@ def die_with_parent() -> None:
     already exited.
     """
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def dies_with_parent() -> bool:
+    """Return whether this process gets a signal when its parent exits."""
+    number = ctypes.c_int()
+    libc.call_described("prctl", "prctl", PR_GET_PDEATHSIG, ctypes.byref(number), 0, 0, 0)
+    return bool(number.value)
 
 
 def kill_child(pid: int) -> None:

@@ -7,6 +7,7 @@ import select
 import signal
 import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -89,11 +90,10 @@ def test_it_names_exactly_the_missing_capabilities(pod, fields, granted, missing
 
 
 @pytest.mark.slow
-@pytest.mark.needs("setpriv")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_worker_is_replaced_without_cap_kill_while_clients_wait(pod, number):
+def test_a_worker_is_replaced_while_clients_wait(pod, number):
     pod.load(4, rules(4, "redirect"))
-    command = ["setpriv", "--bounding-set=-all,+dac_override,+setuid,+setgid", *sidecar_command(RESTRICTED)]
+    command = sidecar_command(RESTRICTED)
     with start_application(pod.pod), start("sidecar", command, pod.pod) as sidecar, pod.client.socket(4) as request:
         (worker,) = workers_of(sidecar)
         os.kill(worker, number)
@@ -102,6 +102,18 @@ def test_a_worker_is_replaced_without_cap_kill_while_clients_wait(pod, number):
         request.sendall(b"GET /peer HTTP/1.1\r\nConnection: close\r\n\r\n")
         assert read_all(request).endswith(b"127.0.0.6")
         assert worker not in workers_of(sidecar) and capabilities(sidecar) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.needs("setpriv")
+def test_a_worker_of_another_user_can_be_killed_without_cap_kill(pod):
+    code = """import os, subprocess
+from meshnet.proxy.runtime.privilege import kill_child
+child = subprocess.Popen(["/bin/sleep", "60"], user=1337)
+kill_child(child.pid)
+print(child.wait(), os.getuid())"""
+    result = run_command(["setpriv", "--bounding-set=-kill", sys.executable, "-c", code], namespace=pod.pod)
+    assert result.stdout == "-9 0\n", result.stderr
 
 
 def wait_until_refused(pod, port):

@@ -6,7 +6,7 @@ import pytest
 @pytest.fixture(autouse=True)
 def _start_nothing(monkeypatch, tmp_path):
     monkeypatch.setattr("meshnet.sandbox.run.run_command", lambda *_: 0)
-    for name in ("sidecar_settings", "supervise_sidecar"):
+    for name in ("sidecar_settings", "supervise_sidecar", "exec_lone_sidecar"):
         monkeypatch.setattr(f"meshnet.cli.commands.sidecar.{name}", lambda *_, **__: None)
     monkeypatch.chdir(tmp_path)
 
