@@ -14,6 +14,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import threading
@@ -145,6 +146,8 @@ class Check:
         print(f"{shlex.join(argv)} >{path}", file=sys.stderr, flush=True)
         with path.open("w") as log:
             code = subprocess.call(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.environment)
+        if code == -signal.SIGINT:  # make may end before the main thread sees Ctrl-C
+            self.stopping.set()
         if self.stopping.is_set():
             return
         if uncommitted_changes() or git("rev-parse", "HEAD") != self.commit:
