@@ -62,7 +62,7 @@ SEARCH_TIMEOUT_SECONDS = 1.0
 """Time limit for finding the owners of listeners. A pod can have any number of processes and open files."""
 
 CLIENT_SEARCH_TIMEOUT_SECONDS = 0.05
-"""Time limit for finding the owner of one connection."""
+"""Time limit for each of the two passes that look for the owner of one connection."""
 
 SEARCH_TIME_FRACTION = 0.1
 """The largest fraction of time to spend on finding the owners of connections."""
@@ -196,6 +196,7 @@ class ProcessSearch:
     def __init__(self, namespace: os.stat_result | None) -> None:
         self._namespace = namespace
         self._recent_pids: list[int] = []
+        self._unreached_pids: list[int] = []
         self._next_search_allowed_at = 0.0  # searching /proc is slow, so searches are rate-limited
 
     def find_owner(self, inode: int) -> Process | None:
@@ -203,10 +204,13 @@ class ProcessSearch:
         start = time.monotonic()
         if not inode or start < self._next_search_allowed_at:
             return None
-        for pids in (self._recent_pids, _all_pids()):
+        newest_first = _all_pids()
+        for pids in (self._recent_pids, newest_first):
             owners = _find_owners({inode}, self._namespace, pids, start + CLIENT_SEARCH_TIMEOUT_SECONDS)
             if owners:
                 break
+        if not owners and (unreached := list(newest_first)):
+            owners = self._continue_search(inode, unreached)
         end = time.monotonic()
         # Limit searching to SEARCH_TIME_FRACTION of the elapsed time, but allow short bursts.
         delay = (end - start) / SEARCH_TIME_FRACTION
@@ -216,6 +220,13 @@ class ProcessSearch:
             other_pids = [pid for pid in self._recent_pids if pid != process.pid]
             self._recent_pids = [process.pid, *other_pids][:MAX_RECENT_PIDS]
         return process
+
+    def _continue_search(self, inode: int, unreached: list[int]) -> dict[int, Process]:
+        """Search the older processes, from where the last call stopped, so that a busy machine hides none for ever."""
+        pids = iter(self._unreached_pids or unreached)
+        owners = _find_owners({inode}, self._namespace, pids, time.monotonic() + CLIENT_SEARCH_TIMEOUT_SECONDS)
+        self._unreached_pids = list(pids)
+        return owners
 
 
 class ClientProcesses(ProcessSearch):
@@ -344,11 +355,12 @@ def _find_owners(
 ) -> dict[int, Process]:
     """Map socket inodes to the processes that own them. Searches ``pids``, skipping those outside ``netns_stat``.
 
-    The result is incomplete if the deadline passes first.
+    The result is incomplete if the deadline passes first. An iterator then keeps the pids that weren't reached.
     """
     owners: dict[int, Process] = {}
-    for pid in pids:
-        if len(owners) == len(inodes) or time.monotonic() > deadline:
+    remaining = iter(pids)
+    while len(owners) < len(inodes) and time.monotonic() <= deadline:
+        if (pid := next(remaining, None)) is None:
             break
         with contextlib.suppress(OSError):  # the process exited or belongs to another user
             if netns_stat is not None and not os.path.samestat(os.stat(f"/proc/{pid}/ns/net"), netns_stat):

@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -79,3 +80,28 @@ def test_find_process_for_a_connection(
             monkeypatch.setattr(sockets, "SEARCH_TIME_FRACTION", 1e-9)
             assert [processes.find_process(*flow) is None for _ in range(2)] == [False, True]
             client.communicate()
+
+
+def test_an_old_process_is_found_behind_more_processes_than_one_search_covers(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    read_inodes = sockets._socket_inodes
+
+    def read_slowly(pid, deadline):
+        clock.now += sockets.CLIENT_SEARCH_TIMEOUT_SECONDS / 9.5 * (pid != os.getpid())
+        return read_inodes(pid, deadline)
+
+    def find(sock):
+        clock.now += 10
+        start, process = clock.now, search.find_owner(os.fstat(sock.fileno()).st_ino)
+        assert clock.now - start < 2.2 * sockets.CLIENT_SEARCH_TIMEOUT_SECONDS
+        return process and process.pid
+
+    monkeypatch.setattr(sockets, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(sockets, "_socket_inodes", read_slowly)
+    # The owner's place varies, so that it also comes right after the end of a search.
+    for newer in range(45):
+        pids = [*range(1 << 23, (1 << 23) + newer), os.getpid()]
+        monkeypatch.setattr(sockets, "_all_pids", pids.__iter__)
+        search = sockets.ProcessSearch(None)
+        with socket.socket() as sock:
+            assert [find(sock) for _ in range(6)][-2:] == [os.getpid()] * 2, newer
