@@ -57,6 +57,9 @@ LANES = (
 )
 """The lanes run side by side. Other tests run alone before them, and the benchmarks after them."""
 
+PREFIXES = {"test-kernels": ("nice", "-n", "-10")}
+"""A guest is one thread and the longest job, so it would end last if it shared its core with the other lanes."""
+
 
 class Run(NamedTuple):
     has_passed: bool
@@ -142,7 +145,7 @@ class Check:
     def run_target(self, target: str) -> None:
         runs, start = self.runs(target), time.monotonic()
         path = self.folder / f"{target}.{len(runs) + 1}.log"
-        argv = ["make", target, *([REDUCED[target]] if target in REDUCED else [])]
+        argv = [*PREFIXES.get(target, ()), "make", target, *([REDUCED[target]] if target in REDUCED else [])]
         print(f"{shlex.join(argv)} >{path}", file=sys.stderr, flush=True)
         with path.open("w") as log:
             code = subprocess.call(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.environment)

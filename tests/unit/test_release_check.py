@@ -1,6 +1,7 @@
 """scripts/release_check.py, on a small repository of its own."""
 
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -85,3 +86,14 @@ def test_a_result_does_not_count_if_the_checkout_changes(check, change):
 def test_uncommitted_changes_are_refused(check):
     Path("new.py").touch()
     assert check() == (1, [], [])
+
+
+def test_no_target_starts_after_an_interrupted_one(check):
+    Path("Makefile").write_text(Path("Makefile").read_text().replace("test-b:\n", "test-b:\n\tkill -INT $$PPID\n"))
+    commit_file("Makefile")
+    # A background job ignores SIGINT, and its children would inherit that.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert check() == (1, ["test"], ["passed", *["not run"] * 4])
+    finally:
+        signal.signal(signal.SIGINT, previous)
