@@ -195,8 +195,8 @@ def _describe_setup(verdicts: Sequence[FindingCollector]) -> str:
     modes = dict.fromkeys(target.kind if isinstance(target, Translate) else "TPROXY" for target in targets)
     processes = [entry.owner for entry in answers if entry.proxy]
     processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]
-    if system.mesh is None and not modes and not processes:
-        return ""
+    if system.mesh is None and not modes:
+        return f"no redirection, {_name_proxy(system, processes)}" if processes else ""
     origin = system.mesh.name if system.mesh else "rules of unknown origin"
     return ", ".join((origin, " and ".join(modes) or "no redirection", _name_proxy(system, processes)))
 

@@ -18,6 +18,8 @@ NFT_FILES = [
 def test_describe_setup():
     assert diagnose_snapshot(pod_with(), PodSettings()).setup == "Istio sidecar, REDIRECT, proxy envoy (uid 1337)"
     assert diagnose_snapshot(pod_with("*nat\nCOMMIT\n", socket(80, None)), PodSettings()).setup == ""
+    unused = diagnose_snapshot(pod_with("*nat\nCOMMIT\n"), PodSettings())
+    assert unused.setup == "no redirection, proxy envoy (uid 1337)"
 
 
 def test_ambient_mode_without_its_policy_rule():
