@@ -19,7 +19,7 @@ from meshnet.kube import wire
 from meshnet.kube.checkup import Checkup, proxy_sockets, summarise, with_stalls
 from meshnet.kube.report import Report
 from meshnet.kube.scan.containers import HOST_SIDE, HostSide, HostSides, describe_host_side
-from meshnet.kube.scan.stalls import find_stalls
+from meshnet.kube.scan.stalls import find_stalls, without_repeated_hangs
 from meshnet.kube.scan.targets import Target, find_targets
 from meshnet.kube.scan.workers import run_isolated
 
@@ -102,6 +102,8 @@ def _examine_in_worker(target: Target, *, thorough: bool, snapshots: bool) -> st
                 if not target.pod_uid:  # on a host, other listeners may be waiting for socket activation
                     sockets = proxy_sockets(snapshot, diagnosis)
             checkup = with_stalls(checkup, find_stalls(namespace, sockets, observation.programs.processes))
+            if not snapshots:
+                checkup = without_repeated_hangs(checkup, snapshot)
     except MeshnetError as error:
         checkup = Checkup(failure=error.message)
     except MemoryError:

@@ -9,13 +9,16 @@ import contextlib
 import socket
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from meshnet.core.kernel.netlink.sockets import find_all_owners, read_accept_queues, read_listeners
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.observed.sockets import ListeningSocket, Process
+from meshnet.diagnosis.doctor.checks.health import fault_finding
 from meshnet.diagnosis.observe.processes import OWNER_SEARCH_SECONDS
-from meshnet.kube.checkup import Stall
+from meshnet.diagnosis.snapshot import Snapshot
+from meshnet.kube.checkup import Checkup, Stall, to_problem
 
 WAIT_SECONDS, POLL_SECONDS = 3.0, 0.05
 HEALTH_PORT = 15021  # of meshnet's proxy, and of Istio's
@@ -40,6 +43,19 @@ def find_stalls(namespace: Namespace, sockets: Sequence[ListeningSocket], proces
             name, pid = (owner.name, owner.pid) if owner else ("", 0)
             stalls.append(Stall(listener.transport, listener.port, name, pid, is_stopped=inode in stopped))
     return list(dict.fromkeys(stalls))
+
+
+def without_repeated_hangs(checkup: Checkup, snapshot: Snapshot) -> Checkup:
+    """Drop doctor's finding that a proxy hangs if a stall already names that proxy's process and the remedy."""
+    pids = {stall.pid for stall in checkup.stalls if stall.port in checkup.proxy_ports}
+    ports = {sock.port for sock in snapshot.sockets if sock.process and sock.process.pid in pids}
+    repeated = {
+        to_problem(fault_finding(proxy, fault))
+        for proxy in snapshot.proxy_health
+        for fault in proxy.faults
+        if fault.kind == "worker-hung" and ports.intersection(proxy.ports)
+    }
+    return replace(checkup, problems=tuple(problem for problem in checkup.problems if problem not in repeated))
 
 
 def _held_by_stopped_processes(inodes: set[int], processes: Sequence[Process]) -> set[int]:

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import sys
 
 import pytest
 
@@ -119,6 +120,23 @@ def test_a_sidecar_that_does_not_trust_its_balancer(site, tmp_path, monkeypatch)
         os.kill(pid, signal.SIGSTOP)
         site.callback(os.kill, pid, signal.SIGCONT)
     wait_until(lambda: health(site) == [("unhealthy", "worker-hung")])
+
+
+@pytest.mark.slow
+def test_a_scan_reports_a_stopped_sidecar_once(site, tmp_path):
+    sidecar = start_sidecar(site, tmp_path, "{}")
+    site.application("0.0.0.0", 80)
+    for pid in (sidecar.pid, *workers_of(sidecar)):
+        os.kill(pid, signal.SIGSTOP)
+        site.callback(os.kill, pid, signal.SIGCONT)
+    assert "proxy-unhealthy" in findings(site)
+    script = f"""
+from meshnet.kube.scan import host, targets
+chosen = [target for target in targets.find_targets()[0] if target.inode == {site.host.inode}]
+((_, entry, _),) = host._examine_all(chosen, 120)
+print(*(problem.kind for problem in entry.checkup.problems if problem.severity == "error"))
+"""
+    assert run_command([sys.executable, "-c", script], check=True).stdout == "proxy-stalled\n"
 
 
 @pytest.mark.slow

@@ -39,8 +39,12 @@ def check_health(
             yield Finding("dnssec-client", None, VALIDATION.format(client), (), VALIDATION_FIX, severity="warning")
         for fault in proxy.faults:
             if is_on_path and (symptom is None or _concerns(proxy, fault, symptom)):
-                kind = UNWRAP_STOPPED if (proxy.program, proxy.state) == ("unwrap", "stopped") else PROXY_UNHEALTHY
-                yield Finding(kind, fault.family, f"{proxy.title()} {fault.summary}", (fault.detail,), fault.fix)
+                yield fault_finding(proxy, fault)
+
+
+def fault_finding(proxy: ProxyHealth, fault: Fault) -> Finding:
+    kind = UNWRAP_STOPPED if (proxy.program, proxy.state) == ("unwrap", "stopped") else PROXY_UNHEALTHY
+    return Finding(kind, fault.family, f"{proxy.title()} {fault.summary}", (fault.detail,), fault.fix)
 
 
 def _missing_interfaces(snapshot: Snapshot) -> Iterator[Finding]:
