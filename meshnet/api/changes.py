@@ -275,7 +275,8 @@ def _remove_all(session: Session, *, dry_run: bool, reset: bool) -> Changes:
 
 
 def _remove_one(update: applied_specs.Update, *, dry_run: bool, reset: bool) -> Changes:
-    session, summary = update.session, summarise_all(update.specs, update.facts)
+    session = update.session
+    summary = summarise_all(update.specs, update.facts)
     if dry_run:
         changes = describe_changes(session, update.preview(), summary=summary)
         return with_connections(changes, update.open_connections, reset=False)

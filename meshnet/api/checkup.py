@@ -80,7 +80,9 @@ def doctor(
         arguments.as_path("envoy_config", envoy_config)
     save_path = _check_save(save, rules)
     question = _question(source, to, udp, netns=netns, container=container, pid=None if container else pid)
-    name, verdict, admission = destination_name(to), None, Admission()
+    name = destination_name(to)
+    verdict = None
+    admission = Admission()
     if rules is not None:
         require_no_namespace(netns, pid)
         return _examine_saved(load_source(rules, backend=backend), symptom, name, pod, envoy_config, thorough, question)
@@ -132,7 +134,8 @@ def _examine_saved(
     require_no_overrides(pod, "a snapshot")
     snapshot = saved if envoy_config is None else add_envoy_file(saved, envoy_config)
     if symptom is None and snapshot.recording:
-        symptom, question = snapshot.recording.symptom, "--from CLIENT --to SERVER"
+        symptom = snapshot.recording.symptom
+        question = "--from CLIENT --to SERVER"
     return replace(_examine(snapshot, symptom, pod, thorough), question=question)
 
 

@@ -74,7 +74,8 @@ def compile_for_backend(
         (facts.node_addresses_notice,) if isinstance(spec, Spec) and spec.inbound.excludes_node else ()
     )
     notices += container_notes(spec, facts)
-    summary, warnings = summarise_all([spec], facts), tuple(spec_warnings(spec, facts))
+    summary = summarise_all([spec], facts)
+    warnings = tuple(spec_warnings(spec, facts))
     if verbose:
         from meshnet.core.render.comments import explained_lines, with_comments
 

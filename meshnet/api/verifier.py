@@ -54,7 +54,10 @@ class Verifier:
     def __init__(
         self, session: Session, spec: AnySpec, peer: Namespace | None, progress: Callable[[int, int], None]
     ) -> None:
-        self._session, self._spec, self._peer, self._progress = session, spec, peer, progress
+        self._session = session
+        self._spec = spec
+        self._peer = peer
+        self._progress = progress
         self._notices: list[str] = []
         self._proven_ids: set[tuple[Family, str]] = set()
         self._answered: set[ProbeResult] = set()  # the probes that needed a reply, unlike traced ones
@@ -163,7 +166,8 @@ class Verifier:
             return (self._spec,)
 
     def _build_subject(self) -> Subject:
-        spec, facts = self._spec, self._session.facts_of(self._specs)
+        spec = self._spec
+        facts = self._session.facts_of(self._specs)
         intent = without_cgroups(translate(self._specs, facts), facts.missing_cgroups)
         has_hosts = any(isinstance(one, HostSpec) for one in self._specs)
         for path in filter(facts.missing_cgroups.__contains__, spec.cgroup_paths):
@@ -176,7 +180,8 @@ class Verifier:
         groups = (
             (name, one) for name in self._policy.proxies for one in groups_with_rules(self._policy, name, spec.name)
         )
-        ports, live = tuple((name, one.port) for name, one in groups), with_admitted(intent, read_admitted)
+        ports = tuple((name, one.port) for name, one in groups)
+        live = with_admitted(intent, read_admitted)
         return Subject(spec.name, intent, facts.families, None, has_hosts, ports, None if live == intent else live)
 
     def _find_drift(self) -> tuple[str, ...]:
@@ -260,7 +265,9 @@ class Verifier:
         namespace = self._session.namespace
         # A Host's probes don't depend on the order of the backends, and other programs may use any of them.
         loaded, active = read_namespace(namespace, for_tracing=not self._subject.has_hosts)
-        rules, numbers, has_drift = loaded.rules, active.rule_numbers, bool(self._drift)
+        rules = loaded.rules
+        numbers = active.rule_numbers
+        has_drift = bool(self._drift)
         return verify_by_tracing(
             namespace, self._subject, rules, numbers, peer=self._peer, progress=progress, has_drift=has_drift
         )
@@ -277,7 +284,9 @@ class Verifier:
 
     def _probe_clashes(self, has_clash_rules: bool) -> list[ProbeResult]:
         """Check the clashes that NAT resolves as a connection arrives, which older kernels get wrong."""
-        namespace, intent, families = self._session.namespace, self._subject.intent, self._subject.families
+        namespace = self._session.namespace
+        intent = self._subject.intent
+        families = self._subject.families
         is_old_kernel = linux_version() < EARLY_DEMUX_FIX
         results: list[ProbeResult] = []
         if self._spec.routing.return_path and has_clash_rules:
@@ -296,7 +305,8 @@ class Verifier:
 
     def _probe_replies(self) -> list[ProbeResult]:
         """Check the way back, if this spec asks for one, and the settings that probes miss."""
-        namespace, families = self._session.namespace, self._subject.families
+        namespace = self._session.namespace
+        families = self._subject.families
         facts = self._session.facts_of(self._specs)
         own = translate((self._spec,), facts)
         links = [link for link in facts.reply_links if link.name in own.reply_interfaces]

@@ -16,7 +16,8 @@ from meshnet.core.model.observed.network import FORWARDING_SYSCTLS
 from meshnet.host.combined_specs import CombinedSpecs
 
 TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp")
-WEB_PORT, MAX_SAMPLES = 443, 4
+WEB_PORT = 443
+MAX_SAMPLES = 4
 
 
 def forwarding_warnings(combined: CombinedSpecs) -> Iterator[str]:

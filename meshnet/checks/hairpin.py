@@ -17,7 +17,8 @@ from meshnet.host.combined_specs import CombinedSpecs
 MIN_HOST_BITS = 3
 """A smaller subnet has room only for this host and the server."""
 
-ANY_PORT, MAX_TARGETS = 8765, 4
+ANY_PORT = 8765
+MAX_TARGETS = 4
 
 
 def hairpin_warnings(combined: CombinedSpecs) -> Iterator[str]:
@@ -87,12 +88,14 @@ def _is_decided_by(combined: CombinedSpecs, flow: Flow, captures: CaptureList, r
 
 def _neighbour_flows(combined: CombinedSpecs, capture: Capture, network: AttachedNetwork) -> Iterator[Flow]:
     """Yield connections from a client in the network to the destinations of a capture."""
-    selector, family = capture.selector, network.cidr.family
+    selector = capture.selector
+    family = network.cidr.family
     clients = Addresses.of((network.cidr,))
     clients -= clients - (selector.sources or clients)
     listed = selector.destinations.listed.ranges(family) if selector.destinations else ()
     own = [address.number for address in combined.addresses if address.family == family]
-    port, mac = selector.ports[0][0] if selector.ports else ANY_PORT, selector.macs[0] if selector.macs else None
+    port = selector.ports[0][0] if selector.ports else ANY_PORT
+    mac = selector.macs[0] if selector.macs else None
     for _, source in clients.ranges(family)[:1]:
         for target in (*own[:MAX_TARGETS], *(first for first, _ in listed[:1]), REMOTE_CLIENTS[family]):
             is_remote = Addresses.of((Cidr(family, target, ADDRESS_BITS[family]),)) - combined.own != Addresses()

@@ -21,12 +21,14 @@ from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.proxy_listeners import NO_PROXY, listener_problem, may_match, serves
 from meshnet.host.proxy_listeners import proxy_problem as proxy_problem
 
-SSH_PORT, SSH_SERVERS = 22, ("sshd", "dropbear")
+SSH_PORT = 22
+SSH_SERVERS = ("sshd", "dropbear")
 TUNNEL_PROGRAMS = (
     *("wireguard-go", "wireguard", "boringtun", "boringtun-cli", "tailscaled", "openvpn", "charon", "charon-systemd"),
     *("zerotier-one", "nebula", "netbird", "tincd", "frps", "rathole"),
 )
-MAX_LISTED_PORTS, MAX_NAMED_CLIENTS = 12, 16
+MAX_LISTED_PORTS = 12
+MAX_NAMED_CLIENTS = 16
 MAX_FLOWS = 20_000
 """A pod can open any number of sockets. Low TCP ports are checked first."""
 
@@ -169,7 +171,8 @@ def reply_warnings(combined: CombinedSpecs) -> Iterator[str]:
     specs = [spec for spec in combined.new if spec.routing.reply_via or spec.routing.reply_interfaces]
     listeners = [one for one in combined.owned_listeners if _is_ssh(one)] if specs else []
     for spec in specs:
-        routing, families = spec.routing, {proxy.family for proxy in spec.routing.reply_via}
+        routing = spec.routing
+        families = {proxy.family for proxy in spec.routing.reply_via}
         ports = {one.port for one in listeners if families & set(one.families) and not routing.reply_macs}
         for port in sorted(port for port in ports if any(entry.covers(port) for entry in routing.reply_ports)):
             yield (

@@ -15,7 +15,9 @@ from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
 from meshnet.host.combined_specs import CombinedSpecs
 
-DNS_PORT, WEB_PORT, ORDINARY_ID = 53, 443, 1000
+DNS_PORT = 53
+WEB_PORT = 443
+ORDINARY_ID = 1000
 PLAIN_RESOLVERS = ("dnsmasq", "unbound", "named", "systemd-resolve", "coredns", "kresd", "stubby", "pihole-FTL")
 """These can't be told to mark their queries."""
 

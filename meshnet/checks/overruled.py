@@ -28,7 +28,8 @@ def _taken_from_interface(combined: CombinedSpecs) -> Iterator[str]:
     for (position, spec, exemption), (later, other, taker) in product(bound, diverting):
         if not _meet(combined, exemption, taker):
             continue
-        rule, action = f"{exemption.origin} of {spec.name}", f"{taker.action} in {taker.origin} of {other.name}"
+        rule = f"{exemption.origin} of {spec.name}"
+        action = f"{taker.action} in {taker.origin} of {other.name}"
         confines = any(one.action == "reject" for _, owner, one in captures[position:] if owner is spec)
         has_foreign_proxy = confines and other is not spec and taker.is_proxied
         if exemption.selector.direction == "out":
@@ -52,7 +53,8 @@ def _meet(combined: CombinedSpecs, first: Capture, second: Capture) -> bool:
 def _rival_upstreams(server: str, group: SenderGroup) -> Iterator[str]:
     listing = (next((one for one in spec.rules if one.via and one.domains), None) for spec in group.specs)
     for first, second in combinations(filter(None, listing), 2):
-        winner, loser = first.spec or server, second.spec
+        winner = first.spec or server
+        loser = second.spec
         yield (
             f"{winner} and {loser} both send domains of the same senders to an upstream, and {winner} takes a name "
             "that both list. To choose the order, put the rules in one spec"

@@ -104,7 +104,8 @@ def _bridged_neighbours(combined: CombinedSpecs, spec: HostSpec) -> Iterator[str
 
 def _range_in_use(combined: CombinedSpecs, cidr: Cidr) -> Iterator[str]:
     """Programs such as sing-box and mihomo hand out the same addresses, and give them to a TUN device."""
-    family, synthetic = cidr.family, Addresses.of((cidr,))
+    family = cidr.family
+    synthetic = Addresses.of((cidr,))
     if family not in combined.facts.families:
         return
     subnets = [

@@ -8,7 +8,10 @@ from typing import TextIO
 
 import click
 
-ERROR, WARNING, SUCCESS, ADVICE = "red", "yellow", "green", "cyan"
+ERROR = "red"
+WARNING = "yellow"
+SUCCESS = "green"
+ADVICE = "cyan"
 LABELS = {"error": ERROR, "failed": ERROR, "warning": WARNING, "fix": SUCCESS, "next": ADVICE}
 LABELS |= {"fails": ERROR, "works": SUCCESS}
 LABEL = re.compile(rf"^( *)(({'|'.join(LABELS)})(?: \([^()\n]*\))?:)(?= )", re.MULTILINE)

@@ -32,7 +32,8 @@ class HelpContext(click.Context):
     """A context that lays out the help of its command."""
 
     def get_help(self) -> str:
-        command, formatter = self.command, self.make_formatter()
+        command = self.command
+        formatter = self.make_formatter()
         command.format_usage(self, formatter)
         command.format_help_text(self, formatter)
         for title, rows in self._sections().items():

@@ -82,7 +82,8 @@ class Account(click.ParamType):  # type: ignore[type-arg]  # not generic in clic
     name = "ID|NAME"
 
     def __init__(self, kind: str, look_up: Callable[[str], int]) -> None:
-        self._kind, self._look_up = kind, look_up
+        self._kind = kind
+        self._look_up = look_up
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int) or value.lstrip("-").isdecimal():

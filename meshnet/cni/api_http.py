@@ -13,7 +13,8 @@ from typing import Any, BinaryIO
 
 from meshnet.core.model.value import rare_value
 
-MAX_LINE_BYTES, MAX_HEAD_LINES = 64 * 1024, 200
+MAX_LINE_BYTES = 64 * 1024
+MAX_HEAD_LINES = 200
 HEX_DIGITS = frozenset(b"0123456789abcdefABCDEF")
 DEFAULT_PORTS = {"https": 443, "http": 80}
 STATUSES_WITHOUT_BODY = (204, 304)
@@ -48,7 +49,8 @@ def parse_server_url(url: str) -> ServerUrl:
         authority = ":".join(part.encode("idna").decode() for part in authority.split(":"))
     host, colon, port = authority.rpartition(":")
     if not colon or authority.endswith("]"):
-        host, port = authority, ""
+        host = authority
+        port = ""
     is_port = not port or (port.isdecimal() and int(port) < 1 << 16)
     if scheme not in DEFAULT_PORTS or not host or not is_port:
         raise ValueError("invalid server URL: use https://HOST:PORT")

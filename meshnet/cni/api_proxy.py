@@ -23,7 +23,8 @@ def parse_proxy_url(url: str) -> SplitResult:
 
 def open_tunnel(sock: socket.socket, proxy: SplitResult, host: str, port: int) -> None:
     """Ask the proxy at the other end of ``sock`` to connect. Raises OSError if it doesn't."""
-    user, password = unquote(proxy.username or ""), unquote(proxy.password or "")
+    user = unquote(proxy.username or "")
+    password = unquote(proxy.password or "")
     if proxy.scheme == "socks5":
         _socks_connect(sock, host, port, user, password)
         return

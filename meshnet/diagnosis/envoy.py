@@ -14,8 +14,10 @@ from meshnet.core.model.errors import UsageError
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
 
-MAX_LISTENERS, MAX_UPSTREAMS = 1000, 100
-ORIGINAL_DST, ORIGINAL_SRC = "envoy.filters.listener.original_dst", "envoy.filters.listener.original_src"
+MAX_LISTENERS = 1000
+MAX_UPSTREAMS = 100
+ORIGINAL_DST = "envoy.filters.listener.original_dst"
+ORIGINAL_SRC = "envoy.filters.listener.original_src"
 
 UNKNOWN_RELAY, OTHER_TRANSPORT = ("0.0.0.0", 1), ("0.0.0.0", 0)  # noqa: S104 (nothing binds to it)
 """Upstreams that stand for a relay whose address is unknown, and for one that is reached over the other transport."""

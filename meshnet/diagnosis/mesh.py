@@ -73,7 +73,8 @@ def _is_for_host(loaded_rules: LoadedRules) -> bool:
     ids = [rule.id for rules in loaded_rules.rules for rule in rules.rules() if rule.id]
     if any(rule_id.is_inbound_capture for rule_id in ids):
         return False
-    network, program = loaded_rules.network or NetworkConfig(), loaded_rules.program
+    network = loaded_rules.network or NetworkConfig()
+    program = loaded_rules.program
     routes = (*network.routes, *(program.local_routes if program else ()))
     is_backend = any(one.gateway and one.protocol in OWN_PROTOCOLS and one.table != MAIN_TABLE for one in routes)
     is_backend |= any(

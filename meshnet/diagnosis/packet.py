@@ -20,7 +20,8 @@ DEFAULT_CLIENT: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
 DEFAULT_POD: dict[Family, str] = {4: "192.0.2.2", 6: "2001:db8::2"}
 """Defaults for omitted addresses, from the ranges reserved for documentation (RFC 5737, RFC 3849)."""
 
-DEFAULT_DPORT, DEFAULT_SPORT = 80, 40000
+DEFAULT_DPORT = 80
+DEFAULT_SPORT = 40000
 CGROUP_PREFIX = re.compile(r"^(?:0::|/sys/fs/cgroup(?:/unified)?(?=/|$))")
 ECHO_REQUEST: dict[Family, int] = {4: 8, 6: 128}
 """The ICMP type of an echo request in each family (RFC 792, RFC 4443)."""

@@ -240,7 +240,8 @@ def tproxy_marks(ruleset: RuleSet) -> list[Mark]:
 
 def passthrough_address(ruleset: RuleSet) -> int:
     """Return the sidecar's source address towards the application: the one that the rules exempt, or the default."""
-    default, localhost = Passthrough().for_family(ruleset.family).network, LOCALHOST[ruleset.family].network
+    default = Passthrough().for_family(ruleset.family).network
+    localhost = LOCALHOST[ruleset.family].network
     exempted = [  # by rules like ``-s ADDRESS -o lo -j RETURN``, because some listings hide the comments
         first
         for rule in ruleset.rules()

@@ -77,7 +77,8 @@ class SavedNetwork:
         self._tables = {"local": LOCAL_TABLE, "main": MAIN_TABLE, "default": DEFAULT_TABLE}
 
     def add_line(self, words: list[str]) -> None:
-        line, options = " ".join(words), dict(pairwise(words))
+        line = " ".join(words)
+        options = dict(pairwise(words))
         if match := INTERFACE.match(line):
             if match[1] in self.addresses:
                 raise UsageError(f"the network files list {printable(match[1])} twice", "pass the files of one host")

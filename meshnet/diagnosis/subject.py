@@ -24,7 +24,9 @@ from meshnet.simulate.chains import validate_rules
 from meshnet.simulate.readers import IpCall
 
 NO_FACTS = Facts()
-MAX_LINES, MAX_WORDS, MAX_LINE_LENGTH = 500_000, 5_000_000, 1 << 20
+MAX_LINES = 500_000
+MAX_WORDS = 5_000_000
+MAX_LINE_LENGTH = 1 << 20
 
 
 @value
@@ -97,7 +99,8 @@ def rules_from_spec(
     from meshnet.core.render.plan import render
     from meshnet.core.rules.nftables.nft_ruleset import parse_nftables
 
-    program, intent = compile_spec(spec, facts), translate((spec,), facts)
+    program = compile_spec(spec, facts)
+    intent = translate((spec,), facts)
     name = spec.source.file or spec.name
     notes: tuple[str, ...] = (
         (facts.node_addresses_notice,) if isinstance(spec, Spec) and spec.inbound.excludes_node else ()

@@ -43,7 +43,8 @@ def _read_json(text: str, entries: Entries) -> Iterator[str]:
 
 def _read_lines(text: str, entries: Entries) -> Iterator[str]:
     """Fill ``entries``, and yield the problems, each after its line number."""
-    dialects, rows = (ClashLines(entries), IpsetLines(entries)), Rows(entries)
+    dialects = (ClashLines(entries), IpsetLines(entries))
+    rows = Rows(entries)
     bad_lines = 0
     for number, raw_line in enumerate(io.StringIO(text, newline=None), 1):
         line = raw_line.partition("#")[0].strip(BLANK)

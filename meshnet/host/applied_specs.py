@@ -76,8 +76,12 @@ class Update(Transaction):
     def __init__(
         self, session: Session, before: Stored, kept: Iterable[StoredSpec], new: Iterable[AnySpec] = (), gone: str = ""
     ) -> None:
-        self.session, self.before, self.kept, self.new = session, before, tuple(kept), tuple(new)
-        self.changed, self.after = self.new, before
+        self.session = session
+        self.before = before
+        self.kept = tuple(kept)
+        self.new = tuple(new)
+        self.changed = self.new
+        self.after = before
         self._gone = gone
         self._is_diff = False
         self._installed = Plan()
@@ -117,7 +121,8 @@ class Update(Transaction):
 
     def misses_log_reader(self) -> bool:
         """Return whether a process waits for refusals that the stored specs' rules don't report to it yet."""
-        groups, stored = self._read_log_groups(), self.facts.log_groups
+        groups = self._read_log_groups()
+        stored = self.facts.log_groups
         rejects = any(rule_id.has_pass("reject", "otherwise") for rule_id in self.before.rule_ids)
         if set(groups) <= set(stored) or not rejects:
             return False
@@ -319,7 +324,8 @@ class Replace(Transaction):
     """Give the store this content, whatever it has now, even if that is unreadable. None empties it."""
 
     def __init__(self, session: Session, data: bytes | None) -> None:
-        self._namespace, self._data = session.namespace, data
+        self._namespace = session.namespace
+        self._data = data
 
     def run(self, plan: Plan, change_rules: Callable[[], None]) -> None:
         del plan

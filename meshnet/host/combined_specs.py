@@ -27,7 +27,10 @@ class CombinedSpecs:
     """``interception`` is the resolved Interception, if there is one, and ``families`` are its families."""
 
     def __init__(self, session: Session, specs: tuple[AnySpec, ...], new: tuple[AnySpec, ...]) -> None:
-        self.session, self.namespace, self.specs, self.new = session, session.namespace, specs, new
+        self.session = session
+        self.namespace = session.namespace
+        self.specs = specs
+        self.new = new
         self.facts = session.facts_of(specs)
         self.intent = translate(specs, self.facts)
         self.policy = compile_policy(specs, self.facts)

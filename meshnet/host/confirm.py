@@ -30,7 +30,8 @@ from meshnet.host.probe_counts import store_for_rollback
 Decision = Literal["confirmed", "removed", "rejected", "expired"]
 WITHOUT_ROLLBACK = ("confirmed", "removed")
 ROLLED_BACK = "rolled back"
-START_TIMEOUT_SECONDS, ROLLBACK_TIMEOUT_SECONDS = 30, 300
+START_TIMEOUT_SECONDS = 30
+ROLLBACK_TIMEOUT_SECONDS = 300
 
 
 class Previous(NamedTuple):

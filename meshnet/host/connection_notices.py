@@ -22,7 +22,8 @@ def with_connections(changes: Changes, read: Callable[[], OpenConnections], *, r
     except (MeshnetError, OSError) as error:
         problem = f"cannot {'reset' if reset else 'count'} the open connections: {describe_error(error)}"
         return replace(changes, warnings=(*changes.warnings, problem), connections_reset=ended)
-    left, ended = len(stragglers) - just_ended, ended + just_ended
+    left = len(stragglers) - just_ended
+    ended = ended + just_ended
     changes = replace(changes, connections_left=left, connections_reset=ended)
     if not reset:
         notices = (*changes.notices, *describe(stragglers))

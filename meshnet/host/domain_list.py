@@ -49,11 +49,14 @@ def parse_domain_list(text: str | bytes, path: str, name: str) -> ListFile:
     if problems := [f"{name}:{problem}" for problem in reader.read(data.removeprefix(codecs.BOM_UTF8))]:
         raise SpecError(problems)
     entries = reader.entries
-    has_names, omission, notes = entries.count > entries.exceptions, reader.plain.omission(), tuple(entries.notes())
+    has_names = entries.count > entries.exceptions
+    omission = reader.plain.omission()
+    notes = tuple(entries.notes())
     domains = PackedDomains.from_text(entries.text() if has_names else b"")
     if entries.count > MAX_ENTRIES:
         raise SpecError(f"{name}: {_too_many()}")
-    count, is_meant_empty = entries.count if has_names else 0, reader.has_empty_marker and not has_names
+    count = entries.count if has_names else 0
+    is_meant_empty = reader.has_empty_marker and not has_names
     return ListFile(path, count=count, is_meant_empty=is_meant_empty, domains=domains, notes=notes, omission=omission)
 
 
@@ -82,7 +85,9 @@ class _Reader:
     def _read_lines(self, data: bytes) -> Iterator[str]:
         self._format = _find_format(data)
         add = self._add if self._format else self.plain.add
-        entries, bad_lines, limit = self.entries, 0, MAX_ENTRIES
+        entries = self.entries
+        bad_lines = 0
+        limit = MAX_ENTRIES
         for entries.line_number, line in enumerate(_lines(data), 1):
             if not line or line[0] in "#;!":
                 self._add_comment(line)

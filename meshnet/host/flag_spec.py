@@ -122,7 +122,8 @@ def read_patterns(flags: Flags) -> Patterns:
     if flags.policy is not None:
         text, name = read_text(flags.policy, "policy", errors="replace")
         listed = parse_policy(text.encode(), name)
-        allow, deny = [*allow, *listed[0]], [*deny, *listed[1]]
+        allow = [*allow, *listed[0]]
+        deny = [*deny, *listed[1]]
     return allow, deny
 
 
@@ -137,7 +138,8 @@ def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> l
 
 def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: list[str]) -> Iterator[dict[str, Any]]:
     """Yield the rules for one kind of sender, without ``from``. Only an entry that names them opens ``closed``."""
-    (allow, deny), (named_direct, remote_direct) = patterns, direct
+    allow, deny = patterns
+    named_direct, remote_direct = direct
     relayed, allowed, unproxied = _actions(flags, has_denials=bool(deny))
     only_denies = bool(deny) and not (flags.is_confined or flags.proxy or flags.is_logged)
     if only_denies and not any("domains" in to for to in _targets(deny)):
@@ -189,7 +191,8 @@ def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:
     private = [Rule(one.label, cidr, one.ports) for one in entries if one.host == "private" for cidr in PRIVATE_CIDRS]
     if not flags.is_confined:
         return named, private
-    listed, everything = [one for one in allow if one.host != "*"], [one for one in allow if one.host == "*"]
+    listed = [one for one in allow if one.host != "*"]
+    everything = [one for one in allow if one.host == "*"]
     return list(common_rules(named + private, listed)), list(common_rules(named + private, everything))
 
 

@@ -20,7 +20,8 @@ class LossFile:
     def __init__(self, namespace: Namespace) -> None:
         self._prefix = _prefix(namespace)
         self._path = store.DIRECTORY.with_name(f"{self._prefix}{os.urandom(4).hex()}")
-        self._fd, self._count = -1, -1
+        self._fd = -1
+        self._count = -1
 
     def update(self, count: int) -> None:
         """Write the count. After a failure, the next call tries again."""

@@ -56,10 +56,12 @@ class OpenConnections:
     """
 
     def __init__(self, session: Session, intent: Intent | None, installed: Callable[[], Plan]) -> None:
-        self._session, self._installed = session, installed
+        self._session = session
+        self._installed = installed
         self._entries = session.kernel.connections()
         self._intent = intent and with_admitted(intent, read_admitted)
-        self._route_to, self._sender_mac = cache(route_to), cache(sender_mac)
+        self._route_to = cache(route_to)
+        self._sender_mac = cache(sender_mac)
         specs = intent.captures if intent else ()
         self._selectors = [one.selector for spec in specs for one in (*spec.proxy, *spec.captures)]
 
@@ -111,7 +113,8 @@ class OpenConnections:
             if not is_open or has_ended:
                 continue
             key = _key(entry)
-            client, server = self._sockets.get(key), self._sockets.get((entry.family, entry.protocol, entry.reply))
+            client = self._sockets.get(key)
+            server = self._sockets.get((entry.family, entry.protocol, entry.reply))
             if client and client[1].transparent:  # a proxy's connection in its client's name
                 continue
             is_proxied = self._is_proxied(entry, server[1] if server else None)
@@ -156,7 +159,8 @@ class OpenConnections:
         if protocol == TCP and self._is_own(family, source[0]) and (TCP, source[1]) in self._listeners:
             source, destination = destination, source  # conntrack has picked it up from a reply
         transport: Literal["tcp", "udp"] = "tcp" if protocol == TCP else "udp"
-        is_local, is_for_host = self._is_own(family, source[0]), self._is_own(family, destination[0])
+        is_local = self._is_own(family, source[0])
+        is_for_host = self._is_own(family, destination[0])
         route = self._route_to(family, destination[0] if is_local else source[0])
         interface = "lo" if is_local and is_for_host else route.device if route else ""
         flow = Flow("out" if is_local else "in", family, transport, source[0], *destination, interface)

@@ -134,7 +134,8 @@ def _spec_status(
     counts: _Counts | None,
     file_problems: FileProblems,
 ) -> SpecStatus:
-    spec, captures = entry.spec, next(one for one in update.combined.lists if one.name == entry.name)
+    spec = entry.spec
+    captures = next(one for one in update.combined.lists if one.name == entry.name)
     groups: dict[tuple[str, str], list[Capture]] = {}
     problems: dict[tuple[int, str], str] = {}
     for capture in captures.captures:

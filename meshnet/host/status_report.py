@@ -14,7 +14,9 @@ from meshnet.core.model.text import printable
 from meshnet.host.change_results import Difference
 from meshnet.host.proxy_counts import ProxyCounts, format_counts
 
-MAX_DIFFERENCES, MAX_BUSIEST, MAX_REFUSED = 5, 10, 30
+MAX_DIFFERENCES = 5
+MAX_BUSIEST = 10
+MAX_REFUSED = 30
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,8 @@ from meshnet.host.store_format import StoredSpec as StoredSpec
 
 DIRECTORY = Path(LOCK_DIRECTORIES[0], "specs")
 FILE_NAME = re.compile(r"\d+\.(\d+)\.\d+\.(json|new)")
-MAX_HEADER_BYTES, MAX_READ_BYTES = 4096, 1 << 20
+MAX_HEADER_BYTES = 4096
+MAX_READ_BYTES = 1 << 20
 REMEDY = "run `meshnet remove`, which removes all of meshnet's rules, and apply each spec again"
 
 
@@ -157,7 +158,8 @@ def forget_dead_namespaces(alive: Namespace | None = None) -> None:
             searched = [file for file in files if not file.owner.handle]
             dead = [file for file in files if file.owner.handle and netns_life.is_stale(file.owner.handle)]
         else:  # a search proves nothing if the writer saw processes that are hidden here
-            searched, dead = [file for file in files if file.owner.pid_namespace == own], []
+            searched = [file for file in files if file.owner.pid_namespace == own]
+            dead = []
         unused = netns_life.dead_namespaces({file.inode for file in searched}) if searched else set()
         for file in (*dead, *(file for file in searched if file.inode in unused)):
             _forget(file)

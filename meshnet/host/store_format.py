@@ -23,7 +23,8 @@ from meshnet.core.model.spec import MAX_ID
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.spec.record import Appendix, from_record, to_record
 
-VERSION_KEY, VERSION = "meshnet_store", 2
+VERSION_KEY = "meshnet_store"
+VERSION = 2
 Content = bytes | mmap.mmap
 DAMAGE = (LookupError, TypeError, ValueError, AttributeError, RecursionError, MeshnetError)
 

@@ -26,7 +26,8 @@ Document = Mapping[str, Any]
 """The content of a spec file, as Python data."""
 SpecInput = AnySpec | Document | File
 BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
-STDIN_NAME, STREAMS = "<stdin>", ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
+STDIN_NAME = "<stdin>"
+STREAMS = ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
 MAX_FILE_BYTES = 64 * 1024 * 1024
 LONG_LIST_BYTES = 1 << 16
 SMALLER_LIMITS = {"scenario": 4 << 20, "entry": 4 << 20, "manifest": 16 << 20}
@@ -127,7 +128,8 @@ def read_list(directory: Path, path: str, *, of_domains: bool = False) -> ListFi
     from meshnet.host.address_list import parse_list
     from meshnet.host.domain_list import parse_domain_list
 
-    file, entry = str(directory / path), "name" if of_domains else "CIDR"
+    file = str(directory / path)
+    entry = "name" if of_domains else "CIDR"
     limit = MAX_DOMAIN_LIST_BYTES if of_domains else MAX_LIST_BYTES
     try:
         # Without O_NONBLOCK, opening a FIFO would wait for a writer.

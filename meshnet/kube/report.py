@@ -103,7 +103,8 @@ class Report:
         return {state: counts[state] for state in STATES}
 
     def to_json(self) -> dict[str, Any]:
-        plural, unused = f"{self.noun}s", "pid" if self.noun == "pod" else "node"
+        plural = f"{self.noun}s"
+        unused = "pid" if self.noun == "pod" else "node"
         counts = self._counts()
         is_complete = not (self._gaps or self._unseen or counts["unknown"])
         return {
@@ -156,7 +157,8 @@ class Report:
             yield paragraph("inferred from the rules, because the proxy had no connection open", "* ")
 
     def _describe_group(self, group: Group, limit: int | None) -> Iterator[str]:
-        problem, first = group.problem, group.members[0]
+        problem = group.problem
+        first = group.members[0]
         family = f" (IPv{problem.family})" if problem.family else ""
         yield paragraph(f"{problem.summary} [{problem.kind}]", f"{problem.severity}{family}: ")
         lines = [self._list([row.name for row in group.members], limit), problem.rule, *problem.details]

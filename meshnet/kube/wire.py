@@ -47,7 +47,8 @@ def parse_entry(line: str) -> Entry:
 
 def parse_log(log: str) -> tuple[dict[str, Entry], str]:
     """Return the entries by subject, and the end of any other output, which explains missing entries."""
-    entries, other_lines = {}, []
+    entries = {}
+    other_lines = []
     for line in log.split("\n"):
         if line.startswith(PREFIX):
             try:

@@ -95,7 +95,8 @@ def _find_obstacle(
     probe: Probe, result: ProbeResult, testbed: ProbeTestbed, judge: Judge, has_drift: bool
 ) -> SkippedInterface | None:
     """Return why a probe says nothing about the rules, or None if it has really failed."""
-    flow, link = probe.flow, testbed.layout.links[probe.link_index]
+    flow = probe.flow
+    link = testbed.layout.links[probe.link_index]
     if flow.direction == "in" and flow.family in link.unaddressed and result.observed == "dropped":
         return SkippedInterface(link.interface, f"it has no IPv{flow.family} address, so some probes are dropped")
     if result.predicted != "rejected" or has_drift:

@@ -88,7 +88,8 @@ class Judge:
 
     def _judge_forward(self, probe: Probe, target: Translate, events: list[Event]) -> ProbeResult:
         flow, predicted = probe.flow, probe.predicted
-        address, port = (target.addresses or (0,))[0], (target.ports or (flow.port,))[0]
+        address = (target.addresses or (0,))[0]
+        port = (target.ports or (flow.port,))[0]
         stop = self._find_stop(flow.family, events)
         outcome = "redirected"
         if (address, port) != (predicted.address, predicted.port):

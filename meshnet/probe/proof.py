@@ -32,7 +32,11 @@ class _Switch(Match):
     """An extra match that turns its rule off, so that the rules are compiled only once."""
 
     def __init__(self, family: Family, table: str, chain: str, rule: Rule) -> None:
-        self.family, self.table, self.chain, self.rule, self.is_on = family, table, chain, rule, True
+        self.family = family
+        self.table = table
+        self.chain = chain
+        self.rule = rule
+        self.is_on = True
         self._is_inet = table.startswith("inet ")
         self.place = None if self._is_inet else family, table, chain, rule.text
 
@@ -40,7 +44,8 @@ class _Switch(Match):
         return lambda _: self.is_on
 
     def describe(self) -> UntouchedRule:
-        table, text = self.table.removeprefix("inet "), f"{self.chain} {self.rule.display_text}"
+        table = self.table.removeprefix("inet ")
+        text = f"{self.chain} {self.rule.display_text}"
         text = printable(text, MAX_DISPLAY_LENGTH)
         return UntouchedRule("inet" if self._is_inet else self.family, printable(table), self.rule.id, text)
 
@@ -128,7 +133,8 @@ def _simulate(namespace: SimulatedNamespace, flow: Flow, has_reply: bool) -> tup
         namespace.sockets.connect(sender)
     result = namespace.send(packet, sender) if sender else namespace.receive(packet, flow.interface)
     trace = namespace.trace(result)
-    hops, is_answered = trace.hops, True
+    hops = trace.hops
+    is_answered = True
     # A transparent UDP listener doesn't answer, and neither does a remote host, except to the return path's probes.
     is_silent = flow.transport != "tcp" and (packet.tproxy_socket is not None or flow.direction == "in")
     if has_reply and not is_silent and (result.end == "delivered" or (result.end == "left" and flow.transparent)):

@@ -32,8 +32,11 @@ from meshnet.probe.traffic.frames import parse_frame
 IDLE_TIMEOUT_SECONDS = 0.3
 """A trace is complete after this long without a new event."""
 
-POLL_SECONDS, LOSS_REPORT_SECONDS = 0.05, 0.5
-ETH_P_ALL, SOL_PACKET, PACKET_STATISTICS = 3, 263, 6
+POLL_SECONDS = 0.05
+LOSS_REPORT_SECONDS = 0.5
+ETH_P_ALL = 3
+SOL_PACKET = 263
+PACKET_STATISTICS = 6
 MAX_FRAMES = 10_000
 LISTENER_LINES = {
     True: "accepted by {}",
@@ -359,14 +362,16 @@ def watch_packets(
 
 
 def _follow(streams: list[PacketStream], rules: RuleSet, on_lost: Callable[[int], None]) -> Iterator[LivePacket]:
-    reported_count, next_report = 0, 0.0
+    reported_count = 0
+    next_report = 0.0
     while True:
         if not any(stream.has_backlog for stream in streams):
             time.sleep(POLL_SECONDS)
         packets = [packet for stream in streams for packet in stream.read()]
         lost_count = sum(stream.lost_events for stream in streams)
         if lost_count != reported_count and time.monotonic() >= next_report:
-            reported_count, next_report = lost_count, time.monotonic() + LOSS_REPORT_SECONDS
+            reported_count = lost_count
+            next_report = time.monotonic() + LOSS_REPORT_SECONDS
             on_lost(lost_count)
         for packet in packets:
             matched = matched_rules(packet.events, rules)

@@ -257,7 +257,8 @@ class _RedirectCheck:
     def _sidecar_socket(self) -> socket.socket:
         """Create a socket owned by the sidecar's uid and gid, so that the rules treat it as the sidecar's."""
         uids, gids = self._spec.sidecar.uids, self._spec.sidecar.gids
-        original_uid, original_gid = os.geteuid(), os.getegid()
+        original_uid = os.geteuid()
+        original_gid = os.getegid()
         if original_uid in uids or (not uids and original_gid in gids):
             return self._new_socket()
         if missing_capabilities(("CAP_SETUID", "CAP_SETGID")):

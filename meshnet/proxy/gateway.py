@@ -43,7 +43,8 @@ from meshnet.proxy.upstream.connect import connect
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 from meshnet.proxy.wire.socks import is_name
 
-LOOPBACK_NAME, LOOPBACK_ADDRESSES = "localhost", ("127.0.0.1", "::1")
+LOOPBACK_NAME = "localhost"
+LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
 PROXY = "--proxy"
 VERDICTS = {"allowed": Verdict.RELAY, "refused": Verdict.REJECT, "needs lookup": Verdict.LOOK_UP}
 UNCHECKED = (
@@ -72,7 +73,9 @@ class SandboxRouter(BaseRouter):
     ) -> None:
         plan = EgressPlan({}, {PROXY: proxy} if proxy else {}, SYNTHETIC_CIDRS)
         super().__init__(plan, NameTable(), LimitedLog(lambda _: None))
-        self.get_rules, self._look_up, self._on_proxy_failure = get_rules, look_up, on_proxy_failure
+        self.get_rules = get_rules
+        self._look_up = look_up
+        self._on_proxy_failure = on_proxy_failure
         self._via = PROXY if proxy else ""
 
     def route_from(self, client: Endpoint, destination: Endpoint, transport: Transport) -> Route:
@@ -106,7 +109,8 @@ class SandboxRouter(BaseRouter):
 
         Without this check, a program could reach a forbidden site that shares an IP address with an allowed one.
         """
-        group, connection.server_name = self.get_rules().sender, name
+        group = self.get_rules().sender
+        connection.server_name = name
         if name == route.name or is_short_form(group, name, route.name):
             return
         decision = self.decide(group, name, route.destination, "tcp")
@@ -148,7 +152,8 @@ class Gateway(Site):
 
     def asker(self, transport: Transport) -> Asker:
         """Return the command as a DNS client, with the rules that hold now."""
-        sender, asker = self._get_rules().sender, self._askers.get(transport)
+        sender = self._get_rules().sender
+        asker = self._askers.get(transport)
         if asker is None or asker.group is not sender:
             asker = self._askers[transport] = Asker(sender, "the command", None, transport)
         return asker
@@ -178,7 +183,8 @@ class Gateway(Site):
 
         Raises NotAllowed if the rules refuse the host, and OSError if connecting fails.
         """
-        router, destination = self.router, connection.destination
+        router = self.router
+        destination = connection.destination
         # Only the forwarded ports may bypass the access rules and reach the host's localhost.
         if destination.is_loopback and destination.port in self._host_ports:
             return await connect(

@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-STDOUT_FD, STDERR_FD = 1, 2
+STDOUT_FD = 1
+STDERR_FD = 2
 INTERVAL_SECONDS = 10.0
 
 
@@ -21,7 +22,8 @@ class _Losses:
 
     def __init__(self) -> None:
         self.dropped = memoryview(bytearray(8)).cast("Q")
-        self.reported, self.report_at = 0, 0.0
+        self.reported = 0
+        self.report_at = 0.0
         self.unwritten: dict[int, bytes] = {}
 
 
@@ -92,7 +94,8 @@ def report_dropped(program: str = "meshnet") -> None:
     """Finish a line that was cut short, and say from time to time how many were dropped, once that can be written."""
     for fd in list(_losses.unwritten):
         _write_lines(fd, b"")
-    dropped, now = _losses.dropped[0], time.monotonic()
+    dropped = _losses.dropped[0]
+    now = time.monotonic()
     if dropped <= _losses.reported or now < _losses.report_at:
         return
     count = dropped - _losses.reported

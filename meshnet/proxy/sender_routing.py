@@ -52,8 +52,10 @@ class SenderRouting:
     """Needs CAP_NET_ADMIN. Methods raise OSError."""
 
     def __init__(self) -> None:
-        self._netlink, self._sockets = Netlink(ROUTE, "routes"), Netlink(SOCK_DIAG, "sockets")
-        self._changes, self._poll = subscribe_to_routing(), select.poll()
+        self._netlink = Netlink(ROUTE, "routes")
+        self._sockets = Netlink(SOCK_DIAG, "sockets")
+        self._changes = subscribe_to_routing()
+        self._poll = select.poll()
         self._poll.register(self._changes.fd, select.POLLIN)
         self._rules: Sequence[PolicyRule] | None = None
         self._version = 0
@@ -101,14 +103,17 @@ class SenderRouting:
     def _local_origin(
         self, rules: Sequence[PolicyRule], group: SenderGroup, client: Endpoint, original: Endpoint, kind: Transport
     ) -> Origin:
-        uid, mark = _common_uid(rules, group), 0
+        uid = _common_uid(rules, group)
+        mark = 0
         if uid is None or any(rule.mark for rule in rules):
             ends = (client.packed, client.port), (original.packed, original.port)
             if owner := find_client_socket(self._sockets, kind, client.family, *ends):
-                uid, mark = owner.uid if uid is None else uid, owner.mark
+                uid = owner.uid if uid is None else uid
+                mark = owner.mark
         if uid is None:
             raise OSError("its socket is already closed, and policy rules route its possible users differently")
-        origin, source = Origin(uid, mark=mark), _number(client)
+        origin = Origin(uid, mark=mark)
+        source = _number(client)
         if not any(cidr.contains(client.family, source) for cidr in _sources(rules)):
             return origin
         with contextlib.suppress(OSError):

@@ -259,7 +259,8 @@ def _host_settings(spec: HostSpec, families: tuple[Family, ...], ports: Collecti
     from meshnet.proxy.host_plan import HostProxyPlan  # loads the compiler, which `meshnet run` leaves to its child
 
     plan = HostProxyPlan(spec, ports)
-    listeners, identity = plan.listeners(), plan.identity()
+    listeners = plan.listeners()
+    identity = plan.identity()
     tcp = next((listener for listener in listeners if listener.transport == "tcp"), None)
     mode: OutboundMode = "none"
     if tcp is not None:

@@ -19,7 +19,9 @@ NAME = "allowed_hosts"
 MARKER_HELP = "allowed_hosts(*hosts): fail the test if it connects to any other host."
 
 # Attributes of a test item. pytest.StashKey would stop projects with pytest 6 from starting.
-USES_FIXTURE, RUNNING, FINISHED_CALL = "_meshnet_uses_fixture", "_meshnet_running", "_meshnet_finished_call"
+USES_FIXTURE = "_meshnet_uses_fixture"
+RUNNING = "_meshnet_running"
+FINISHED_CALL = "_meshnet_finished_call"
 
 
 @pytest.fixture

@@ -19,7 +19,8 @@ UNDELIVERED_ERROR = "gave up sending the command's remaining data"
 MAX_HOSTS = 10_000
 """Bounds memory use. Any further hosts are counted together as ``OTHER_HOSTS``."""
 
-MAX_LISTED, MAX_ERROR_LENGTH = 5, 500
+MAX_LISTED = 5
+MAX_ERROR_LENGTH = 500
 OTHER_HOSTS = "other hosts"
 
 

@@ -18,7 +18,10 @@ NOT_FORWARDED = "the sandbox can't forward this packet"
 
 class SandboxRefusals:
     def __init__(self, sock: socket.socket, names: NameTable, events: EventStream, *, has_udp: bool) -> None:
-        self._reader, self._names, self._events, self._has_udp = RefusalReader(sock), names, events, has_udp
+        self._reader = RefusalReader(sock)
+        self._names = names
+        self._events = events
+        self._has_udp = has_udp
 
     def poll(self) -> None:
         if time.monotonic() >= self._reader.resumes_at:

@@ -24,8 +24,10 @@ CONNECT_SECONDS = 5.0
 GRACE_SECONDS = 2.0
 """How long to wait for a process that is still running: one in the background, or a silent --with proxy."""
 
-FIRST_NOTICE_SECONDS, NOTICE_SECONDS = 2.0, 5.0
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.002, 0.05
+FIRST_NOTICE_SECONDS = 2.0
+NOTICE_SECONDS = 5.0
+MIN_POLL_SECONDS = 0.002
+MAX_POLL_SECONDS = 0.05
 
 WRITABLE_STATES = (tcp_socket.ESTABLISHED, tcp_socket.SYN_SENT, tcp_socket.CLOSE_WAIT)
 CLOSING_STATES = (4, 9, 11)
@@ -91,7 +93,8 @@ class Drain:
         self._uploads = {connection: size for connection, size in sizes.items() if size is not None}
         upstreams = [connection.upstream for connection in self._proxy.connections() if connection.upstream]
         acknowledged = sum(map(tcp_socket.acknowledged_bytes, (*upstreams, *bridge.UPSTREAMS.values())))
-        has_progress, self._acknowledged = acknowledged != self._acknowledged, acknowledged
+        has_progress = acknowledged != self._acknowledged
+        self._acknowledged = acknowledged
         now = time.monotonic()
         if has_progress:
             self._last_progress = now

@@ -145,7 +145,8 @@ class SandboxedCall:
 
     def _call(self, recorder: Recorder) -> pytest.TestReport:
         """Call the test through pytest's hooks, so that pytest and its plugins decide the outcome as usual."""
-        item, config = self._item, self._item.config
+        item = self._item
+        config = self._item.config
         for hook in (config.hook.pytest_runtest_logreport, config.hook.pytest_exception_interact):
             for implementation in hook.get_hookimpls():  # only the parent may use the terminal or xdist's channel
                 hook._remove_plugin(implementation.plugin)

@@ -82,7 +82,8 @@ def run(
         **{name: arguments.as_path(name, text) for name, text in texts.items() if text is not None},
         **({} if ca is None else {"ca_file": arguments.as_path("ca", ca)}),
     }
-    log_fd, error_fd = libc.memfd_create("connections"), libc.memfd_create("failure")
+    log_fd = libc.memfd_create("connections")
+    error_fd = libc.memfd_create("failure")
     try:
         # Use a new interpreter: the sandbox forks without exec, which is unsafe if the caller has threads.
         process = subprocess.run(

@@ -51,7 +51,8 @@ async def serve(
     """
     listeners = [Listener("outbound", port=sock.getsockname()[1], socket=sock) for sock in sockets["tcp"]]
     host_ports = {listener.port for listener in listeners} - {TCP_PORT}  # the other listeners are for --host-port
-    processes, server = ClientProcesses(sockets["sock_diag"][0]), Endpoint(resolver, DNS_PORT) if resolver else None
+    processes = ClientProcesses(sockets["sock_diag"][0])
+    server = Endpoint(resolver, DNS_PORT) if resolver else None
     gateway = Gateway(get_rules, proxy, processes, host_ports, on_proxy_failure, server, notify)
     events = gateway.events = as_stream(report)
     events.find_owner = gateway.find_owner

@@ -27,7 +27,8 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.service.supervisor.events import EventHub, say
 from meshnet.service.task import Task
 
-BATCH_SECONDS, RETRY_SECONDS = 0.1, 0.25
+BATCH_SECONDS = 0.1
+RETRY_SECONDS = 0.25
 HANDOVER_SECONDS = 30.0
 """A predecessor keeps its groups while it drains."""
 
@@ -41,12 +42,14 @@ class KernelRefusals(Task):
     """
 
     def __init__(self, namespace: Namespace, events: EventHub, names: Sequence[str] = ()) -> None:
-        self._namespace, self._events = namespace, events
+        self._namespace = namespace
+        self._events = events
         groups = set(map(own_group, names)) or {SHARED_GROUP}
         self._unbound = groups if events.reads_refusals else set()
         self._readers: list[RefusalReader] = []
         self._paused_until: float | None = None
-        self._retry_at, self._warn_at = 0.0, time.monotonic() + HANDOVER_SECONDS
+        self._retry_at = 0.0
+        self._warn_at = time.monotonic() + HANDOVER_SECONDS
 
     def __enter__(self) -> Self:
         self.step()

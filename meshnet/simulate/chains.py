@@ -148,7 +148,8 @@ class _LazyRules(Sequence[CompiledRule]):
     """Compiles each rule on first use, because an index skips most of them."""
 
     def __init__(self, count: int, compile_rule: Callable[[int], CompiledRule]) -> None:
-        self._positions, self._compile_rule = range(count), cache(compile_rule)
+        self._positions = range(count)
+        self._compile_rule = cache(compile_rule)
 
     def __len__(self) -> int:
         return len(self._positions)
@@ -161,7 +162,8 @@ class _CompiledTable(dict[str, Chain]):
     """Compiles each chain on first use. A packet visits few of the chains on a node with thousands of Services."""
 
     def __init__(self, table: Table, kernel: SimulatedKernel) -> None:
-        self._name, self._kernel = table.name, kernel
+        self._name = table.name
+        self._kernel = kernel
         self._sources = {chain.name: chain for chain in table.chains}
         self.passive_rules = PassiveRules(table, counts_edits=kernel.is_exhaustive)
         if kernel.is_exhaustive:  # compare numbers rate limits and random choices in the order of the input
@@ -169,7 +171,8 @@ class _CompiledTable(dict[str, Chain]):
                 self.__missing__(name)
 
     def __missing__(self, name: str) -> Chain:
-        source, kernel = self._sources[name], self._kernel
+        source = self._sources[name]
+        kernel = self._kernel
         chain = self[name] = Chain(self._name, name, source.policy)
         chain.build_index(source.rules, kernel.can_use_index)
 

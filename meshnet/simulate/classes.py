@@ -59,7 +59,9 @@ class _RecordingKernel(SimulatedKernel):
         test = super().field_test(field, values, negated, if_missing)
         if field not in TESTED_FIELDS or not isinstance(values, RangeSet):
             return test
-        fields, ranges, record = TESTED_FIELDS[field], values.ranges, self.tests.append
+        fields = TESTED_FIELDS[field]
+        ranges = values.ranges
+        record = self.tests.append
 
         def recording_test(packet: Packet) -> Any:
             record(Test(fields, getattr(packet, field), ranges))
@@ -89,7 +91,9 @@ class RecordingPod(SimulatedNamespace):
 @lru_cache(maxsize=4096)
 def divide(ranges: Ranges, by: Ranges) -> tuple[Ranges, Ranges]:
     """Return the parts of sorted ``ranges`` that are inside ``by``, and those that are outside."""
-    inside, outside, others = [], [], deque(merge_ranges(by))
+    inside = []
+    outside = []
+    others = deque(merge_ranges(by))
     for first, last in ranges:
         start = first
         while others and others[0][0] <= last and start <= last:

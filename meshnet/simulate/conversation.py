@@ -112,7 +112,8 @@ class Conversation:
 
     def run(self) -> ConversationTrace:
         """Simulate the conversation from its first packet and return the trace."""
-        pod, flow = self._pod, self._flow
+        pod = self._pod
+        flow = self._flow
         pod.reset()
         packet, sock = pod.build_packet(flow)  # sock is None if the sender is outside the pod
         if sock is not None:

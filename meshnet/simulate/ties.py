@@ -12,7 +12,8 @@ from meshnet.core.rules.packet import Connection, Packet
 MAX_STATES = 500
 
 PACKET_FIELDS = tuple(name for name in Packet.__slots__ if name != "hops")
-_packet_values, _connection_values = attrgetter(*PACKET_FIELDS), attrgetter(*Connection.__slots__)
+_packet_values = attrgetter(*PACKET_FIELDS)
+_connection_values = attrgetter(*Connection.__slots__)
 
 
 class Contender(NamedTuple):
@@ -57,7 +58,8 @@ def order_matters(packet: Packet, contenders: Sequence[Contender]) -> bool:
         successors = []
         for index in remaining:
             state.restore()
-            contender, mark = contenders[index], packet.mark
+            contender = contenders[index]
+            mark = packet.mark
             verdict = contender.run(packet)
             if verdict in (None, ACCEPTED):
                 routed_mark = packet.mark if contender.reroutes and packet.mark != mark else state.routed_mark

@@ -14,7 +14,8 @@ from meshnet.core.rules.stops import Stop
 from meshnet.simulate.walk import SimulatedNamespace
 
 ADDRESSES = {4: ("192.0.2.2", "192.0.2.1", "203.0.113.9"), 6: ("2001:db8::2", "2001:db8::1", "2001:db8:1::9")}
-MARK, TABLE = Mark(1), 100
+MARK = Mark(1)
+TABLE = 100
 
 
 def tproxy_stops(link: Link, family: Family) -> set[Stop]:

@@ -260,7 +260,8 @@ class SimulatedNamespace:
         visited = {link}
         while interface is not None and interface.master and interface.master not in visited:
             visited.add(interface.master)
-            link, interface = interface.master, routing.links.get(interface.master)
+            link = interface.master
+            interface = routing.links.get(interface.master)
         packet.hook = "PREROUTING"
         packet.in_interface = link
         packet.out_interface = ""

@@ -198,7 +198,8 @@ def _print_dry_run(changes: Changes, output_format: str, command: str, *, verbos
 def print_outcome(changes: Changes, output_format: str, summary: str, *, verbose: bool = False) -> int:
     """Print the result of an apply or remove, and return the exit code. ``summary`` is the message for success."""
     _print_notices(changes, verbose=verbose)
-    text, is_incomplete = _summarise(changes, summary), changes.left_open or changes.superseded
+    text = _summarise(changes, summary)
+    is_incomplete = changes.left_open or changes.superseded
     output.print_result(
         changes, output_format, text if is_incomplete else output.colour_success(text), changed=bool(changes)
     )

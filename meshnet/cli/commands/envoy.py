@@ -135,7 +135,8 @@ def envoy(spec: str, print_envoyfilter: bool, output_format: str, **options: Any
         bootstrap, warnings = _host_bootstrap(loaded_spec, options)
         output.print_result(bootstrap, output_format, output.yaml_text([bootstrap]))
     elif print_envoyfilter:
-        resource, patch = envoyfilter(loaded_spec), pod_patch(loaded_spec)
+        resource = envoyfilter(loaded_spec)
+        patch = pod_patch(loaded_spec)
         warnings = [*envoyfilter_warnings(loaded_spec), *map(unused_by_envoyfilter, _explicit_flags(options))]
         commented_patch = "".join(f"# {line}\n" for line in output.yaml_text([patch]).splitlines())
         output.print_result(

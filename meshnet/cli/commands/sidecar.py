@@ -108,7 +108,8 @@ def sidecar(spec: str | None, netns: str | None, pid: int | None, ports: tuple[i
       meshnet sidecar host.yaml --port 15001
     """
     require_own_network(pid)
-    loaded_spec, ref = _load(spec, ports, options), namespace_ref(netns, pid)
+    loaded_spec = _load(spec, ports, options)
+    ref = namespace_ref(netns, pid)
     if ref.kind != "current":
         namespaces.require_capabilities(("CAP_SYS_ADMIN",), "running the sidecar in another network namespace")
 

@@ -130,7 +130,8 @@ def render_folder_unit(folder: Path, backend: BackendOption, log_path: str | Non
 
 
 def render_unit(spec: AnySpec, path: Path, backend: BackendOption, log_path: str | None = None) -> str:
-    program, arguments = _program(), _arguments(path, backend)
+    program = _program()
+    arguments = _arguments(path, backend)
     option = "" if backend == "auto" else f" --backend {backend}"
     units = " ".join(selected_units(spec))
     if _needs_network(spec) and (early := {"user.slice", "machine.slice"} & set(units.split())):

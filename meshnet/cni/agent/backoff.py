@@ -6,7 +6,8 @@ import random
 import time
 from collections.abc import Callable
 
-FIRST_SECONDS, MAX_SECONDS = 0.8, 30.0
+FIRST_SECONDS = 0.8
+MAX_SECONDS = 30.0
 """The same as in client-go."""
 
 

@@ -222,7 +222,8 @@ class Watcher:
             self._log_once(f"waiting: {describe_error(error)}")
             self._last_fingerprint = fingerprint
             if isinstance(error, BrokenPluginError):  # each attempt copies the whole plugin
-                self._last_write, self._backoff = now, MAX_BACKOFF_SECONDS
+                self._last_write = now
+                self._backoff = MAX_BACKOFF_SECONDS
             return False
         self._last_problem = ""
         wrote_config = bool(plan.entry_steps)

@@ -26,7 +26,8 @@ from meshnet.cni.install.networks import Network, list_networks
 from meshnet.cni.install.node_files import Step, Write, read_text
 from meshnet.core.model.errors import NotReady
 
-NETWORK_NAMESPACE, NETWORK_NAME = "default", "istio-cni"
+NETWORK_NAMESPACE = "default"
+NETWORK_NAME = "istio-cni"
 CONFIG_FILE = f"{PLUGIN_TYPE}.conf"
 
 PLUGIN_TYPES = ("multus", "multus-shim")

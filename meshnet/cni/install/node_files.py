@@ -98,7 +98,8 @@ def format_diff(step: Step) -> str:
     """Return the unified diff of a Write step, or "" for secret files and other steps."""
     if not isinstance(step, Write) or step.secret:
         return ""
-    before, after = step.before.splitlines(), step.after.splitlines()
+    before = step.before.splitlines()
+    after = step.after.splitlines()
     old_path = step.path if step.before else "/dev/null"
     return "\n".join(difflib.unified_diff(before, after, old_path, step.path, lineterm=""))
 

@@ -90,7 +90,9 @@ def resolve_paths(
 
 def resolve_links(root: str, path: str) -> str:
     """Return a path on the node without symbolic links. An absolute link starts at ``root``, as it does on the node."""
-    resolved, pending, link_count = "/", path.split("/"), 0
+    resolved = "/"
+    pending = path.split("/")
+    link_count = 0
     while pending:
         candidate = os.path.normpath(os.path.join(resolved, pending.pop(0)))
         if link_count < MAX_LINKS and os.path.islink(root + candidate):

@@ -19,7 +19,8 @@ from meshnet.cni.install.node_files import list_directory
 from meshnet.cni.install.paths import CONTAINERD_CONFIG, CRI_SECTIONS, NodePaths, resolve_links
 from meshnet.core.model.errors import NotReady, describe_error
 
-CONTAINERD, CRIO = "containerd", "CRI-O"
+CONTAINERD = "containerd"
+CRIO = "CRI-O"
 CONTAINERD_DROP_INS = "conf.d/*.toml"
 CRIO_CONFIG = "/etc/crio/crio.conf"
 
@@ -102,7 +103,8 @@ def _read_containerd(root: str, path: str) -> list[Runtime]:
 def _with_imports(root: str, path: str) -> list[Table]:
     """Return a containerd configuration and all that it imports, in the order in which they apply."""
     documents = []
-    pending, loaded = [path], set()
+    pending = [path]
+    loaded = set()
     while pending:
         path = pending.pop(0)
         real_path = resolve_links(root, path)
@@ -136,7 +138,9 @@ def _cri_section(document: Table) -> Table | None:
 
 def _merge_containerd(sections: list[Table]) -> Runtime:
     defaults = Runtime(CONTAINERD)
-    bin_dirs, conf_dir, network_count = defaults.bin_dirs, defaults.conf_dir, 1
+    bin_dirs = defaults.bin_dirs
+    conf_dir = defaults.conf_dir
+    network_count = 1
     for cni in (_table(section, "cni") for section in sections):
         bin_dirs = _directories(cni.get("bin_dirs")) or _directories([cni.get("bin_dir")]) or bin_dirs
         (conf_dir,) = _directories([cni.get("conf_dir")]) or (conf_dir,)

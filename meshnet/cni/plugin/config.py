@@ -111,7 +111,8 @@ def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
 
     Raises CniError if it is invalid. DEL must never fail, so for DEL the error is stored in ``Config.error`` instead.
     """
-    version, network = raw.get("cniVersion", ""), raw.get("name", "")
+    version = raw.get("cniVersion", "")
+    network = raw.get("name", "")
     has_valid_name = isinstance(network, str) and is_valid_name(network) and len(network) <= MAX_NETWORK_NAME_LENGTH
     basic_config = _parse_basic_settings(raw, str(version), network if has_valid_name else "")
     try:

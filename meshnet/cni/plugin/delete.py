@@ -18,7 +18,8 @@ from meshnet.cni.plugin.log import Logger
 from meshnet.cni.protocol import Request, parse_request
 from meshnet.core.model.errors import CniError
 
-TIMEOUT_SECONDS, GRACE_SECONDS = 3.0, 0.9
+TIMEOUT_SECONDS = 3.0
+GRACE_SECONDS = 0.9
 """DEL is interrupted after the timeout. The process exits at most two grace periods later."""
 
 

@@ -24,7 +24,9 @@ from meshnet.cni.protocol import (
 from meshnet.core.model.errors import CniError
 from meshnet.core.spec.jsontext import decode, encode
 
-STDIN_FD, STDOUT_FD, STDERR_FD = 0, 1, 2
+STDIN_FD = 0
+STDOUT_FD = 1
+STDERR_FD = 2
 READ_CHUNK_BYTES = 64 * 1024
 
 MAX_CONFIG_BYTES = 4 * 1024 * 1024

@@ -48,7 +48,8 @@ def _container(container: Any) -> Any:
     if container.get("name") != PROXY_CONTAINER:
         # An empty one holds the place, because messages give the proxy's index.
         return _only(container, "name") if container.get("name") in INIT_CONTAINERS else {}
-    arguments, variables = container.get("args"), container.get("env")
+    arguments = container.get("args")
+    variables = container.get("env")
     if isinstance(variables, list):
         variables = [entry for entry in variables if isinstance(entry, dict) and entry.get("name") in PROXY_VARIABLES]
     return _only(container, "name", "restartPolicy") | {

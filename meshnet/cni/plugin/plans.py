@@ -19,7 +19,8 @@ from meshnet.core.model.value import rare_value
 DIRECTORY = ".plans"
 """In the state directory. No network's name starts with a dot."""
 
-SLOTS, MAX_BYTES = 64, 128 * 1024
+SLOTS = 64
+MAX_BYTES = 128 * 1024
 """Annotations can make any number of specs, so plans share a fixed number of files."""
 
 

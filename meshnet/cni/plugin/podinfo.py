@@ -20,7 +20,8 @@ TEMPLATES_ANNOTATION = "inject.istio.io/templates"
 OVERRIDES_ANNOTATION = "proxy.istio.io/overrides"
 """Holds what the pod's author has changed in the injected containers, as JSON."""
 
-MAX_NAME_LENGTH, NAME_CHARACTERS = 253, frozenset("abcdefghijklmnopqrstuvwxyz0123456789.-")
+MAX_NAME_LENGTH = 253
+NAME_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789.-")
 CONTAINER_LISTS = ("containers", "initContainers")
 
 
@@ -44,7 +45,8 @@ def parse_pod_identity(request: Request) -> PodIdentity | None:
     Raises CniError if either value is not a valid Kubernetes name. This makes them safe to use in API URLs.
     """
     cni_args = request.arguments
-    namespace, name = cni_args.get("K8S_POD_NAMESPACE", ""), cni_args.get("K8S_POD_NAME", "")
+    namespace = cni_args.get("K8S_POD_NAMESPACE", "")
+    name = cni_args.get("K8S_POD_NAME", "")
     if not namespace or not name:
         return None
     for key, text in (("K8S_POD_NAMESPACE", namespace), ("K8S_POD_NAME", name)):

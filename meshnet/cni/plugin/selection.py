@@ -115,7 +115,8 @@ def read_pod(config: Config, request: Request) -> Candidate | Decision:
 def _candidate(pod: str, manifest: dict[str, Any], source: str) -> Candidate:
     metadata = manifest.get("metadata")
     metadata = metadata if isinstance(metadata, dict) else {}
-    name, annotations = metadata.get("name"), metadata.get("annotations")
+    name = metadata.get("name")
+    annotations = metadata.get("annotations")
     has_own_spec = isinstance(annotations, dict) and SPEC_ANNOTATION in annotations
     names_the_spec = isinstance(name, str) and is_spec_name(name) and not has_own_spec
     return Candidate(pod, essentials(manifest), str(name) if names_the_spec else "", source)

@@ -153,7 +153,8 @@ def _compare_family(
     network = replace(network, policy_rules=tuple(filterfalse(_is_for_localhost_replies, network.policy_rules)))
     expected = reference.ruleset(rules.family)
     if not is_starting:
-        expected, rules = _without(expected, VALIDATION_RULE), _without(rules, VALIDATION_RULE)
+        expected = _without(expected, VALIDATION_RULE)
+        rules = _without(rules, VALIDATION_RULE)
     for added in (CAPTURE_ZONES, SEAL_ENTRIES, *([PASSTHROUGH_GUARDS] if rules.family == 6 else [])):
         if not any(rule.id.is_within(*added) for rule in rules.rules()):
             expected = _without(expected, *added)

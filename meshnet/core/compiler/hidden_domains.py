@@ -11,7 +11,8 @@ from meshnet.core.model.name_policy import Domains
 from meshnet.core.model.ports import MAX_PORT, parse_port_range
 from meshnet.core.model.ranges import Ranges, merge_ranges, subtract_ranges
 
-MAX_COMPARISONS, MAX_WARNINGS = 50_000, 10
+MAX_COMPARISONS = 50_000
+MAX_WARNINGS = 10
 
 
 def hidden_domains(spec: HostSpec) -> list[str]:
@@ -20,7 +21,8 @@ def hidden_domains(spec: HostSpec) -> list[str]:
     listed = [frozenset(rule.to.domains) for rule in spec.rules]
     for index, position, earlier in islice(_comparisons(spec), MAX_COMPARISONS):
         rule, other = spec.rules[index], spec.rules[earlier]
-        domain, path = rule.to.domains[position], f"rules[{index}].to.domains[{position}]"
+        domain = rule.to.domains[position]
+        path = f"rules[{index}].to.domains[{position}]"
         if path not in warnings and _takes(other, listed[earlier], rule, domain):
             problem = (
                 f"{domain} can never match: rules[{earlier}] already takes it; move this rule up, or remove the entry"
@@ -50,10 +52,12 @@ def _includes(wide: Senders, narrow: Senders) -> bool:
 
 def _takes(earlier: HostRule, listed: frozenset[str], rule: HostRule, domain: str) -> bool:
     pattern, _, port_text = domain.partition(":")
-    patterns, ports = covering_patterns(pattern), _ports(rule)
+    patterns = covering_patterns(pattern)
+    ports = _ports(rule)
     if port_text:
         named = parse_port_range(port_text)
-        patterns, ports = [*patterns, *(f"{one}:{port_text}" for one in patterns)], ((named.first, named.last),)
+        patterns = [*patterns, *(f"{one}:{port_text}" for one in patterns)]
+        ports = ((named.first, named.last),)
     lists: tuple[Domains, ...] = (listed, *(file.domains for file in earlier.to.domain_files if file.domains))
     return any(not one.isdisjoint(patterns) for one in lists) and not subtract_ranges(ports, _ports(earlier))
 

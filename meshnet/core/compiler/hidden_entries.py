@@ -18,7 +18,9 @@ from meshnet.core.model.host_spec import HostRule, HostSpec
 from meshnet.core.model.ranges import Ranges, merge_ranges
 from meshnet.core.model.value import replace
 
-MAX_CHECKED, MAX_WARNINGS, MAX_MERGED = 100, 10, 4096
+MAX_CHECKED = 100
+MAX_WARNINGS = 10
+MAX_MERGED = 4096
 FAMILIES: tuple[Family, ...] = (4, 6)
 
 

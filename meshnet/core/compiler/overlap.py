@@ -74,7 +74,8 @@ def _rule_problem(
     can_match = is_reached(0)
     if can_match and not is_exemption:
         return ""
-    touching, covering = 0, earlier
+    touching = 0
+    covering = earlier
     for some, every in (space.neighbours(1 << index) for index in indexes):
         touching |= some
         covering &= every if some else earlier
@@ -133,14 +134,17 @@ def find_overlaps(lists: Sequence[CaptureList], own: Addresses = NO_ADDRESSES) -
     space = PacketSpace([one.selector for one in ordered], [one.families for one in owners], own, may_move=False)
     proxied = _bits(ordered, lambda capture: capture.diverts)
     rejecting = _bits(ordered, lambda capture: capture.action == "reject")
-    spans, exempt, start = [], 0, 0
+    spans = []
+    exempt = 0
+    start = 0
     for captures in lists:
         exempt |= (1 << len(captures.proxy)) - 1 << start
         spans.append((1 << len(captures.proxy) + len(captures.captures)) - 1 << start)
         start += spans[-1].bit_count()
     reported = set()
     for index, capture in enumerate(ordered):
-        bit, rule = 1 << index, (owners[index].name, capture.origin)
+        bit = 1 << index
+        rule = (owners[index].name, capture.origin)
         if not capture.diverts or rule in reported:
             continue
         own_span = next(span for span in spans if span & bit)
@@ -161,8 +165,11 @@ class _RivalSearch:
     """
 
     def __init__(self, spans: list[int], blocking: int, rejecting: int, rivals: int) -> None:
-        self.blocking, self.rival = blocking, 0
-        self._spans, self._rejecting, self._rivals = spans, rejecting, rivals
+        self.blocking = blocking
+        self.rival = 0
+        self._spans = spans
+        self._rejecting = rejecting
+        self._rivals = rivals
 
     def narrow(self, matching: int, certain: int) -> int | None:
         if matching & certain & self.blocking:
@@ -194,7 +201,8 @@ def _describe(overlap: Overlap, sources: Mapping[str, SpecSource]) -> str:
 
 
 def _describe_packet(overlap: Overlap) -> str:
-    packet, selectors = overlap.packet, (overlap.first[1].selector, overlap.second[1].selector)
+    packet = overlap.packet
+    selectors = (overlap.first[1].selector, overlap.second[1].selector)
     address = partial(format_address, packet["family"])
     if packet["direction"] == "in":
         mac = f" ({packet['macs']})" if packet["macs"] else ""

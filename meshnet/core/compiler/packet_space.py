@@ -66,7 +66,8 @@ class PacketSpace:
 
     def neighbours(self, bit: int) -> tuple[int, int]:
         """Return the selectors that match some packet of the selector ``bit``, and those that match all of them."""
-        some, every = 0, -1
+        some = 0
+        every = -1
         for members, fields in self._regions_of(bit):
             touching = members
             for classes in fields.values():
@@ -86,7 +87,8 @@ class PacketSpace:
     def _accepted(self, classes: Classes, bit: int) -> Classes:
         """Return the classes that a selector accepts. Regions share most fields, and callers ask several times."""
         if bit != self._last_bit:
-            self._last_bit, self._accepted_by_last = bit, {}
+            self._last_bit = bit
+            self._accepted_by_last = {}
         if id(classes) not in self._accepted_by_last:
             self._accepted_by_last[id(classes)] = {mask: example for mask, example in classes.items() if mask & bit}
         return self._accepted_by_last[id(classes)]
@@ -177,7 +179,8 @@ class PacketSpace:
 
     def _sources(self, family: Family) -> dict[str, Classes]:
         lists = [selector.sources.ranges(family) if selector.sources else () for selector in self._selectors]
-        loopback, unrestricted = 1 << len(lists), self._unrestricted("sources")
+        loopback = 1 << len(lists)
+        unrestricted = self._unrestricted("sources")
         pieces = _address_pieces([*lists, _span(LOOPBACK[family])], CLIENTS[family])
         classes = {mask | unrestricted: address for mask, address in pieces.items()}
         return {"out": classes, "in": {mask: address for mask, address in classes.items() if not mask & loopback}}
@@ -217,7 +220,8 @@ def _sweep(lists: Sequence[Ranges], ordinary: int, low: int, high: int) -> dict[
         masks[ranges] = masks.get(ranges, 0) | 1 << index
     pieces = {_union(mask for ranges, mask in masks.items() if _contains(ranges, ordinary)): (ordinary, ordinary)}
     edges = heapq.merge(*(_edges(ranges, mask) for ranges, mask in masks.items()), [(high + 1, 0)])
-    current, start = 0, low
+    current = 0
+    start = low
     for point, changes in groupby(edges, itemgetter(0)):
         if current not in pieces and start < point:
             pieces[current] = (start, point - 1)

@@ -17,7 +17,9 @@ from meshnet.core.model.ranges import Ranges, format_range, merge_ranges, subtra
 from meshnet.core.model.spec import MAX_ID, Spec
 from meshnet.core.model.value import replace
 
-MAX_LINES, MAX_ITEMS, MAX_NAMED_NETWORKS = 20, 5, 2
+MAX_LINES = 20
+MAX_ITEMS = 5
+MAX_NAMED_NETWORKS = 2
 MAX_COMPARED = 50
 """Among more exemptions than this, a line also counts those that another one covers."""
 
@@ -105,7 +107,8 @@ class _Writer:
     ) -> None:
         self._spec = spec or HostSpec()
         self._rules = {f"rules[{index}]": rule for index, rule in enumerate(self._spec.rules)}
-        self._list, self._sizes = captures, sizes
+        self._list = captures
+        self._sizes = sizes
         self._users = {number: name for name, number in facts.uids}
         self._containers = {link.mac: one.name for one in facts.containers for link in one.links}
         self._groups = {number: name for name, number in facts.gids}
@@ -182,10 +185,12 @@ class _Writer:
                 size += self._sizes.get(capture.origin) or _count(own.destinations.listed)
             else:
                 others.append(self._phrase(replace(capture, selector=own)))
-        sources, networks = Addresses.union(source_lists), Addresses.union(network_lists)
+        sources = Addresses.union(source_lists)
+        networks = Addresses.union(network_lists)
         ports = merge_ranges(port_ranges)
         singles = Addresses(*(tuple(pair for pair in sources.ranges(one) if pair[0] == pair[1]) for one in FAMILIES))
-        devices, subnets = len(macs) + _count(singles), sources - singles
+        devices = len(macs) + _count(singles)
+        subnets = sources - singles
         counted = [
             _plural(devices, "device") if devices else "",
             f"clients in {_networks(subnets)}" if _count(subnets) else "",
@@ -353,7 +358,8 @@ def _covers(wide: Selector, narrow: Selector) -> bool:
 
 def _key_covers(key: str, wide: Selector, narrow: Selector) -> bool:
     """Return whether one condition of ``wide`` certainly holds for everything that ``narrow`` selects."""
-    outer, inner = getattr(wide, key), getattr(narrow, key)
+    outer = getattr(wide, key)
+    inner = getattr(narrow, key)
     if outer is None or inner is None or isinstance(outer, Addresses | Destinations):
         return outer is None or outer == inner
     return not subtract_ranges(inner, outer) if key in ("users", "groups", "ports") else set(inner) <= set(outer)
@@ -364,11 +370,13 @@ def _may_meet(first: Selector, second: Selector) -> bool:
     if first.direction != second.direction:
         return False
     for key in ("users", "groups", "ports"):
-        left, right = getattr(first, key), getattr(second, key)
+        left = getattr(first, key)
+        right = getattr(second, key)
         if left and right and subtract_ranges(left, right) == left:
             return False
     for key in ("transports", "macs", "interfaces"):
-        left, right = getattr(first, key), getattr(second, key)
+        left = getattr(first, key)
+        right = getattr(second, key)
         has_wildcard = any(name.endswith("+") for name in (*(left or ()), *(right or ())))
         if left and right and not has_wildcard and set(left).isdisjoint(right):
             return False

@@ -13,7 +13,9 @@ CREDENTIALS = struct.Struct("iII")
 
 def abstract_names(prefix: str) -> set[str]:
     """Return the names that start with ``prefix``, without it. Raises OSError if there are too many sockets."""
-    names, size, start = set(), 0, f" @{prefix}"
+    names = set()
+    size = 0
+    start = f" @{prefix}"
     with Path("/proc/thread-self/net/unix").open(encoding="ascii", errors="replace") as listing:
         for line in listing:
             if (size := size + len(line)) > MAX_LISTING_BYTES:

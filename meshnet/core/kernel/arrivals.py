@@ -13,7 +13,9 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.observed.traffic import Attempt, untracked_attempt
 from meshnet.core.model.ports import Transport
 
-ALL_PROTOCOLS, ATTACH_FILTER, HEADER_BYTES = 3, 26, 80
+ALL_PROTOCOLS = 3
+ATTACH_FILTER = 26
+HEADER_BYTES = 80
 FAMILIES: dict[int, Family] = {0x0800: 4, 0x86DD: 6}
 ACK = 0x10
 MAX_FLOWS = 20_000
@@ -95,5 +97,6 @@ def _flow_of(data: bytes) -> tuple[Key, bool] | None:
     segment = parse_packet(data)
     if segment is None or segment.transport == "icmp" or not segment.has_whole_header:
         return None
-    source, destination = (segment.source, segment.source_port), (segment.destination, segment.port)
+    source = (segment.source, segment.source_port)
+    destination = (segment.destination, segment.port)
     return (segment.transport, segment.family, source, destination), not segment.flag_bits & ACK

@@ -38,7 +38,10 @@ from meshnet.core.model.value import replace
 
 ENGINES = ("docker", "podman")
 TIMEOUT_SECONDS = 15.0
-MAX_OUTPUT_BYTES, MAX_CONTAINERS, MAX_NETWORKS, MAX_PORTS = 64 << 20, 5000, 64, 4096
+MAX_OUTPUT_BYTES = 64 << 20
+MAX_CONTAINERS = 5000
+MAX_NETWORKS = 64
+MAX_PORTS = 4096
 DOCKER_SOCKET = "/var/run/docker.sock"
 ID = re.compile(r"[0-9a-f]{64}")
 MAC = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
@@ -175,10 +178,12 @@ def _inspect(engine: str, deadline: float) -> list[Any]:
 
 def _parse_info(name: str, info: Any) -> Engine:
     if "host" in info:  # podman's format
-        version, in_swarm = info["version"]["Version"], False
+        version = info["version"]["Version"]
+        in_swarm = False
         limits = {"remote": info["host"].get("serviceIsRemote"), "rootless": info["host"]["security"]["rootless"]}
     else:
-        version, in_swarm = info["ServerVersion"], (info.get("Swarm") or {}).get("LocalNodeState") == "active"
+        version = info["ServerVersion"]
+        in_swarm = (info.get("Swarm") or {}).get("LocalNodeState") == "active"
         limits = {
             "not-running": not version,
             "desktop": info.get("OperatingSystem") == "Docker Desktop",
@@ -189,7 +194,8 @@ def _parse_info(name: str, info: Any) -> Engine:
 
 
 def _parse_container(engine: str, entry: Any) -> Container:
-    settings, labels = entry.get("NetworkSettings") or {}, entry["Config"].get("Labels") or {}
+    settings = entry.get("NetworkSettings") or {}
+    labels = entry["Config"].get("Labels") or {}
     kind, _, owner = entry["HostConfig"]["NetworkMode"].partition(":")
     modes: dict[str, NetworkMode] = {"host": "host", "none": "none", "container": "shared"}
     container = Container(

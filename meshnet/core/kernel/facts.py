@@ -21,7 +21,8 @@ def gather_facts(ref: NamespaceRef) -> Facts:
     IPv4 is always included. IPv6 is included if any interface has an IPv6 address. ``ref`` must refer to the current
     namespace, and is only used to locate its resolv.conf.
     """
-    ipv4, ipv6 = addresses(4), addresses(6)
+    ipv4 = addresses(4)
+    ipv6 = addresses(6)
     families: tuple[Family, ...] = (4, 6) if ipv6 else (4,)
     resolv_conf_path, resolv_conf = _read_resolv_conf(ref)
     return Facts(

@@ -20,18 +20,36 @@ from meshnet.core.model.cidr import ADDRESS_BITS, Family
 from meshnet.core.model.observed.recording import CLASSIFIED_BYTES, FIN, RST, SYN, Content, PortPair, Sighting
 from meshnet.core.model.observed.symptom import Symptom
 
-ALL_PROTOCOLS, ATTACH_FILTER, PACKET_STATISTICS = 3, 26, 6
-HEADER_BYTES, BUFFER_BYTES, CONTAINER_BUFFER_BYTES = 128, 2 << 20, 1 << 20
+ALL_PROTOCOLS = 3
+ATTACH_FILTER = 26
+PACKET_STATISTICS = 6
+HEADER_BYTES = 128
+BUFFER_BYTES = 2 << 20
+CONTAINER_BUFFER_BYTES = 1 << 20
 
-WORD, HALF, BYTE, TRANSPORT_WORD, TRANSPORT_HALF, TRANSPORT_BYTE = 0x20, 0x28, 0x30, 0x40, 0x48, 0x50
-JUMP, EQUALS, HAS_BITS, RETURN, IPV4_HEADER_SIZE, CONSTANT_HEADER_SIZE = 0x05, 0x15, 0x45, 0x06, 0xB1, 0x01
+WORD = 0x20
+HALF = 0x28
+BYTE = 0x30
+TRANSPORT_WORD = 0x40
+TRANSPORT_HALF = 0x48
+TRANSPORT_BYTE = 0x50
+JUMP = 0x05
+EQUALS = 0x15
+HAS_BITS = 0x45
+RETURN = 0x06
+IPV4_HEADER_SIZE = 0xB1
+CONSTANT_HEADER_SIZE = 0x01
 """Opcodes of classic BPF."""
 
 ETHERTYPE, PACKET_TYPE, INTERFACE = 0xFFFFF000, 0xFFFFF004, 0xFFFFF008  # SKF_AD_PROTOCOL and the next two
 LOOPBACK_INDEX = 1
 ETHERTYPES: dict[Family, int] = {4: 0x0800, 6: 0x86DD}
-PROTOCOL_OFFSET, SOURCE_OFFSET, DESTINATION_OFFSET = {4: 9, 6: 6}, {4: 12, 6: 8}, {4: 16, 6: 24}
-SOURCE_PORT_OFFSET, PORT_OFFSET, FLAGS_OFFSET = 0, 2, 13
+PROTOCOL_OFFSET = {4: 9, 6: 6}
+SOURCE_OFFSET = {4: 12, 6: 8}
+DESTINATION_OFFSET = {4: 16, 6: 24}
+SOURCE_PORT_OFFSET = 0
+PORT_OFFSET = 2
+FLAGS_OFFSET = 13
 Instruction = tuple[int, int, int, int]
 
 
@@ -49,7 +67,9 @@ class HeaderCapture:
     """
 
     def __init__(self, symptom: Symptom, place: int = 0, origin: int = 0) -> None:
-        self._symptom, self._place, self._origin = symptom, place, origin
+        self._symptom = symptom
+        self._place = place
+        self._origin = origin
         self._links = dict(socket.if_nameindex())
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ALL_PROTOCOLS))
         try:
@@ -129,7 +149,8 @@ def _handshakes(family: Family) -> Iterator[list[Test]]:
 
 def _data(symptom: Symptom) -> Iterator[list[Test]]:
     """Select the packets between the client and the server's port, as they are before NAT."""
-    family, is_tcp = symptom.family, symptom.transport == "tcp"
+    family = symptom.family
+    is_tcp = symptom.transport == "tcp"
     protocol = Test(BYTE, PROTOCOL_OFFSET[family], TCP if is_tcp else UDP)
     offsets = SOURCE_OFFSET[family], DESTINATION_OFFSET[family]
     address, (request, reply) = (

@@ -26,7 +26,8 @@ LAST_RULE_PRIORITY = 32765  # just before the main table, where `ip rule add` pu
 IFA_F_NODAD = 0x02
 """From linux/if_addr.h. Without it, a new IPv6 address is tentative for a second and cannot be bound."""
 
-INGRESS_QDISC, ETH_P_ALL = 0xFFFF0000, 3
+INGRESS_QDISC = 0xFFFF0000
+ETH_P_ALL = 3
 
 
 _thread = threading.local()  # a pyroute2 handle belongs to the thread that opened it

@@ -8,7 +8,9 @@ from collections.abc import Iterable, Sequence
 from meshnet.core.model.errors import MissingFeatureError, ToolError
 from meshnet.core.model.features import CommandFeature
 
-MODULES_DIRECTORY, LOADED_DIRECTORY, LOADED_LIST = "/lib/modules", "/sys/module", "/proc/modules"
+MODULES_DIRECTORY = "/lib/modules"
+LOADED_DIRECTORY = "/sys/module"
+LOADED_LIST = "/proc/modules"
 
 
 def unloaded(names: Iterable[str]) -> list[str]:

@@ -180,7 +180,8 @@ class NamespaceSwitch:
 
     def __exit__(self, *_: object) -> None:
         if self._previous_fd >= 0:
-            previous_fd, self._previous_fd = self._previous_fd, -1
+            previous_fd = self._previous_fd
+            self._previous_fd = -1
             try:
                 _enter_netns(previous_fd, ref=CURRENT_NAMESPACE)  # ref appears only in error messages
             finally:

@@ -15,8 +15,11 @@ from pathlib import Path
 from meshnet.core.kernel import libc
 from meshnet.core.kernel.netns import Namespace, missing_capabilities, open_namespace
 
-SO_NETNS_COOKIE, AT_EMPTY_PATH, MAX_HANDLE_BYTES = 71, 0x1000, 128
-INITIAL_PID_NAMESPACE, INITIAL_USER_NAMESPACE = 0xEFFFFFFC, 0xEFFFFFFD
+SO_NETNS_COOKIE = 71
+AT_EMPTY_PATH = 0x1000
+MAX_HANDLE_BYTES = 128
+INITIAL_PID_NAMESPACE = 0xEFFFFFFC
+INITIAL_USER_NAMESPACE = 0xEFFFFFFD
 """PROC_PID_INIT_INO and PROC_USER_INIT_INO from linux/proc_ns.h."""
 
 NAMESPACE_LINK = re.compile(r"\bnet:\[(\d+)\]")
@@ -82,7 +85,8 @@ def dead_namespaces(inodes: set[int]) -> set[int]:
 
     If a process can't be inspected, that is unknown, and none is returned.
     """
-    remaining, deadline = set(inodes), time.monotonic() + SEARCH_SECONDS
+    remaining = set(inodes)
+    deadline = time.monotonic() + SEARCH_SECONDS
     try:
         for _ in range(2):  # a namespace can pass from one holder to another during a search
             for text in _references():

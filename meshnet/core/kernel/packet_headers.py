@@ -9,20 +9,30 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.flow import FlowTransport
 from meshnet.core.model.observed.recording import PORT_UNREACHABLE, Sighting
 
-TCP, UDP = 6, 17
+TCP = 6
+UDP = 17
 ICMP: dict[Family, int] = {4: 1, 6: 58}
 ERROR_TYPES: dict[Family, dict[int, str]] = {
     4: {3: "unreachable", 11: "time exceeded"},
     6: {1: "unreachable", 2: "packet too big", 3: "time exceeded"},
 }
-NO_HOST, NO_PORT, PROHIBITED = "host unreachable", PORT_UNREACHABLE, "administratively prohibited"
+NO_HOST = "host unreachable"
+NO_PORT = PORT_UNREACHABLE
+PROHIBITED = "administratively prohibited"
 ERROR_CODES: dict[tuple[Family, int], dict[int, str]] = {
     (4, 3): {0: "no route", 1: NO_HOST, 3: NO_PORT, 4: "packet too big"} | dict.fromkeys((9, 10, 13), PROHIBITED),
     (6, 1): {0: "no route", 1: PROHIBITED, 3: NO_HOST, 4: NO_PORT},
 }
-IPV4, IPV6 = struct.Struct("!BxHHHxB2x4s4s"), struct.Struct("!IHBx16s16s")
-FRAGMENT_OFFSET, ICMP_HEADER_BYTES, UDP_HEADER_BYTES, TCP_FLAGS_END = 0x1FFF, 8, 8, 14
-TCP_HEADER_BYTES, OPTION_END, OPTION_NOP, OPTION_MSS = 20, 0, 1, 2
+IPV4 = struct.Struct("!BxHHHxB2x4s4s")
+IPV6 = struct.Struct("!IHBx16s16s")
+FRAGMENT_OFFSET = 0x1FFF
+ICMP_HEADER_BYTES = 8
+UDP_HEADER_BYTES = 8
+TCP_FLAGS_END = 14
+TCP_HEADER_BYTES = 20
+OPTION_END = 0
+OPTION_NOP = 1
+OPTION_MSS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +79,14 @@ def parse_packet(packet: bytes, full_length: int = 0) -> Segment | None:
         first, length, label, fragment, protocol, source, destination = IPV4.unpack_from(packet)
         if fragment & FRAGMENT_OFFSET:
             return None
-        family, start = 4, 4 * (first & 15)
+        family = 4
+        start = 4 * (first & 15)
         length = max((length or full_length) - start, 0)
     elif version == 6 and len(packet) >= IPV6.size:
         label, length, protocol, source, destination = IPV6.unpack_from(packet)
-        family, start, length = 6, IPV6.size, length or max(full_length - IPV6.size, 0)
+        family = 6
+        start = IPV6.size
+        length = length or max(full_length - IPV6.size, 0)
     else:
         return None
     data = packet[start:]
@@ -85,11 +98,14 @@ def parse_packet(packet: bytes, full_length: int = 0) -> Segment | None:
     sequence = acknowledged = flags = mss = code = 0
     if protocol == TCP:
         sequence, acknowledged, offset, flags = struct.unpack_from("!4xIIBB", data.ljust(TCP_FLAGS_END, b"\0"))
-        transport, shortest, header_bytes = "tcp", TCP_HEADER_BYTES, 4 * (offset >> 4)
+        transport = "tcp"
+        shortest = TCP_HEADER_BYTES
+        header_bytes = 4 * (offset >> 4)
         mss = _parse_mss(data[TCP_HEADER_BYTES:header_bytes])
     elif protocol != UDP:
         shortest = header_bytes = ICMP_HEADER_BYTES
-        transport, (port, code, source_port) = "icmp", struct.unpack_from("!BB2xH", data)
+        transport = "icmp"
+        port, code, source_port = struct.unpack_from("!BB2xH", data)
     return Segment(
         transport,
         family,
@@ -134,7 +150,8 @@ def parse_headers(packet: bytes, *, is_quoted: bool = False, full_length: int = 
 
 def as_sighting(segment: Segment, *, is_quoted: bool = False) -> Sighting | None:
     """Like ``parse_headers``, for a parsed packet."""
-    family, ends = segment.family, (segment.source, segment.source_port, segment.destination, segment.port)
+    family = segment.family
+    ends = (segment.source, segment.source_port, segment.destination, segment.port)
     if segment.transport == "tcp":
         return Sighting(family, "tcp", *ends, segment.sequence, segment.acknowledged, segment.flag_bits, segment.size)
     if segment.transport == "udp":

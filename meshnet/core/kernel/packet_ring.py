@@ -12,8 +12,13 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-SOL_PACKET, RX_RING, VERSION, TPACKET_V3 = 263, 5, 10, 2
-BLOCK_BYTES, BLOCK_MILLISECONDS, FOR_USER = max(1 << 14, mmap.PAGESIZE), 20, 1
+SOL_PACKET = 263
+RX_RING = 5
+VERSION = 10
+TPACKET_V3 = 2
+BLOCK_BYTES = max(1 << 14, mmap.PAGESIZE)
+BLOCK_MILLISECONDS = 20
+FOR_USER = 1
 STATUS_OFFSET = 8
 BLOCK = struct.Struct("=8x III")
 """A block's status, its number of packets, and the offset of the first."""
@@ -32,7 +37,8 @@ class Frame(NamedTuple):
 
 class PacketRing:
     def __init__(self, sock: socket.socket, size: int) -> None:
-        self._count, self._next = size // BLOCK_BYTES, 0
+        self._count = size // BLOCK_BYTES
+        self._next = 0
         sock.setsockopt(SOL_PACKET, VERSION, TPACKET_V3)
         request = struct.pack("=5I8x", BLOCK_BYTES, self._count, BLOCK_BYTES, self._count, BLOCK_MILLISECONDS)
         sock.setsockopt(SOL_PACKET, RX_RING, request)

@@ -81,7 +81,8 @@ def require_before_start(unit: str, name: str, settings: str) -> list[str]:
 
     It takes effect with ``reload_units``, and lasts until a reboot or until its files are deleted.
     """
-    path, link = f"{RUNTIME_UNITS}/{name}", f"{RUNTIME_UNITS}/{unit}.requires/{name}"
+    path = f"{RUNTIME_UNITS}/{name}"
+    link = f"{RUNTIME_UNITS}/{unit}.requires/{name}"
     # With PartOf, a restart of the unit causes a new run instead of joining one that is about to end.
     header = f"[Unit]\nDefaultDependencies=no\nBefore={unit}\nPartOf={unit}\nConditionPathExists={RUNTIME_UNITS}/%n\n"
     try:

@@ -9,8 +9,11 @@ from meshnet.core.model.text import printable
 
 T = TypeVar("T")
 
-PORTS, PORTS_OR_ZERO = range(1, 65536), range(65536)
-IDS, MARKS, PIDS = range(0xFFFFFFFF), range(1 << 32), range(1, 4194305)
+PORTS = range(1, 65536)
+PORTS_OR_ZERO = range(65536)
+IDS = range(0xFFFFFFFF)
+MARKS = range(1 << 32)
+PIDS = range(1, 4194305)
 
 
 def invalid(name: str, argument: object, hint: str) -> InvalidValue:

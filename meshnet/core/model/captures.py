@@ -43,7 +43,8 @@ class Addresses:
         distinct = list({id(one): one for one in sets}.values())  # a list may be long, and shared by many rules
         if len(distinct) == 1:
             return distinct[0]
-        ipv4, ipv6 = (pair for one in distinct for pair in one.ipv4), (pair for one in distinct for pair in one.ipv6)
+        ipv4 = (pair for one in distinct for pair in one.ipv4)
+        ipv6 = (pair for one in distinct for pair in one.ipv6)
         return Addresses(merge_ranges(ipv4), merge_ranges(ipv6))
 
     @staticmethod

@@ -28,7 +28,8 @@ class Confinement(NamedTuple):
         bound: Rules = ()
         is_proxied = self.is_indirect
         for rule in rules:
-            is_for_address, is_for_port = rule.takes_address(address), rule.takes_port(transport, port)
+            is_for_address = rule.takes_address(address)
+            is_for_port = rule.takes_port(transport, port)
             if not (is_for_address or (rule in self.listing and address.place == "remote")):
                 continue
             if rule.interfaces:

@@ -202,17 +202,22 @@ def _rejection(rule: NameRule, subject: str) -> Decision:
 
 
 def _decide_name(specs: Sequence[SpecRules], target: _Target) -> Decision:
-    matches, needs_address, unchecked = [], False, ""
+    matches = []
+    needs_address = False
+    unchecked = ""
     explained: list[NameRule] = []
     for rules, looks_up in specs:
         match = _first_match(rules, target)
-        rule, by_address = match.rule, _address_rules(rules, match.last, target)
+        rule = match.rule
+        by_address = _address_rules(rules, match.last, target)
         if rule is None or not rule.refuses:
             needs_address |= any(one.action == "reject" for one in by_address)
         elif rule not in target.listing:
             allowing = next((one for one in by_address if not one.refuses), None)
             if looks_up and (allowing or len(rule.destinations.remote) < len(FAMILIES)):
-                needs_address, unchecked, match = True, _rejection(rule, "it").refusal, _Match(None)
+                needs_address = True
+                unchecked = _rejection(rule, "it").refusal
+                match = _Match(None)
             elif allowing and allowing.lists_addresses:
                 explained.append(rule)
         matches.append(match)
@@ -276,7 +281,8 @@ def _prevailing(decisions: Sequence[Decision], *order: Verdict) -> Decision:
 def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
     """Return what one spec needs for a real address of a name."""
     subject = f"its address {_text(address)}"
-    rule, unlisted = _first_match(rules, target).rule, _first_match(rules, target._replace(listing=()))
+    rule = _first_match(rules, target).rule
+    unlisted = _first_match(rules, target._replace(listing=()))
     if rule is not None and rule.action == "reject":
         admitted = _first_match(rules, target._replace(listing=tuple(one for one in target.listing if one.admits)))
         kernel_agrees = all(one.rule and one.rule.action == "reject" for one in (unlisted, admitted))

@@ -263,7 +263,8 @@ class NotAllowed(Exception):
 
     def __init__(self, rule: str, label: str = "") -> None:
         super().__init__(rule)
-        self.rule, self.label = rule, label
+        self.rule = rule
+        self.label = label
 
 
 class DeadlineExceeded(BaseException):

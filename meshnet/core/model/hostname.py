@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-MAX_NAME_LENGTH, MAX_LABEL_LENGTH = 253, 63
+MAX_NAME_LENGTH = 253
+MAX_LABEL_LENGTH = 63
 """In characters, excluding the trailing dot (RFC 1035 section 2.3.4)."""
 
 LABEL_CHARS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-_")

@@ -4,7 +4,8 @@ Other programs overwrite the connection mark, but each label is a bit of its own
 it. A conntrack entry has room for labels only if some rule used labels when the entry was made.
 """
 
-ADMITTED, STAYS_ADMITTED = 37, 38
+ADMITTED = 37
+STAYS_ADMITTED = 38
 """Its destination was an admitted address. The second label follows with the next packet that is judged."""
 
 PROBE = 33
@@ -13,7 +14,8 @@ PROBE = 33
 DEFERRED = 34
 """A spec rejects the arriving connection, unless it is forwarded through one of ``to.interfaces``."""
 
-CLIENT_BOUND, SERVER_BOUND = 35, 36
+CLIENT_BOUND = 35
+SERVER_BOUND = 36
 """In a forwarded connection, the side whose packets ``BOUND`` applies to."""
 
 BOUND = range(39, 47)
@@ -51,7 +53,8 @@ FROM_FRONT_PROXY = 55
 REPLY_LINKS = range(56, 64)
 """The connection arrived on the corresponding one of ``routing.replyInterfaces``."""
 
-FIRST_PORT_LABEL, LAST_LABEL = 64, 127
+FIRST_PORT_LABEL = 64
+LAST_LABEL = 127
 
 
 def port_labels(port: int) -> tuple[int, ...]:

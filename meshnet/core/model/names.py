@@ -26,7 +26,8 @@ ISTIO_TABLES = ("istio-proxy-nat", "istio-proxy-mangle", "istio-proxy-raw")
 """The ``inet`` tables that Istio creates in native nftables mode (istio/istio, tools/istio-nftables). Ambient mode
 uses different names."""
 
-AMBIENT_POD_CHAIN, AMBIENT_NODE_CHAIN = "ISTIO_PRERT", "ISTIO_POSTRT"
+AMBIENT_POD_CHAIN = "ISTIO_PRERT"
+AMBIENT_NODE_CHAIN = "ISTIO_POSTRT"
 """Chains that identify Istio's ambient mode (istio/istio, cni/pkg/iptables). Its agent also creates an ISTIO_OUTPUT
 chain, but istio-iptables never creates these two. meshnet never manages them."""
 
@@ -71,7 +72,8 @@ ROUTE_LOCALNET = "net.ipv4.conf.all.route_localnet"
 """The sysctl that allows routing 127.0.0.0/8 via interfaces other than ``lo``. The kernel checks it on the interface
 that it first picks for a reply from 127.0.0.1. That can be any interface, so meshnet sets ``all``."""
 
-EARLY_DEMUX, EARLY_DEMUX_MARKER = "net.ipv4.ip_early_demux", "0.0.0.110"
+EARLY_DEMUX = "net.ipv4.ip_early_demux"
+EARLY_DEMUX_MARKER = "0.0.0.110"
 """The sysctl covers TCP and UDP in both families. A local route to this unused address records that meshnet set it."""
 
 INBOUND_MARK = 0x539
@@ -89,16 +91,19 @@ BACKEND_MARK = 0x53C
 FORWARD_MARK = 0x53D
 """The connection mark that 0.3.0 set for ``action: forward``."""
 
-LINK_MARK, LINK_CONNECTION_MASK = 0x540, 0xF000
+LINK_MARK = 0x540
+LINK_CONNECTION_MASK = 0xF000
 """The first packet mark for replies through an interface, and the bits of the connection mark that name it if a
 connection has no room for labels. wg-quick's own marks have 0xC000 there."""
 
-PORT_MARK, PORT_MARK_COUNT = 0x580, 64
+PORT_MARK = 0x580
+PORT_MARK_COUNT = 64
 """The connection marks in which 0.3.0 kept the port of a ``Host`` spec that takes a connection by TPROXY."""
 
 SIDECAR_ID = 1337
 
-PASSTHROUGH4, PASSTHROUGH6 = "127.0.0.6", "::6"
+PASSTHROUGH4 = "127.0.0.6"
+PASSTHROUGH6 = "::6"
 """Source addresses that the sidecar binds to forward an inbound connection. They identify it as already proxied."""
 
 VALIDATION_PORT = 15002
@@ -144,7 +149,10 @@ FORWARDING_CHAINS = (f"{CHAIN_PREFIX}TO_", "nat_to_")
 ISTIO_ZONE_SIDECAR = 1
 """Conntrack zone for the sidecar's DNS queries and their replies. Only the istio profile uses it."""
 
-INBOUND_PORT, OUTBOUND_PORT, TUNNEL_PORT, DNS_PROXY_PORT = 15006, 15001, 15008, 15053
+INBOUND_PORT = 15006
+OUTBOUND_PORT = 15001
+TUNNEL_PORT = 15008
+DNS_PROXY_PORT = 15053
 SIDECAR_AGENT_PORTS = (15020, 15021, 15090)
 """The sidecar agent's metrics, readiness and statistics ports. They are excluded from interception by default."""
 

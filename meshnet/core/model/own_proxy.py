@@ -122,7 +122,8 @@ def parse_target(text: str) -> SocketRange:
 
 
 def _parse_socket_range(text: str) -> SocketRange:
-    host, ports = text, None
+    host = text
+    ports = None
     if text.startswith("[") and "]:" in text:
         host, _, ports = text.rpartition(":")
     elif text.count(":") == 1:
@@ -136,7 +137,8 @@ def _parse_socket_range(text: str) -> SocketRange:
     if has_brackets and family == 4:
         raise _invalid_socket(text)
     if family == 6 and address >> 32 == 0xFFFF:
-        family, address = 4, address & 0xFFFFFFFF
+        family = 4
+        address = address & 0xFFFFFFFF
     return SocketRange(Cidr(family, address, 32 if family == 4 else 128), port_range)
 
 

@@ -16,7 +16,10 @@ from itertools import takewhile
 from pickle import PickleBuffer
 from typing import SupportsIndex
 
-EXACT, CHILDREN, BELOW, WHOLE = "100", "010", "011", "111"
+EXACT = "100"
+CHILDREN = "010"
+BELOW = "011"
+WHOLE = "111"
 LISTED, EXCEPTED, IMPORTANT, IMPORTANT_EXCEPTION = "1234"
 RANKS = slice(-4, -1)
 PORTS_PREFIX = "!"
@@ -27,7 +30,9 @@ SPECIAL_RANKS = re.compile(rb" (?!100|011|111)")
 PARENT = re.compile(rb"(?m)^[^.\n]*+\.([^ :]++)")
 WILDCARD_BASE = re.compile(rb"(?m)^!?+([^ :]++)[^ ]*+ [024][13]")
 MAX_LINE_BYTES = 300
-BLOCK_BYTES, RUN_LINES, MAX_RECENT = 1024, 1 << 17, 1024
+BLOCK_BYTES = 1024
+RUN_LINES = 1 << 17
+MAX_RECENT = 1024
 
 
 class PackedDomains:
@@ -119,7 +124,8 @@ class PackedDomains:
         old_line = next(old_lines, b"")
         for line in self._lines():
             while old_line and old_line < line:
-                removed, old_line = removed + 1, next(old_lines, b"")
+                removed = removed + 1
+                old_line = next(old_lines, b"")
             if old_line == line:
                 old_line = next(old_lines, b"")
             else:
@@ -162,7 +168,8 @@ class PackedDomains:
 
     def _build_index(self) -> tuple[list[bytes], list[int]]:
         """Return the first name and the offset of each block of lines."""
-        first_names, starts = [], [0]
+        first_names = []
+        starts = [0]
         while first := LINE.match(self.text, starts[-1]):
             first_names.append(first[0][: RANKS.start])
             last = LINE.match(self.text, starts[-1] + BLOCK_BYTES)
@@ -195,7 +202,9 @@ class Packer:
     def text(self) -> bytes:
         """Return the entries so far, with one line for each name."""
         self._end_run()
-        merged, pending, pending_name = io.BytesIO(), b"", b"\n"
+        merged = io.BytesIO()
+        pending = b""
+        pending_name = b"\n"
         name_part = slice(RANKS.start)
         for line in heapq.merge(*map(io.BytesIO, self._runs)):
             if (name := line[name_part]) == pending_name:
@@ -204,7 +213,8 @@ class Packer:
                 pending = combined
             else:
                 merged.write(pending)
-                pending, pending_name = line, name
+                pending = line
+                pending_name = name
         merged.write(pending)
         self._runs = [merged.getvalue()]
         return self._runs[0]

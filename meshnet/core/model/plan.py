@@ -261,11 +261,14 @@ def chain_differences(
     """Return the diff lines for a chain, omitting the unchanged rules at its start and end."""
     if new == old:
         return []
-    start, new_end, old_end = 0, len(new), len(old)
+    start = 0
+    new_end = len(new)
+    old_end = len(old)
     while start < min(new_end, old_end) and same(new[start], old[start]):
         start += 1
     while start < min(new_end, old_end) and same(new[new_end - 1], old[old_end - 1]):
-        new_end, old_end = new_end - 1, old_end - 1
+        new_end = new_end - 1
+        old_end = old_end - 1
     removed = [f"- -A {chain} {rule}" for rule in old[start:old_end]]
     added = [f"+ -A {chain} {rule}" for rule in new[start:new_end]]
     return removed + added

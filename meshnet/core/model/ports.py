@@ -64,7 +64,8 @@ def parse_port_range(raw: object) -> PortRange:
     """Parse a single port or a ``first-last`` range. Raises InvalidValue if it is malformed or out of range."""
     if isinstance(raw, str) and "-" in raw:
         first, _, last = raw.partition("-")
-        low, high = parse_decimal(first), parse_decimal(last)
+        low = parse_decimal(first)
+        high = parse_decimal(last)
         if low is None or high is None:
             raise InvalidValue(f"invalid port range ({raw})", "use two decimal numbers, such as 9000-9100")
         if low > high:

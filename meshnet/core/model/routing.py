@@ -21,7 +21,9 @@ from meshnet.core.model.names import (
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import rare_value, replace, value
 
-LOCAL_TABLE, MAIN_TABLE, DEFAULT_TABLE = 255, 254, 253
+LOCAL_TABLE = 255
+MAIN_TABLE = 254
+DEFAULT_TABLE = 253
 
 OWN_TABLES = (ROUTE_TABLE, REPLY_TABLE)
 

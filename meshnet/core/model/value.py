@@ -78,7 +78,8 @@ class _FieldSignature:
 
 
 def _init_without_slots(self: Any, *args: Any, **kwargs: Any) -> None:
-    field_names, fields = self.__match_args__, vars(self)
+    field_names = self.__match_args__
+    fields = vars(self)
     fields.update(self._defaults)
     fields.update(zip(field_names, args))  # noqa: B905 (checked below)
     if kwargs or not len(args) <= len(field_names) == len(fields):

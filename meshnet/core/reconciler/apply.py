@@ -166,7 +166,8 @@ def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -
     move_own_proxy_flows(before, after)
     if forwarded := stale_forwarded_flows(before, after, entries):
         kernel.delete_connections(forwarded)
-    old_ports, new_ports = udp_redirect_ports(before), udp_redirect_ports(after)
+    old_ports = udp_redirect_ports(before)
+    new_ports = udp_redirect_ports(after)
     abandoned = abandoned_udp_marks(before, after)
     if stale := [
         one for one in entries if is_stale_udp_entry(one, old_ports, new_ports) or abandoned.matches_mark(one)

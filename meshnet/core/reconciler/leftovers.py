@@ -40,7 +40,8 @@ from meshnet.core.rules.ruleset import Rule
 
 RESERVED_TABLES = (0, 253, 254, 255)
 DIRECTION_BY_HOOK: dict[str, InterfaceDirection] = {"PREROUTING": "in", "OUTPUT": "out"}
-DNS_SERVER_PORT_RANGES, DNS_PROXY_PORT_RANGES = ((53, 53),), ((DNS_PROXY_PORT, DNS_PROXY_PORT),)
+DNS_SERVER_PORT_RANGES = ((53, 53),)
+DNS_PROXY_PORT_RANGES = ((DNS_PROXY_PORT, DNS_PROXY_PORT),)
 TO_LOOPBACK = Interface("out", ("lo",))
 NO_OP_RULE = Rule((), Continue())
 NFLOG_GROUP = 1337

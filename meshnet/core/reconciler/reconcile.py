@@ -235,12 +235,14 @@ def _reconcile_iptables(
             if (family, name) not in planned and (family, name) not in current:
                 continue
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
-            new, old = planned.get((family, name), empty), current.get((family, name), empty)
+            new = planned.get((family, name), empty)
+            old = current.get((family, name), empty)
             moves = _moves_to_the_end(new, observed.overridden_rules)
             lines = [*table_differences(new, old, observed.earlier_rules), *moves.values()]
             if lines or (rewrite and (family, name) in planned):
                 if merged := merged_tables.get(name):
-                    text, old = _restore_input(merged, old) + text, merged
+                    text = _restore_input(merged, old) + text
+                    old = merged
                 text += _restore_input(new, old, moves)
                 differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
         steps += [Step("restore", family, text, backend)] if text else []
@@ -260,7 +262,8 @@ def _switch_order(
     merged: list[TableName] = ["nat"] if inbound_move * outbound_move < 0 else []
     if (family, "filter") in current and _move(family, planned, current, SEAL_CHAINS):
         # The filter table rejects by a label with the seal, and by the connection mark without it.
-        order, merged = (*(name for name in order if name != "filter"), "filter"), [*merged, "filter"]
+        order = (*(name for name in order if name != "filter"), "filter")
+        merged = [*merged, "filter"]
     return order, {name: _merged((family, name), planned, current, plan) for name in merged}
 
 
@@ -285,7 +288,8 @@ def _move(family: Family, planned: TablesByKey, current: TablesByKey, chains: tu
 def _merged(key: tuple[Family, TableName], planned: TablesByKey, current: TablesByKey, plan: Plan) -> TableText | None:
     from meshnet.core.reconciler.mode_switch import merge_iptables
 
-    new, old = planned.get(key), current.get(key)
+    new = planned.get(key)
+    old = current.get(key)
     return merge_iptables(new, old, plan) if new and old else None
 
 

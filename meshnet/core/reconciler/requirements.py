@@ -65,7 +65,8 @@ def ipv4_only(facts: Facts) -> Facts:
 def with_remembered(facts: Facts, remembered: Facts) -> Facts:
     """Return ``facts`` with the users, groups, name servers and node addresses of an earlier lookup."""
     if remembered.uids or remembered.gids:
-        uids, gids = dict((*facts.uids, *remembered.uids)), dict((*facts.gids, *remembered.gids))
+        uids = dict((*facts.uids, *remembered.uids))
+        gids = dict((*facts.gids, *remembered.gids))
         facts = replace(facts, uids=tuple(uids.items()), gids=tuple(gids.items()))
     if earlier := {one.name: one for one in remembered.containers}:  # these count only if the engine is silent
         senders = (one.keeping(earlier[one.name]) if one.name in earlier else one for one in facts.containers)

@@ -29,7 +29,8 @@ def explained_lines(step: Step, spec: AnySpec) -> Iterator[tuple[str, str]]:
 
 def with_comments(lines: Iterable[tuple[str, str]]) -> str:
     """Return a script in which neighbouring lines with the same reason share one comment."""
-    output, previous = [], ""
+    output = []
+    previous = ""
     for line, reason in lines:
         if reason and reason != previous:
             indent = line.removesuffix(line.lstrip())

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from meshnet.core.model.ranges import Ranges
     from meshnet.core.render.ipset import SetRegistry
 
-LOG_GROUP, LOG_SIZE, MAX_LOG_PREFIX_LENGTH = 1337, 20, 63
+LOG_GROUP = 1337
+LOG_SIZE = 20
+MAX_LOG_PREFIX_LENGTH = 63
 """The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work.
 
 xt_NFLOG limits the prefix to 64 bytes, including the terminating NUL.

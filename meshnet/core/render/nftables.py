@@ -31,7 +31,9 @@ from meshnet.core.rules.program import Program, SpecChain, SpecRule
 
 HOOKS: tuple[Hook, ...] = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
-LOG_GROUP, SNAPLEN, MAX_LOG_PREFIX_LENGTH = 1337, 20, 127
+LOG_GROUP = 1337
+SNAPLEN = 20
+MAX_LOG_PREFIX_LENGTH = 127
 """The log settings of istio-iptables' --iptables-trace-logging, and the kernel's prefix limit (NF_LOG_PREFIXLEN)."""
 
 SHARED_HOST_OFFSETS = {("nat", "PREROUTING"): -1, ("nat", "OUTPUT"): -1, ("mangle", "PREROUTING"): 1}
@@ -269,7 +271,8 @@ class _TableRenderer:
             base_name += {"ipv4_addr": "_ipv4", "ipv6_addr": "_ipv6"}.get(set_type, "")
             if len(ranges) >= LONG_SET:
                 base_name += f"_{crc32(repr(ranges).encode()):08x}"
-            name, number = base_name, 1
+            name = base_name
+            number = 1
             while name in self._set_names:
                 number += 1
                 name = f"{base_name}_{number}"

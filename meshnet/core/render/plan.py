@@ -15,7 +15,8 @@ def render(program: Program, backend: str = "", *, traced: bool = False, sets: b
 
     If ``traced`` is true, a logging rule precedes each rule. ``sets`` allows iptables rules to use ipsets.
     """
-    routing, traits = routing_entries(program), traits_of(program.rules())
+    routing = routing_entries(program)
+    traits = traits_of(program.rules())
     if backend == "nftables":
         from meshnet.core.render import nftables
 

@@ -33,7 +33,11 @@ Action: TypeAlias = "Callable[[Packet], tuple[str | None, str] | None]"
 """
 
 
-ACCEPTED, DROPPED, REJECTED, UNDECIDED, RETURNED = "accept", "drop", "reject", "undecided", "return"
+ACCEPTED = "accept"
+DROPPED = "drop"
+REJECTED = "reject"
+UNDECIDED = "undecided"
+RETURNED = "return"
 NO_VERDICT = None
 
 

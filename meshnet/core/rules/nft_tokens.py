@@ -64,7 +64,8 @@ class NftTokens:
     def parse_block(self) -> list[str]:
         """Return the tokens between the next opening brace and its closing brace."""
         self.expect("{")
-        start, depth = self.position, 1
+        start = self.position
+        depth = 1
         while depth:
             token = self.next()
             depth += (token == "{") - (token == "}")

@@ -9,14 +9,22 @@ from meshnet.core.rules.stops import Obstacle
 
 FiveTuple = tuple[int, int, int, int, int]  # protocol, source, source port, destination, destination port
 
-TCP, UDP = 6, 17
+TCP = 6
+UDP = 17
 PROTOCOL_NUMBERS = {"tcp": TCP, "udp": UDP}
 ICMP = {4: 1, 6: 58}
-FIN, SYN, RST, ACK = 1, 2, 4, 16
+FIN = 1
+SYN = 2
+RST = 4
+ACK = 16
 PROTOCOLS_WITH_PORTS = frozenset((TCP, UDP, 33, 132, 136))
 """TCP, UDP, DCCP, SCTP and UDP-Lite."""
 
-NEW, ESTABLISHED, RELATED, INVALID, UNTRACKED = "NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED"
+NEW = "NEW"
+ESTABLISHED = "ESTABLISHED"
+RELATED = "RELATED"
+INVALID = "INVALID"
+UNTRACKED = "UNTRACKED"
 
 
 class Sock:

@@ -41,7 +41,8 @@ def untracking_rules(table: SavedTable, hook: str) -> Iterator[tuple[int, SavedR
     callers: dict[str, set[str]] = {}
     for rule in table.rules:
         callers.setdefault(target_of(rule), set()).add(rule.chain)
-    untracking, pending = set(), ["NOTRACK"]
+    untracking = set()
+    pending = ["NOTRACK"]
     while pending:
         untracking.add(target := pending.pop())
         pending += callers.pop(target, ())

@@ -27,19 +27,26 @@ from meshnet.core.model.value import replace
 from meshnet.core.spec import scalars
 from meshnet.core.spec.shapes import Field, ScalarList, ScalarType, Section, SectionList, SingleValue
 
-API_VERSION, KIND, HOST_KIND = "meshnet/v1", "Interception", "Host"
+API_VERSION = "meshnet/v1"
+KIND = "Interception"
+HOST_KIND = "Host"
 
-MAX_CIDRS, MAX_PORTS = 20_000, 10_000
+MAX_CIDRS = 20_000
+MAX_PORTS = 10_000
 """A cloud provider's published address list has about 10,000 CIDRs. Twice as many can be applied in a second."""
 
-MAX_IDS, MAX_INTERFACES, MAX_USERS = 64, 64, 64
+MAX_IDS = 64
+MAX_INTERFACES = 64
+MAX_USERS = 64
 MAX_PEERS = 1_000
 """The proxy scans the trusted peers for every connection. A typical CDN has about 200 CIDRs."""
 
 MAX_USER_EXCLUSION_ITEMS = 32
 """Limit on the uids and ports in one ``excludeUsers`` entry. Each uid needs a rule for every 15 ports."""
 
-MAX_CGROUPS, MAX_MACS, MAX_REPLY_PORTS = 16, 16, 64
+MAX_CGROUPS = 16
+MAX_MACS = 16
+MAX_REPLY_PORTS = 64
 
 MAX_OWNER_GROUPS = 64
 """As in Istio."""
@@ -66,7 +73,8 @@ PASSTHROUGH4 = ScalarType("passthroughIpv4", "an IPv4 address", "127.0.0.6", sca
 PASSTHROUGH6 = ScalarType("passthroughIpv6", "an IPv6 address", "::6", scalars.parse_passthrough6)
 ID = ScalarType("id", "a user or group id", "1337", scalars.parse_id, allow_quotes=False)
 IDS = ScalarType("ids", "an id or a range", "106-108", scalars.parse_id_range, account="user")
-UID, GID = replace(ID, account="user"), replace(ID, account="group")
+UID = replace(ID, account="user")
+GID = replace(ID, account="group")
 USER = ScalarType("user", "a uid, a range or a user name", "www-data", scalars.parse_user)
 GROUP = ScalarType("group", "a gid, a range or a group name", "staff", scalars.parse_group)
 CGROUP = ScalarType("cgroup", "a cgroup path", "system.slice/app.service", scalars.parse_cgroup, max_length=255)

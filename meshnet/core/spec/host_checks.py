@@ -64,7 +64,9 @@ def find_conflicts(spec: HostSpec) -> Iterator[Conflict]:
 
 
 def _check_rule(rule: HostRule, path: str) -> Iterator[Conflict]:
-    action, senders, port = f"{path}.action", f"{path}.from", f"{path}.port"
+    action = f"{path}.action"
+    senders = f"{path}.from"
+    port = f"{path}.port"
     if rule.action != "direct" and not (rule.senders.names_arriving or rule.senders.names_local):
         hint = 'say whose traffic is meant, as in from: {interfaces: [br-lan]} or from: {users: ["*"]}'
         yield Conflict(senders, f"required for action {rule.action}", hint, (action, senders))
@@ -78,11 +80,13 @@ def _check_rule(rule: HostRule, path: str) -> Iterator[Conflict]:
 
 
 def _check_forward(rule: HostRule, path: str) -> Iterator[Conflict]:
-    address, senders = f"{path}.address", f"{path}.from"
+    address = f"{path}.address"
+    senders = f"{path}.from"
     involved = (f"{path}.action", address)
     if rule.action != "forward":
         if rule.hairpin:
-            hairpin, hint = f"{path}.hairpin", "use action: forward, or remove it"
+            hairpin = f"{path}.hairpin"
+            hint = "use action: forward, or remove it"
             yield Conflict(hairpin, f"action {rule.action} has no hairpin", hint, (f"{path}.action", hairpin))
         if rule.address:
             yield Conflict(
@@ -106,7 +110,8 @@ def _check_forward(rule: HostRule, path: str) -> Iterator[Conflict]:
 def _check_exit_interfaces(rule: HostRule, path: str) -> Iterator[Conflict]:
     if not rule.to.interfaces:
         return
-    field, action = f"{path}.to.interfaces", f"{path}.action"
+    field = f"{path}.to.interfaces"
+    action = f"{path}.action"
     if rule.action != "direct":
         hint = "list the allowed interfaces in a rule with action: direct, and put this rule after it"
         yield Conflict(field, f"action {rule.action} can't select by interface", hint, (action,))

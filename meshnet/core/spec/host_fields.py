@@ -20,9 +20,13 @@ from meshnet.core.spec.own_proxy_fields import DOMAIN, MAX_DOMAINS, TOP_LEVEL
 from meshnet.core.spec.own_proxy_fields import FILE as FILE
 from meshnet.core.spec.shapes import Field, ScalarList, ScalarType, Section, SectionList, SingleValue
 
-MAX_RULES, MAX_MACS, MAX_FILES, MAX_MARKS = 1_000, 1_000, 64, 16
+MAX_RULES = 1_000
+MAX_MACS = 1_000
+MAX_FILES = 64
+MAX_MARKS = 16
 MAX_CONTAINERS = 64
-MAX_LIST_BYTES, MAX_DOMAIN_LIST_BYTES = 32 << 20, 64 << 20
+MAX_LIST_BYTES = 32 << 20
+MAX_DOMAIN_LIST_BYTES = 64 << 20
 MAX_ENTRIES = 1_000_000
 """In all list files of a spec together."""
 

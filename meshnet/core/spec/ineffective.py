@@ -56,7 +56,9 @@ def in_interception(spec: Spec) -> Iterator[Note]:
 
 def _unused_settings(spec: Spec) -> Iterator[tuple[str, str, str]]:
     """Yield (section, its keys, the reason and the fix) for each feature that is off."""
-    inbound, outbound, dns = spec.inbound, spec.outbound, spec.dns
+    inbound = spec.inbound
+    outbound = spec.outbound
+    dns = spec.dns
     if inbound.mode == "none":
         yield "inbound", INBOUND_SETTINGS, "inbound.mode is none; set it to tproxy or redirect, or remove the field"
     elif not (inbound.active or inbound.udp_active):

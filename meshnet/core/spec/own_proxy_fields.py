@@ -18,8 +18,12 @@ from meshnet.core.spec.check import Conflict
 from meshnet.core.spec.nearest import closest_match
 from meshnet.core.spec.shapes import Field, ScalarList, ScalarType, Section, SectionList, SectionMap, SingleValue
 
-MAX_UPSTREAMS, MAX_UNWRAPS, MAX_LISTENERS, MAX_DOMAINS = 32, 64, 16, 10_000
-MAX_CONNECTIONS, MAX_WORKERS = 100_000, 64
+MAX_UPSTREAMS = 32
+MAX_UNWRAPS = 64
+MAX_LISTENERS = 16
+MAX_DOMAINS = 10_000
+MAX_CONNECTIONS = 100_000
+MAX_WORKERS = 64
 MIN_NAME_BITS = 10
 ACTIONS_WITH_DOMAINS = ("proxy", "direct", "reject")
 
@@ -41,7 +45,8 @@ def _parse_container(text: str) -> str:
 
 def _synthetic_range(family: Family) -> Callable[[str], Cidr]:
     def parse(text: str) -> Cidr:
-        cidr, longest = parse_cidr(text), ADDRESS_BITS[family] - MIN_NAME_BITS
+        cidr = parse_cidr(text)
+        longest = ADDRESS_BITS[family] - MIN_NAME_BITS
         if cidr.family != family or cidr.prefix > longest:
             raise InvalidValue(f"unsuitable range ({text})", f"use an IPv{family} CIDR of /{longest} or larger")
         special = (Cidr(family, 0, ADDRESS_BITS[family]), LOOPBACK[family], LINK_LOCAL[family], MULTICAST[family])
@@ -157,12 +162,15 @@ def find_own_proxy_conflicts(spec: HostSpec) -> Iterator[Conflict]:
     address_lists = {file.path for rule in spec.rules for file in rule.to.files}
     for index, rule in enumerate(spec.rules):
         if address_lists.intersection(file.path for file in rule.to.domain_files):
-            message, hint = "the file is also in to.files", "keep names and addresses in separate files"
+            message = "the file is also in to.files"
+            hint = "keep names and addresses in separate files"
             yield Conflict(f"rules[{index}].to.domainFiles", message, hint, ())
 
 
 def _check_rule(spec: HostSpec, rule: HostRule, path: str) -> Iterator[Conflict]:
-    action, via, upstreams = f"{path}.action", f"{path}.via", spec.upstreams_of(rule)
+    action = f"{path}.action"
+    via = f"{path}.via"
+    upstreams = spec.upstreams_of(rule)
     if rule.action == "proxy" and rule.port is not None:
         hint = f"remove it, or select the destination port with to: {{ports: [{rule.port}]}}"
         yield Conflict(f"{path}.port", "action proxy chooses its own port", hint, (action,))

@@ -60,7 +60,8 @@ def from_record(record: Any, name: str, appendix: bytes | memoryview = b"") -> A
         content = ListFile(
             path, addresses, int(entry["count"]), entry.get("meant_empty") is True, any_families, domains
         )
-        notes, stamp = tuple(map(str, entry.get("notes", ()))), str(entry.get("stamp", ""))
+        notes = tuple(map(str, entry.get("notes", ())))
+        stamp = str(entry.get("stamp", ""))
         omission = next((one for one in get_args(Omission) if one == entry.get("omission")), None)
         return replace(content, notes=notes, omission=omission, stamp=stamp)
 
@@ -102,7 +103,8 @@ def _pack(ranges: Ranges, bits: int) -> str:
 
 
 def _unpack(text: str, bits: int) -> Ranges:
-    data, size = bytes.fromhex(text), bits // 4
+    data = bytes.fromhex(text)
+    size = bits // 4
     ranges = tuple(divmod(int.from_bytes(data[at : at + size]), 1 << bits) for at in range(0, len(data), size))
     if len(data) % size or not is_normalised(ranges, bits):
         raise ValueError("invalid address ranges")

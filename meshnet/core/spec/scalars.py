@@ -37,7 +37,8 @@ def parse_id_range(text: str) -> IdRange:
     first, dash, last = text.partition("-")
     if not dash:
         return IdRange(parse_id(text), parse_id(text))
-    low, high = parse_decimal(first), parse_decimal(last)
+    low = parse_decimal(first)
+    high = parse_decimal(last)
     if low is None or high is None:
         raise InvalidValue(f"invalid id range ({text})", "use two decimal numbers, such as 106-108")
     if low > high:

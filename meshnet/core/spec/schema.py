@@ -21,7 +21,8 @@ DRAFT = "https://json-schema.org/draft/2020-12/schema"
 OCTET = "(0|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])"
 IPV4 = rf"{OCTET}(\.{OCTET}){{3}}"
 IPV6 = r"[0-9a-fA-F:]*:[0-9a-fA-F:]*(:[0-9.]+)?"
-PREFIX4, PREFIX6 = "/(3[0-2]|[12]?[0-9])", "/(12[0-8]|1[01][0-9]|[1-9]?[0-9])"
+PREFIX4 = "/(3[0-2]|[12]?[0-9])"
+PREFIX6 = "/(12[0-8]|1[01][0-9]|[1-9]?[0-9])"
 ACCOUNT = r"[A-Za-z0-9_][-A-Za-z0-9_.@]*\$?"
 ID_RANGE = "(0|[1-9][0-9]{0,9})(-(0|[1-9][0-9]{0,9}))?"
 NUMBER = "[1-9][0-9]{0,4}"
@@ -201,7 +202,8 @@ def host_properties() -> dict[str, Any]:
     rule = properties["rules"]["items"]
     keys = rule["properties"]
     # In a rule, leaving a key out is not the same as any value that it can have.
-    upstream, unwrap = properties["upstreams"]["additionalProperties"], properties["unwrap"]["items"]
+    upstream = properties["upstreams"]["additionalProperties"]
+    unwrap = properties["unwrap"]["items"]
     for section in (rule, keys["from"], keys["to"], upstream, unwrap, properties["names"]):
         for field in section["properties"].values():
             field.pop("default", None)

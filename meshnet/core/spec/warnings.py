@@ -27,7 +27,8 @@ def local_client_warnings(spec: Spec) -> Iterator[str]:
     if inbound.original_source or not (inbound.active or inbound.udp_active):
         return
     if inbound.connect_to == "loopback":
-        addresses, fix = "127.0.0.1 or ::1", "set inbound.originalSource to true, or remove inbound.connectTo"
+        addresses = "127.0.0.1 or ::1"
+        fix = "set inbound.originalSource to true, or remove inbound.connectTo"
     elif has_loopback_passthrough(spec):
         addresses = spec.passthrough.ipv4.address
         fix = f"set passthrough.ipv4 to an unused address such as {SUGGESTED_PASSTHROUGH}"

@@ -153,8 +153,10 @@ def compare(first: LoadedRules, second: LoadedRules, settings: PodSettings, *, o
         raise UsageError(
             "cannot compare IPv4 rules with IPv6 rules", hint="if an IPv6 file was mistaken for IPv4, add --family 6"
         )
-    sources, compare_family = (first, second), _compare_outcomes if outcomes else _compare_packets
-    results, assumptions = [], []
+    sources = (first, second)
+    compare_family = _compare_outcomes if outcomes else _compare_packets
+    results = []
+    assumptions = []
     for family in families:
         result, family_assumptions = compare_family(sources, family, settings)
         results.append(_describe_result(result, sources, family))

@@ -42,9 +42,11 @@ def sides_for_packets(
     sources: Sequence[LoadedRules], family: Family, settings: PodSettings
 ) -> tuple[list[Side], list[str]]:
     """Return both sides in the same pod, and a note for each file whose TPROXY marks need more routes than that has."""
-    sides, notes = [], []
+    sides = []
+    notes = []
     for source in sources:
-        rules, model = source.ruleset(family), _model(source, sources)
+        rules = source.ruleset(family)
+        model = _model(source, sources)
         network = simulated_network(model, Packet(), settings)
         if source.program is None and settings.policy_route and (marks := _unrouted_marks(rules, network)):
             network = with_local_delivery(network, family, marks)
@@ -57,7 +59,8 @@ def sides_for_outcomes(
     sources: Sequence[LoadedRules], family: Family, settings: PodSettings, sender_marks: tuple[int, ...]
 ) -> tuple[list[Side], list[str]]:
     """Return each side with its own policy routing, and what was assumed about that."""
-    sides, assumptions = [], []
+    sides = []
+    assumptions = []
     for source in sources:
         network = replace(bare_network(settings, route_localnet=True), sets=source.sets)
         if settings.policy_route:

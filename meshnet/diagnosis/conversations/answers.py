@@ -186,7 +186,9 @@ def _has_wrong_mode(system: System, question: Question, proxy: ListeningSocket) 
 
 def _listeners(system: System, question: Question) -> tuple[Listener, ...]:
     """Return the real listeners, and those that the question takes for granted."""
-    flow, upstream, ports = question.flow, question.upstream, []
+    flow = question.flow
+    upstream = question.upstream
+    ports = []
     assert flow.transport != "icmp"
     is_unserved = question.is_for_host and not question.listener
     if is_unserved and flow.port not in system.proxy_ports and not (question.is_symptom and system.is_live):
@@ -261,7 +263,8 @@ def _cannot_spoof(failure: Answer) -> bool:
 
 def _check_completed(system: System, failure: Answer) -> Answer:
     """Look for what breaks a conversation although all of its packets arrive in the simulator."""
-    proxy, miss = failure.proxy, failure.first.tproxy_miss
+    proxy = failure.proxy
+    miss = failure.first.tproxy_miss
     if proxy and system.snapshot.is_loopback_down and any(map(_crosses_loopback, failure.traces)):
         return replace(failure, needs_loopback=True)
     if miss and miss.stop is not Stop.BRIDGE_NETFILTER and not proxy:

@@ -72,7 +72,8 @@ def assume_systems(
 
 def _with_front_proxy(system: System, proxy: Process, packet: Packet) -> System:
     """Add a listener whose backends are on another host, on this host's address and on loopback."""
-    family, proxy = system.family, replace(proxy, name="the proxy")
+    family = system.family
+    proxy = replace(proxy, name="the proxy")
     transport: Transport = "udp" if packet.proto == "udp" else "tcp"
     servers = [system.remote, *(own.number for own in list(system.addresses.values())[:1]), LOCALHOST[family]]
     backend_port = 8081 if packet.port == 8080 else 8080
@@ -105,7 +106,8 @@ def _exempt_identity(system: System) -> tuple[list[int], list[int]]:
 
 
 def _identities(system: System) -> Iterator[tuple[int, int]]:
-    stated, settings = system.snapshot.loaded_rules.stated_proxy, system.settings
+    stated = system.snapshot.loaded_rules.stated_proxy
+    settings = system.settings
     uids, gids = (list(stated.uids), list(stated.gids)) if stated else _exempt_identity(system)
     uids = uids if settings.sidecar_uid is None else [settings.sidecar_uid]
     gids = gids if settings.sidecar_gid is None else [settings.sidecar_gid]
@@ -152,7 +154,8 @@ def _with_uplink(system: System, network: NetworkConfig) -> NetworkConfig:
 
 def _with_clients(system: System, network: NetworkConfig) -> NetworkConfig:
     """Add a route to a client for each rule that selects clients by address."""
-    intent, family = system.snapshot.loaded_rules.intent, system.family
+    intent = system.snapshot.loaded_rules.intent
+    family = system.family
     routes = []
     for selector in (capture.selector for capture in acting_captures(intent)) if intent else ():
         link = (selector.interfaces or ("eth0",))[0].replace("+", "0")

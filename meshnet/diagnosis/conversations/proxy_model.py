@@ -42,7 +42,8 @@ def envoy_listener(system: System, socket: ListeningSocket) -> EnvoyListener | N
 
 
 def listener_mode(system: System, socket: ListeningSocket) -> ListenerMode:
-    configured, traits = envoy_listener(system, socket), traits_of(socket.process)
+    configured = envoy_listener(system, socket)
+    traits = traits_of(socket.process)
     if configured and configured.mode != "any":
         return configured.mode
     return traits.tcp if socket.transport == "tcp" else traits.udp
@@ -66,7 +67,8 @@ def _may_work_for(worker: Process, master: Process | None) -> bool:
 
 def proxy_models(system: System, question: Question, socket: ListeningSocket) -> list[ProxyModel]:
     """Return the plausible models, the likeliest first. There are none if the listener may be the final server."""
-    identities, loaded = _identities(system, socket), system.snapshot.loaded_rules
+    identities = _identities(system, socket)
+    loaded = system.snapshot.loaded_rules
     if question.upstream is not None:
         return [_for_upstream(system, question.upstream, socket, identities[0])]
     is_inbound = question.is_for_host or question.is_misdirected
@@ -86,7 +88,8 @@ def proxy_models(system: System, question: Question, socket: ListeningSocket) ->
 
 def _from_spec(stated: StatedProxy, spec: Spec | None, question: Question, identity: ProxyModel) -> ProxyModel:
     """``spec`` is given for an inbound connection."""
-    flow, mark = question.flow, stated.mark
+    flow = question.flow
+    mark = stated.mark
     model = replace(identity, default_mark=mark, cgroup=stated.cgroup, evidence=Evidence.SPEC)
     if spec is None:
         keeps_address = stated.original_source and question.direction == "forwarded"
@@ -125,7 +128,9 @@ def _owners(system: System, socket: ListeningSocket) -> list[Process]:
 
 def _identities(system: System, socket: ListeningSocket) -> list[ProxyModel]:
     """Return a model for each user and group that may connect onward for the listener."""
-    process, settings, ports = socket.process, system.settings, system.pod.proxies
+    process = socket.process
+    settings = system.settings
+    ports = system.pod.proxies
     listeners = (one for one in system.snapshot.envoy_listeners if one.passthrough)
     sources = ((one.port, parse_own_family(system, text)) for one in listeners for text in one.source_addresses)
     binds = tuple((port, address) for port, address in sources if address)
@@ -200,7 +205,8 @@ def _to_elsewhere(
     system: System, question: Question, socket: ListeningSocket, identity: ProxyModel
 ) -> list[ProxyModel]:
     """Send the connections to a fixed relay, if the configuration or real traffic shows one."""
-    envoy, models = envoy_listener(system, socket), _to_server(system, question, socket, identity)
+    envoy = envoy_listener(system, socket)
+    models = _to_server(system, question, socket, identity)
     relay = None if system.is_pod or (envoy and envoy.has_known_relay) else observed_relay(system, socket)
     return [replace(model, connect_to=relay) for model in models] if relay else _through_relays(system, socket, models)
 
@@ -216,7 +222,8 @@ def _through_relays(system: System, socket: ListeningSocket, models: list[ProxyM
 
 
 def _to_server(system: System, question: Question, socket: ListeningSocket, identity: ProxyModel) -> list[ProxyModel]:
-    envoy, is_forwarded = envoy_listener(system, socket), question.direction == "forwarded"
+    envoy = envoy_listener(system, socket)
+    is_forwarded = question.direction == "forwarded"
     if envoy and envoy.original_source and is_forwarded:
         return [_as_configured(identity, envoy)]
     if external := _external_connections(system, question, socket):
@@ -263,13 +270,15 @@ def _external_connections(system: System, question: Question, socket: ListeningS
 def _to_application(
     system: System, question: Question, socket: ListeningSocket, identity: ProxyModel
 ) -> list[ProxyModel]:
-    flow, envoy = question.flow, envoy_listener(system, socket)
+    flow = question.flow
+    envoy = envoy_listener(system, socket)
     for entry in _local_connections(system, socket, flow.port):
         to_loopback = system.routing.is_loopback(entry.peer_address)
         if entry.peer_port == flow.port or not to_loopback:
             upstream = (entry.peer_address, flow.port) if to_loopback else None
             return [replace(_as_observed(system, identity, entry), connect_to=upstream)]
-    loopback, key = (LOCALHOST[system.family], flow.port), (socket.transport, socket.port)
+    loopback = (LOCALHOST[system.family], flow.port)
+    key = (socket.transport, socket.port)
     stored = next((one for one in system.snapshot.stored_listeners if (one.transport, one.port) == key), None)
     if stored and stored.connects_to_loopback(flow.port) and not envoy:
         model = replace(identity, uses_client_address=stored.original_source, evidence=Evidence.SPEC)
@@ -315,7 +324,8 @@ def _keeping_source(system: System, socket: ListeningSocket, identity: ProxyMode
 def _from_own_address(
     system: System, question: Question, socket: ListeningSocket, identity: ProxyModel
 ) -> list[ProxyModel]:
-    envoy, passthrough = envoy_listener(system, socket), system.passthrough
+    envoy = envoy_listener(system, socket)
+    passthrough = system.passthrough
     looks_proxied = not system.is_live and (system.owner_ids or system.delivery_marks or socket.port in MESH_PORTS)
     if not any((system.mesh, envoy, question.listener, system.settings.sidecar, looks_proxied)):
         return []  # such as a web server behind a redirect from port 80

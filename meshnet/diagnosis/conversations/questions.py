@@ -148,7 +148,8 @@ def front_questions(system: System) -> Iterator[Question]:
     }
     observed = {socket for socket, entry in upstreams.values() if entry.port}
     for socket, entry in list(upstreams.values())[:MAX_VARIANTS]:
-        link, is_presumed = system.egress(entry.address), entry.state == "presumed"
+        link = system.egress(entry.address)
+        is_presumed = entry.state == "presumed"
         if link not in system.addresses or (is_presumed and socket in observed):
             continue
         flow = system.inbound_flow(entry.transport, entry.address, socket.address, socket.port, link)

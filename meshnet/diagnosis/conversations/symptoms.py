@@ -15,7 +15,8 @@ from meshnet.diagnosis.conversations.system import APPLICATION_ID, System
 
 
 def evidence_questions(system: System) -> Iterator[Question]:
-    symptom, traffic = system.snapshot.symptom, system.snapshot.traffic if system.addresses else ()
+    symptom = system.snapshot.symptom
+    traffic = system.snapshot.traffic if system.addresses else ()
     attempts = [attempt for attempt in traffic if attempt.family == system.family]
     # A connection in a client's name is the second half of that client's.
     fronts = {one.backend: one for one in front_questions(system)}

@@ -390,7 +390,8 @@ class System:
 
 
 def live_systems(snapshot: Snapshot, settings: PodSettings) -> list[System]:
-    rules, mesh = snapshot.loaded_rules, detect_mesh(snapshot.loaded_rules)
+    rules = snapshot.loaded_rules
+    mesh = detect_mesh(snapshot.loaded_rules)
     return [System(snapshot, rules.ruleset(family), snapshot.network, settings, mesh) for family in FAMILIES]
 
 

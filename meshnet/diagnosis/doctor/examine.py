@@ -106,7 +106,8 @@ def diagnose_snapshot(
 
 def _family_findings(verdict: FindingCollector, other: FindingCollector) -> list[Finding]:
     system = verdict.system
-    cgroups, tunnels = list(check_cgroups(system)), [] if system.snapshot.symptom else list(check_tunnels(system))
+    cgroups = list(check_cgroups(system))
+    tunnels = [] if system.snapshot.symptom else list(check_tunnels(system))
     notes: list[Finding] = []
     for answer in verdict.answers:
         if answer.question.is_symptom:

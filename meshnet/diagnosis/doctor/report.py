@@ -147,7 +147,8 @@ def _format_rule(located_rule: RuleLocation) -> str:
     return f"{located_rule.table} {located_rule.chain}:{located_rule.number}  {located_rule.rule}{spec_location}"
 
 
-MAX_LINE_LENGTH, MAX_PATHS = 2000, 6
+MAX_LINE_LENGTH = 2000
+MAX_PATHS = 6
 AS_ASKED = "as asked with --from and --to"
 
 
@@ -266,7 +267,8 @@ class Diagnosis:
 
     def _answer(self, *, verbose: bool) -> list[str]:
         """Return the verdict on the connection in question, what was seen of it, and then the causes."""
-        lines, timeline = [printable(str(path), MAX_LINE_LENGTH) for path in self.checked], self.timeline
+        lines = [printable(str(path), MAX_LINE_LENGTH) for path in self.checked]
+        timeline = self.timeline
         if self.by_name and self.by_name.result != "rejected":  # that one is a finding
             lines.append(printable(self.by_name.summary, MAX_LINE_LENGTH))
         causes = [finding for finding in self.with_severity("error") if not finding.is_timeline]

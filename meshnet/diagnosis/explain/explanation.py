@@ -130,7 +130,8 @@ def explain(
     predictor = Predictor(loaded_rules, network, sent, settings, sockets)
     branches = predictor.predict()
     notes = [*loaded_rules.notes, *_input_notes(loaded_rules, flow)]
-    steps, outcomes = [], []
+    steps = []
+    outcomes = []
     for branch in branches:
         title = f"{100 * float(branch.share):.3g}%" if len(branches) > 1 else ""
         steps.append(describe_trace(branch.result.trace, loaded_rules, title))

@@ -15,10 +15,18 @@ from meshnet.diagnosis.packet_path import PacketPath
 from meshnet.diagnosis.source_address import FAILURES
 
 # Sizes in pixels. A single narrow column stays readable on a phone.
-WIDTH, MARGIN, PADDING, ARROW_LENGTH = 480, 12, 10, 20
-FONT_SIZE, CHARACTER_WIDTH, LINE_HEIGHT = 13, 7.9, 18
+WIDTH = 480
+MARGIN = 12
+PADDING = 10
+ARROW_LENGTH = 20
+FONT_SIZE = 13
+CHARACTER_WIDTH = 7.9
+LINE_HEIGHT = 18
 FONT = "ui-monospace, 'DejaVu Sans Mono', Menlo, Consolas, monospace"
-BLACK, GREY, RED, GREEN = "#1d2129", "#646a75", "#c22d2d", "#1f7a45"
+BLACK = "#1d2129"
+GREY = "#646a75"
+RED = "#c22d2d"
+GREEN = "#1f7a45"
 STEPS_AFTER_SYN = 2  # the SYN-ACK and the ACK
 
 

@@ -61,7 +61,10 @@ class Predictor:
         settings: PodSettings,
         sockets: Sequence[ListeningSocket] | None = None,
     ) -> None:
-        self._rules, self.flow, self._settings, self._sockets = rules, flow, settings, sockets
+        self._rules = rules
+        self.flow = flow
+        self._settings = settings
+        self._sockets = sockets
         self._network = with_listeners(network, sockets or ())
         self._pod = self._build_pod(self._network)
 
@@ -89,7 +92,8 @@ class Predictor:
     def _walk(self, pod: SimulatedNamespace) -> Arrival:
         pod.reset()
         result = pod.inject(self.flow)
-        trace, listener = pod.trace(result), self._find_listener(result.sock)
+        trace = pod.trace(result)
+        listener = self._find_listener(result.sock)
         needs_reply = (trace.family, self.flow.transport, self.flow.state) == (4, "tcp", "NEW")
         if listener and needs_reply and not listener.transparent and not pod.routing(4).is_local(trace.destination):
             reason = f"{trace.reason}, which can't answer from a foreign address: the socket is not transparent"
@@ -139,7 +143,8 @@ def _find_proxy_ports(rules: RuleSet, sockets: Sequence[ListeningSocket]) -> dic
     ports: dict[str, set[int]] = defaultdict(set)
     general: dict[str, set[int]] = defaultdict(set)
     for capture in find_captures(rules, "proxy"):
-        matches, targets = conditions(capture.last), target_ports(proxy_target(capture.last.rule, rules.family))[:1]
+        matches = conditions(capture.last)
+        targets = target_ports(proxy_target(capture.last.rule, rules.family))[:1]
         role = "dns" if DNS in matches else ROLES[capture.last.hook]
         ports[role].update(targets)
         if not required(matches, Port):

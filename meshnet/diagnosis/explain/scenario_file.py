@@ -156,7 +156,8 @@ def predict(case: Case, rules: RuleSet, measurement: Measurement) -> tuple[str, 
 
     ``initiator`` is "client" or "pod", depending on whose connection produced that outcome.
     """
-    pod, sidecar = case.pod(rules, measurement), replace(case.sidecar, uid=measurement.proxy_uid)
+    pod = case.pod(rules, measurement)
+    sidecar = replace(case.sidecar, uid=measurement.proxy_uid)
     own_address = case.network.links[1].addresses[0].number
     flows = {
         "client": Flow("in", 4, "tcp", case.client, own_address, APPLICATION_PORT, "eth0"),

@@ -37,7 +37,8 @@ def explain_conversation(source: LoadedRules | Snapshot, packet: Packet, setting
     rules, sockets = (source.loaded_rules, source.known_sockets) if isinstance(source, Snapshot) else (source, None)
     if sockets == ():  # rules are loaded before the proxy starts
         note = "nothing listens in this namespace yet, so this assumes the proxy and the application"
-        rules, sockets = value.replace(rules, notes=(*rules.notes, note)), None
+        rules = value.replace(rules, notes=(*rules.notes, note))
+        sockets = None
     first = explain(rules, packet, settings, sockets)
     if len(first.steps) > 1 or (first.result == "undecided" and packet.direction == "in" and not packet.source_mac):
         return first
@@ -77,29 +78,38 @@ def _worst(systems: Iterable[System], first: Explanation) -> Explanation:
 
 def _follow(system: System, first: Explanation) -> Explanation:
     outcome = answer(system, replace(ask_about(system, first.flow), source_mac=first.flow.mac))
-    rules, conversation, flow = system.snapshot.loaded_rules, outcome.conversation, first.flow
+    rules = system.snapshot.loaded_rules
+    conversation = outcome.conversation
+    flow = first.flow
     steps = tuple(describe_trace(step.trace, rules, step.title) for step in conversation.steps)
     result, summary = conversation.disposition, conversation.summary
     if outcome.result == "unknown" and conversation.disposition != "undecided":
-        result, summary = "undecided", f"it depends on {outcome.doubt}"
+        result = "undecided"
+        summary = f"it depends on {outcome.doubt}"
     elif outcome.lacks_capability:
-        result, summary = "dropped", LACKS_CAPABILITY
+        result = "dropped"
+        summary = LACKS_CAPABILITY
     elif outcome.needs_loopback:
-        result, summary = "dropped", "the interface lo is down"
+        result = "dropped"
+        summary = "the interface lo is down"
     app_sees = server_sees = change = None
     if outcome.result == "works":
-        result, change = first.result, _source_change(system, outcome, first)
+        result = first.result
+        change = _source_change(system, outcome, first)
         if conversation.app_sees is not None:
             app_sees = format_address(flow.family, conversation.app_sees)
     if outcome.server_sees is not None:
         server_sees = format_address(flow.family, outcome.server_sees)
         summary += f", which sees client address {server_sees}"
-    notes, seen = tuple(dict.fromkeys((*first.notes, *_notes(system, outcome)))), server_sees or app_sees
+    notes = tuple(dict.fromkeys((*first.notes, *_notes(system, outcome))))
+    seen = server_sees or app_sees
     return Explanation(flow, rules.name, result, conversation.port, app_sees, summary, steps, notes, seen, change)
 
 
 def _source_change(system: System, outcome: Answer, first: Explanation) -> SourceChange | None:
-    flow, rules, way = outcome.question.flow, system.snapshot.loaded_rules, outcome.way
+    flow = outcome.question.flow
+    rules = system.snapshot.loaded_rules
+    way = outcome.way
     if way is None:
         return first.source_change
     if outcome.server_sees is None:

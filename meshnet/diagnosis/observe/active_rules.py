@@ -105,7 +105,8 @@ def parse_rule_dumps(dumps: RuleDumps) -> ActiveRules:
     outlines = [table for table in dumps.nft_tables if _needs_nft(table, dumps.iptables)]
     listings, nft_rules, unread = _parse_nftables(outlines, dumps)
     mesh_table_count = None if unread else sum(map(_is_mesh_table, outlines))
-    rules, warnings = [], []
+    rules = []
+    warnings = []
     variants: dict[tuple[Family, str], str] = {}
     counts: dict[Family, dict[str, int | None]] = {}
     for state in dumps.iptables:
@@ -166,7 +167,9 @@ def _is_trace_table(listing: ListedTable) -> bool:
 def _parse_nftables(
     outlines: Sequence[TableOutline], dumps: RuleDumps
 ) -> tuple[list[ListedTable], list[RuleSet], list[Unread]]:
-    listings, rules, unread = [], [], []
+    listings = []
+    rules = []
+    unread = []
     for outline in outlines:
         if outline.dormant or not outline.base_chains:
             continue

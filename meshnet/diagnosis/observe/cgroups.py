@@ -14,7 +14,8 @@ from meshnet.core.model.observed.sockets import Process
 from meshnet.diagnosis.cgroups import Cgroup, Cgroups
 from meshnet.diagnosis.observe.active_rules import RuleDumps
 
-MAX_CGROUPS, MAX_PATH_LENGTH = 1000, 1024
+MAX_CGROUPS = 1000
+MAX_PATH_LENGTH = 1024
 NAMED_CGROUP = re.compile(r'-m cgroup (?:! )?--path "?([^\s"]+)')
 
 
@@ -24,7 +25,8 @@ def read_cgroups(dumps: RuleDumps, processes: Iterable[Process] = ()) -> Cgroups
     if not texts and "cgroupv2" not in dumps.nft_text:
         return Cgroups()
     paths = {path.strip("/").replace("\\\\", "\\") for text in texts for path in NAMED_CGROUP.findall(text)}
-    root, members = cgroups.mount_point(), tuple(_members(processes))
+    root = cgroups.mount_point()
+    members = tuple(_members(processes))
     # The root of a cgroup namespace has a type. Its paths are not those of the rules.
     is_whole = root is not None and not Path(root, "cgroup.type").exists()
     if not is_whole or len(paths) > MAX_CGROUPS or any(len(path) > MAX_PATH_LENGTH for path in paths):

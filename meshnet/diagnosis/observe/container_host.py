@@ -23,12 +23,16 @@ from meshnet.diagnosis.observe.processes import Programs
 from meshnet.diagnosis.observe.relays import read_relays
 from meshnet.diagnosis.snapshot import Unseen
 
-ENGINE_SECONDS, MAX_CONTAINERS, MAX_SOCKETS = 10, 2000, 1000
+ENGINE_SECONDS = 10
+MAX_CONTAINERS = 2000
+MAX_SOCKETS = 1000
 MAX_RESOLVERS = 8
 TRANSPORTS: tuple[Transport, ...] = ("tcp", "udp")
 TUNNEL_KINDS = ("wireguard", "tun", "gre", "ip6gre", "ipip", "sit", "ip6tnl", "vti", "xfrm", "ovpn", "ovpn-dco")
 ENGINE_PROCESSES = {"dockerd": "docker", "docker-proxy": "docker", "conmon": "podman"}
-DESKTOP, ROOTLESS, SWARM = "Docker Desktop", "a rootless engine", "Docker Swarm"
+DESKTOP = "Docker Desktop"
+ROOTLESS = "a rootless engine"
+SWARM = "Docker Swarm"
 UNSUPPORTED_STATES = {"desktop": DESKTOP, "rootless": ROOTLESS}
 OUT_OF_SCOPE = {
     "docker_gwbridge": SWARM,

@@ -12,7 +12,8 @@ from meshnet.core.kernel.netns import Namespace
 ADMIN_PORTS = (15000, 9901, 19000)
 """The admin ports used by Istio and Kuma, by Envoy's documentation, and by Consul."""
 
-CONNECT_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS = 0.5, 10.0
+CONNECT_TIMEOUT_SECONDS = 0.5
+READ_TIMEOUT_SECONDS = 10.0
 MAX_RESPONSE_BYTES = 64 << 20
 
 

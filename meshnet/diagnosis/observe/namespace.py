@@ -107,7 +107,8 @@ def observe_namespace(
     on_watching: Callable[[], None] = lambda: None,
 ) -> Observation:
     network = read_network_config(namespace)
-    programs, dumps = read_activity(namespace, network, watch, on_watching), read_rule_dumps(namespace)
+    programs = read_activity(namespace, network, watch, on_watching)
+    dumps = read_rule_dumps(namespace)
     programs = (
         add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )
@@ -116,10 +117,12 @@ def observe_namespace(
     stored = _read_store(namespace)
     listeners = dict.fromkeys((*programs.envoy_listeners, *unwrap.stored_listeners(stored, programs.sockets)))
     programs = replace(programs, envoy_listeners=tuple(listeners))
-    usage, lost_rules = conntrack_usage(namespace), read_lost_rules(namespace, stored, dumps)
+    usage = conntrack_usage(namespace)
+    lost_rules = read_lost_rules(namespace, stored, dumps)
     container_host, gaps = read_container_host(namespace, network, programs)
     programs = replace(programs, unseen=(*programs.unseen, *gaps))
-    wireguard, stored_listeners = read_wireguard(namespace), open_listeners(stored, programs.sockets)
+    wireguard = read_wireguard(namespace)
+    stored_listeners = open_listeners(stored, programs.sockets)
     with namespace.entered():
         missing_senders = (*read_missing_senders(stored), *missing_interfaces(stored, dumps.interfaces))
     observation = Observation(

@@ -25,7 +25,8 @@ from meshnet.diagnosis.snapshot import Snapshot, Unseen
 from meshnet.host.user_files import File, read_text
 
 OWNER_SEARCH_SECONDS = 3.0
-MAX_SIMILAR_CONNECTIONS, MAX_CONNECTIONS = 50, 10_000
+MAX_SIMILAR_CONNECTIONS = 50
+MAX_CONNECTIONS = 10_000
 ENVOY_REMEDY = "save /config_dump from Envoy's admin interface, and pass it with --envoy-config FILE"
 
 

@@ -19,7 +19,8 @@ from meshnet.diagnosis.observe.processes import Programs
 from meshnet.diagnosis.observe.proxies.config import ConfigFiles, option_values, parse_endpoint, read_argv
 from meshnet.diagnosis.snapshot import Unseen
 
-MAX_RELAYS, MAX_PROCESSES = 2000, 32
+MAX_RELAYS = 2000
+MAX_PROCESSES = 32
 HOST = r"(?P<host>\[[0-9a-f:]{2,45}\]|[\w.-]{1,253})"
 ENDPOINT = rf"{HOST}:(?P<port>\d{{1,5}})\b"
 ASSIGN = r"""["']?[ \t=:]{1,40}["']?"""

@@ -22,10 +22,12 @@ from meshnet.diagnosis.observe.host import conntrack_usage
 from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
 from meshnet.diagnosis.snapshot import Unseen
 
-MAX_ENTRIES, DUMP_SECONDS = 5_000, 0.3
+MAX_ENTRIES = 5_000
+DUMP_SECONDS = 0.3
 """For each of two dumps: the entries with a reply, and those without."""
 
-MAX_ATTEMPTS, MAX_OF_A_KIND = 96, 12
+MAX_ATTEMPTS = 96
+MAX_OF_A_KIND = 12
 POLL_SECONDS = 0.25
 REPEATED = 3
 FIRST_UNPRIVILEGED_PORT = 1024
@@ -40,7 +42,8 @@ def read_activity(
     earlier = _watch(namespace, watch, on_watching) if watch else Programs((), (), (), ())
     programs = read_programs(namespace)
     unseen = (*programs.unseen, *earlier.unseen)
-    attempts, is_complete = list(earlier.traffic), True
+    attempts = list(earlier.traffic)
+    is_complete = True
     try:
         attempts += read_handshakes(namespace)
         if conntrack_usage(namespace)[0]:
@@ -159,7 +162,10 @@ def _latest(attempts: Iterable[Attempt]) -> Iterable[Attempt]:
 
 def _varied(attempts: list[Attempt]) -> list[Attempt]:
     """Return the most frequent attempts, first those that add a new client or port."""
-    sources, ports, novel, others = set(), set(), [], []
+    sources = set()
+    ports = set()
+    novel = []
+    others = []
     for attempt in sorted(attempts, key=lambda attempt: (-attempt.count, attempt.age)):
         if attempt.source in sources and attempt.port in ports:
             others.append(attempt)

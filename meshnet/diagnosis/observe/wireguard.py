@@ -13,7 +13,9 @@ from meshnet.core.model.cidr import Cidr, parse_cidr
 from meshnet.core.model.errors import MeshnetError
 from meshnet.diagnosis.snapshot import WireGuard
 
-MAX_INTERFACES, MAX_ALLOWED_IPS, TIMEOUT_SECONDS = 16, 100_000, 5
+MAX_INTERFACES = 16
+MAX_ALLOWED_IPS = 100_000
+TIMEOUT_SECONDS = 5
 SAFE_NAME = re.compile(r"(?!all$|interfaces$)\w[\w=+.-]{0,14}", re.ASCII)
 
 

@@ -33,9 +33,12 @@ from meshnet.simulate.walk import SimulatedNamespace
 from meshnet.simulate.world import SimulatedKernel
 
 UNICAST: dict[Family, Ranges] = {4: ((1 << 24, 0xDFFFFFFF),), 6: ((1 << 112, (0xFF << 120) - 1),)}
-MAX_STEPS, STEPS_PER_PACKET, RANGES_PER_STEP = 600_000, 50, 20
+MAX_STEPS = 600_000
+STEPS_PER_PACKET = 50
+RANGES_PER_STEP = 20
 """Limits the search to a few seconds. A step is about one comparison of an address or a port."""
-NAT_PRIORITY, MAX_EXITS = -100, 8
+NAT_PRIORITY = -100
+MAX_EXITS = 8
 
 
 class TooManyRules(Exception):
@@ -79,7 +82,8 @@ class Firewall:
     """The search raises TooManyRules when it has taken MAX_STEPS."""
 
     def __init__(self, rules: RuleSet, network: NetworkConfig, other_family: RuleSet) -> None:
-        self.family, self.remote = rules.family, parse_address(REMOTE_ADDRESS[rules.family])[1]
+        self.family = rules.family
+        self.remote = parse_address(REMOTE_ADDRESS[rules.family])[1]
         self.policy_rules = [rule for rule in network.policy_rules if rule.family == self.family]
         self._rules = RuleSet(self.family, tuple(map(_foreign_part, rules.tables)))
         self._network = replace(network, assume_listeners=True)
@@ -87,7 +91,8 @@ class Firewall:
         self._routing, self._pod = Routing(network, self.family), _UnindexedPod([self._rules], self._network)
         self._redirecting: dict[int, SimulatedNamespace] = {}
         self._without: dict[str, Firewall] = {}
-        self._other_family, self._steps = other_family, 0
+        self._other_family = other_family
+        self._steps = 0
 
     @cached_property
     def twin(self) -> Firewall:

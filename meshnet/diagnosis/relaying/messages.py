@@ -20,7 +20,9 @@ ROUTE_THE_SAME = "route the sender with an ip rule by uidrange, iif or from, and
 def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRule:
     """Return the warning for one culprit. ``surveys`` are those of all senders, or empty if they are incomplete."""
     first = min(passages, key=lambda one: (bool(one.survey.lost_link), len(one.survey.sender.keys)))
-    culprit, lost_link, flow = first.culprit, first.survey.lost_link, first.flow
+    culprit = first.culprit
+    lost_link = first.survey.lost_link
+    flow = first.flow
     condition = f" while {lost_link} is down" if lost_link else ""
     doubt = ", which can't be simulated" if culprit.effect == "unknown" else ""
     summary = (
@@ -53,7 +55,8 @@ def _name_rules(passages: Sequence[Passage]) -> str:
 
 
 def _name_sender(passage: Passage) -> str:
-    keys, flow = dict(passage.survey.sender.keys), passage.flow
+    keys = dict(passage.survey.sender.keys)
+    flow = passage.flow
     words = [f"{format_address(flow.family, flow.source)} on {flow.interface}"] if flow.interface else []
     words += (f"{noun} {', '.join(keys[key])}" for key, noun in NOUNS.items() if key in keys)
     return " with ".join(words) or "a local process"

@@ -18,7 +18,8 @@ from meshnet.core.model.value import replace
 from meshnet.diagnosis.relaying.firewall import RANGES_PER_STEP, Firewall, ranges_of
 from meshnet.simulate.classes import FlowClass, Test, explore
 
-ALLOWED_NAME, UNLISTED_NAME = "allowed.invalid", "unlisted.invalid"
+ALLOWED_NAME = "allowed.invalid"
+UNLISTED_NAME = "unlisted.invalid"
 MAX_CLASSES = 100_000
 
 
@@ -26,14 +27,17 @@ class Relay:
     """One spec's proxy, for one group. A name can have any address, so each rule's domains become one sample name."""
 
     def __init__(self, spec: HostSpec, group: SenderGroup, resolvers: Collection[Cidr]) -> None:
-        self._spec, self._resolvers, self._names = spec, resolvers, [ALLOWED_NAME, UNLISTED_NAME]
+        self._spec = spec
+        self._resolvers = resolvers
+        self._names = [ALLOWED_NAME, UNLISTED_NAME]
         own, *others = (tuple(map(self._with_sample_name, rules)) for rules in (group.rules, *group.others))
         self._group = replace(group, rules=own, others=tuple(others))
         self._in_kernel = replace(group, rules=(), others=tuple(one.rules for one in group.specs if one.looks_up))
 
     def example(self, firewall: Firewall, flows: FlowClass, link: str) -> Flow | None:
         """Return one of the flows that the proxy would carry, if there is one. They leave through ``link``."""
-        family, rules = firewall.family, [rule for spec in self._group.specs for rule in spec.rules]
+        family = firewall.family
+        rules = [rule for spec in self._group.specs for rule in spec.rules]
         places = [ranges_of([cidr]) for cidr in self._resolvers if cidr.family == family]
         places += [rule.destinations.listed.ranges(family) for rule in rules if rule.lists_addresses]
         ports = [((DNS_PORT, DNS_PORT),), *(rule.ports for rule in rules if rule.ports)]
@@ -54,8 +58,10 @@ class Relay:
 
     def _entrances(self, firewall: Firewall, flow: Flow, link: str) -> Iterator[bool]:
         """Yield, for each way to make the proxy send this flow, whether the firewall lets the sender use it."""
-        address, port = firewall.locate(flow.destination), self._group.port
-        transport, uses_names = cast(Transport, flow.transport), self._group.uses_names
+        address = firewall.locate(flow.destination)
+        port = self._group.port
+        transport = cast(Transport, flow.transport)
+        uses_names = self._group.uses_names
         if uses_names and flow.port == DNS_PORT and self._asks(address, transport, link):
             yield firewall.admits_to_proxy(flow, port)
             if self._is_host_resolver(address):

@@ -86,10 +86,12 @@ def _with_spared_clients(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]
 
 def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
     """A kill switch lets the sender out through a VPN, which may be up or down now."""
-    now, later = [one for one in surveys if not one.lost_link], [one for one in surveys if one.lost_link]
+    now = [one for one in surveys if not one.lost_link]
+    later = [one for one in surveys if one.lost_link]
     if any(lost_link for _, lost_link in _treatment(culprit, surveys)):
         yield from _denylist(culprit, keys, now)
-        exits, now = {one.lost_link for one in later}, later
+        exits = {one.lost_link for one in later}
+        now = later
     else:
         exits = {link for one in now for link in one.firewall.idle_exits(one.affected(culprit))}
     if exits:
@@ -129,7 +131,8 @@ def _allowlist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Itera
     allowed: list[_Box] = []
     rest: list[_Box] = []
     for survey in surveys:
-        stopped, everywhere = survey.affected(culprit), ((0, Cidr(survey.firewall.family, 0, 0).last),)
+        stopped = survey.affected(culprit)
+        everywhere = ((0, Cidr(survey.firewall.family, 0, 0).last),)
         remote = (one for one in survey.allowed() if survey.place(one) == "remote")
         allowed += _boxes(survey, [one for one in remote if any(_meet(one, other) for other in stopped)], stopped)
         rest += _boxes(survey, [one._replace(destination=everywhere) for one in stopped], [])
@@ -166,7 +169,8 @@ def _cover(family: Family, ranges: Ranges, excluded: Ranges) -> tuple[str, ...]:
     cidrs: list[str] = []
     while pending and len(cidrs) < MAX_TEXT // len("::1, "):
         part = pending.pop()
-        first, last = part[0][0], part[-1][1]
+        first = part[0][0]
+        last = part[-1][1]
         cidr = enclosing_cidr(family, first, ADDRESS_BITS[family] - (first ^ last).bit_length())
         position = bisect_left(excluded, cidr.network, key=lambda pair: pair[1])
         if position == len(excluded) or excluded[position][0] > cidr.last or cidr.is_single:
@@ -207,7 +211,8 @@ def _mapping(lists: dict[str, tuple[str, ...]]) -> str:
 
 
 def _routing_commands(survey: Survey, culprit: Culprit) -> Iterator[str]:
-    keys, command = dict(survey.sender.keys), "ip -6 rule add" if survey.firewall.family == 6 else "ip rule add"
+    keys = dict(survey.sender.keys)
+    command = "ip -6 rule add" if survey.firewall.family == 6 else "ip rule add"
     users = [f"uidrange {ids if '-' in ids else f'{ids}-{ids}'}" for ids in keys.get("users", ())]
     senders = users or [f"iif {shlex.quote(survey.sender.flow.interface or 'lo')}"]
     links = survey.firewall.links_of(culprit.table)

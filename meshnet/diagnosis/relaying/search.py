@@ -72,7 +72,8 @@ def _passages(policy: Policy, survey: Survey, services: Services) -> Iterator[Pa
     relays = {name: Relay(policy.hosts[name], group, services.resolvers) for name, group in sender.groups}
     for flows, verdict in (pair for root in _roots(firewall, sender, services) for pair in firewall.classes(root)):
         # ``any`` leaves link-local addresses out, so a remedy names them only if they are relayed.
-        culprit, is_link_local = culprit_of(verdict), survey.place(flows) == "link"
+        culprit = culprit_of(verdict)
+        is_link_local = survey.place(flows) == "link"
         rule = verdict.hop.rule.display_text if verdict.hop and verdict.hop.rule else ""
         is_relayed = False
         for name, relay in relays.items() if is_link_local or (culprit, rule) not in passed else ():
@@ -86,7 +87,8 @@ def _passages(policy: Policy, survey: Survey, services: Services) -> Iterator[Pa
 
 def _roots(firewall: Firewall, sender: Sender, services: Services) -> Iterator[FlowClass]:
     """Yield all flows of a sender, except those to its neighbours, which it reaches without this host."""
-    family, link = firewall.family, sender.flow.interface
+    family = firewall.family
+    link = sender.flow.interface
     on_link = [*firewall.subnets(link), *([LINK_LOCAL[6]] if family == 6 else [])]
     link_local, remote = divide(subtract_ranges(firewall.external, ranges_of(on_link)), ranges_of([LINK_LOCAL[family]]))
     own = subtract_ranges(firewall.own, ranges_of([LINK_LOCAL[family], *([LOOPBACK[family]] if link else [])]))

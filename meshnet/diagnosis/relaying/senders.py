@@ -92,7 +92,8 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
 
 
 def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
-    family, named = firewall.family, {one.address for one in of_kind(_matches(firewall), FromMac)}
+    family = firewall.family
+    named = {one.address for one in of_kind(_matches(firewall), FromMac)}
     lists = [set(filter(is_mac, one.macs)) for one in selectors if one.macs]
     by_lists = {tuple(mac in macs for macs in lists): mac for mac in sorted(set().union(*lists) - named)}
     divisions = [one.sources.ranges(family) for one in selectors if one.sources]

@@ -21,7 +21,8 @@ def add_filter(entries: Entries, line: str, *, is_gfwlist: bool = False) -> None
         entries.add(name, WHOLE)
         return
     pattern, _, option_text = COMMENT.sub("", line).rstrip().removeprefix("@@").partition("$")
-    options, parts = option_text.lower().split(","), HOST_FILTER.fullmatch(pattern)
+    options = option_text.lower().split(",")
+    parts = HOST_FILTER.fullmatch(pattern)
     if COSMETIC.match(line) or parts is None:
         is_expression = line.removeprefix("@@")[:1] == line[-1] == "/"
         entries.leave_out(Unusable.PARTIAL if is_expression else Unusable.CONTENT, line)

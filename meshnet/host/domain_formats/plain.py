@@ -18,7 +18,8 @@ PARENT_PREFIXES = (".", "+.")
 OWN_NAMES = frozenset(("localhost", "localhost.localdomain", "local", "broadcasthost", "0.0.0.0"))  # noqa: S104
 """Public hosts files start with these, and with names such as ip6-loopback. They are not part of the list."""
 
-MIN_WILDCARDS, MIN_BARE_NAMES = 10, 20
+MIN_WILDCARDS = 10
+MIN_BARE_NAMES = 20
 """A shorter list was probably written by hand, for meshnet."""
 
 

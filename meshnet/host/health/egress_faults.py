@@ -64,7 +64,8 @@ def without_replacement(
     failing: Iterable[str], upstreams: Mapping[str, Upstream], rules: Iterable[NameRule]
 ) -> set[str]:
     """Return the failing upstreams for which some rule has no other one."""
-    down, needed = set(failing), set()
+    down = set(failing)
+    needed = set()
     for rule in rules:
         names = [name for name in rule.upstreams if name in upstreams]
         for transport in rule.transports or ("tcp", "udp"):
@@ -75,7 +76,8 @@ def without_replacement(
 
 def lookup_faults(reports: Sequence[Any], failing_upstreams: Iterable[str]) -> Iterator[Fault]:
     """Yield the resolvers that fail, unless their upstream is the cause, and a full table of names."""
-    down, faults = set(failing_upstreams), {}
+    down = set(failing_upstreams)
+    faults = {}
     for entry in (entry for report in reports for entry in report.get("resolvers", ())):
         if down.isdisjoint(entry["via"]):
             servers = printable(" or ".join(entry["servers"]), MAX_REASON_LENGTH)

@@ -25,14 +25,16 @@ from meshnet.core.model.text import printable
 from meshnet.host.store_format import Stored
 from meshnet.host.stored_facts import stored_policy
 
-NSS_CONFIG, NSCD_SOCKET = Path("/etc/nsswitch.conf"), Path("/run/nscd/socket")
+NSS_CONFIG = Path("/etc/nsswitch.conf")
+NSCD_SOCKET = Path("/run/nscd/socket")
 RESOLVED_SOCKET = Path("/run/systemd/resolve/io.systemd.Resolve")
 TIMEOUT_SECONDS = 1.0
 
 NSCD_REQUEST = struct.pack("=3i10s", 2, 4, 10, b"localhost")
 """The version, GETHOSTBYNAME, the size of the key, and the key (nscd-client.h in glibc)."""
 
-NSCD_REPLY, NSCD_DISABLED = struct.Struct("=4xi"), -1
+NSCD_REPLY = struct.Struct("=4xi")
+NSCD_DISABLED = -1
 ENDS_AT_REFUSAL = re.compile(r"(?i)(?:(?<!!)NOTFOUND|!UNAVAIL|!TRYAGAIN)\s*=\s*return")
 SYSTEM_UIDS = (0, 101, 999)
 UNLISTED_NAME = "?"
@@ -104,7 +106,8 @@ def _summary(spec: str, groups: Sequence[SenderGroup], service: Service) -> str:
 
 def _selects_services(policy: Policy, spec: str) -> bool:
     """Return whether all local users have the same rules, which then also take a service's own queries."""
-    proxy, exempt = policy.proxies[spec], policy.hosts[spec].proxy
+    proxy = policy.proxies[spec]
+    exempt = policy.hosts[spec].proxy
     local = [selector for selector, group in proxy.regions() if group.is_local]
     flows = (Flow("out", 4, "udp", 0, 0, DNS_PORT, "eth0", uid, uid) for uid in SYSTEM_UIDS)
     has_one_group = sum(group.is_local for group in proxy.groups()) == 1

@@ -120,7 +120,8 @@ def _ask(name: str, command: _Command, listeners: Sequence[ListeningSocket], dea
         return _unknown(name, NO_ANSWER)
     if not (reports and command.is_complete):
         return _unknown(name, NO_ANSWER)
-    proxy, ports = _unknown(name, ""), {port for report in reports for port in report.ports}
+    proxy = _unknown(name, "")
+    ports = {port for report in reports for port in report.ports}
     if proxy.program == "sidecar":  # it can't speak for another user's ports
         uids = {listener.uid for listener in listeners if listener.port == _port(name)}
         ports &= {listener.port for listener in listeners if listener.uid in uids}

@@ -16,7 +16,9 @@ from meshnet.proxy.health.server import REPORT_VERSION
 T = TypeVar("T")
 TRANSPORTS: tuple[Transport, ...] = ("tcp", "udp")
 MAX_REPORT_BYTES = 1 << 17
-MAX_AGE_SECONDS, MAX_ERRNO, MAX_REASON_LENGTH = 1e10, 4095, 120
+MAX_AGE_SECONDS = 1e10
+MAX_ERRNO = 4095
+MAX_REASON_LENGTH = 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +95,8 @@ def _headers(transport: Transport, entry: Any) -> Headers:
 
 
 def _target(transport: Transport, entry: Any) -> Target:
-    port, code = _integer(entry["port"], MAX_PORT), _integer(entry["errno"], MAX_ERRNO)
+    port = _integer(entry["port"], MAX_PORT)
+    code = _integer(entry["errno"], MAX_ERRNO)
     return Target(transport, *_address(entry["host"]), port, _typed(entry["is_local"], bool), code, _history(entry))
 
 

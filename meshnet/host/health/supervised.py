@@ -64,7 +64,8 @@ def read_supervised_health(
             for transport in unwrap.transports:
                 settings = Unwrap.from_entry(unwrap, transport, 0)
                 if spec_name(settings) not in known:
-                    ports, fault = (settings.listen[0].port,), _not_running(namespace, spec, transport)
+                    ports = (settings.listen[0].port,)
+                    fault = _not_running(namespace, spec, transport)
                     yield ProxyHealth(
                         "unwrap", spec_name(settings), ports, "stopped", (fault,), "", unwrap.container or ""
                     )
@@ -144,7 +145,8 @@ def _validating_clients(reports: Sequence[Any]) -> tuple[str, ...]:
 
 
 def _not_running(namespace: Namespace, spec: HostSpec, transport: Transport) -> Fault:
-    detail, fix = f"nothing runs the proxies of the spec {spec.name}, so its traffic stops", START
+    detail = f"nothing runs the proxies of the spec {spec.name}, so its traffic stops"
+    fix = START
     with contextlib.suppress(OSError):
         if has_supervisor(namespace, spec.name):
             detail = f"the supervisor of the spec {spec.name} runs, but waits for a container, an address or a port"
@@ -171,7 +173,9 @@ def _ask(namespace: Namespace, name: str) -> list[Any]:
 @contextlib.contextmanager
 def connect_workers(namespace: Namespace, name: str) -> Iterator[dict[socket.socket, Any]]:
     """Yield a connection to each worker of a spec, with its report. Only a socket that root opened counts."""
-    reports, deadline, prefix = {}, time.monotonic() + TIMEOUT_SECONDS, f"{PREFIX}{HEALTH_PREFIX}{name}/"
+    reports = {}
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    prefix = f"{PREFIX}{HEALTH_PREFIX}{name}/"
     with namespace.entered(), contextlib.ExitStack() as stack:
         for suffix in filter(re.compile("[0-9a-f]{16}").fullmatch, abstract_names(prefix)):
             try:

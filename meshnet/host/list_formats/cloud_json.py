@@ -42,7 +42,8 @@ def add_json(text: str, entries: Entries) -> None:
 
 
 def _documents(text: str) -> Iterator[object]:
-    decoder, position = json.JSONDecoder(object_pairs_hook=_Object, parse_int=float), 0
+    decoder = json.JSONDecoder(object_pairs_hook=_Object, parse_int=float)
+    position = 0
     while (space := WHITESPACE.match(text, position)) and space.end() < len(text):
         document, position = decoder.raw_decode(text, space.end())
         yield document

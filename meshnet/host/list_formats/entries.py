@@ -61,7 +61,8 @@ class Entries:
         self._add(cidr.family, cidr.network, cidr.last)
 
     def add_range(self, first_text: str, last_text: str) -> None:
-        (family, first), (last_family, last) = parse_address(first_text), parse_address(last_text)
+        family, first = parse_address(first_text)
+        last_family, last = parse_address(last_text)
         if family != last_family or first > last:
             hint = "put the lower address first, and use one family"
             raise InvalidValue(f"invalid range ({first_text}-{last_text})", hint)
@@ -88,7 +89,8 @@ def _parse_network(text: str) -> Cidr:
     address, _, mask = text.partition("/")
     if "." not in mask:
         return parse_cidr(text)
-    (family, network), (_, number) = parse_address(address), parse_address(mask)
+    family, network = parse_address(address)
+    _, number = parse_address(mask)
     if family != 4 or number not in NETMASKS:
         raise InvalidValue(f"invalid netmask ({text})", "use a mask such as 255.255.255.0, or a prefix length")
     return Cidr(4, network, NETMASKS[number])
@@ -102,7 +104,8 @@ def _merge(entries: list[int]) -> Ranges:
         first = entry >> 8
         last = first | HOST_MASKS[entry & 0xFF]
         if first > end + 1:
-            start, end = first, last
+            start = first
+            end = last
             merged.append((start, end))
         elif last > end:
             end = last

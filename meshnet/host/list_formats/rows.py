@@ -13,7 +13,8 @@ from meshnet.host.list_formats.entries import ADDRESS, ENTRY, NETMASKS, Entries,
 
 SEPARATOR = re.compile(r"[,;\t]")
 SPACES = " \xa0\ufeff"
-FIRST_WORDS, LAST_WORDS = {"first", "start", "begin", "from"}, {"last", "end", "to"}
+FIRST_WORDS = {"first", "start", "begin", "from"}
+LAST_WORDS = {"last", "end", "to"}
 ADDRESS_WORDS = {"ip", "ips", "ipv4", "ipv6", "address", "addresses", "cidr", "cidrs", "network", "networks", "prefix"}
 COLUMN_WORDS = ADDRESS_WORDS | FIRST_WORDS | LAST_WORDS | {"range", "ranges", "subnet", "subnets", "netblock"}
 COLUMN_NAME = re.compile(r"[\w ./()-]{0,40}")
@@ -141,12 +142,14 @@ def _is_prefix_length(address: str, label: str) -> bool:
 
 def _is_netmask(address: str, mask: str) -> bool:
     """The last row of a table of ranges often goes from 224.0.0.0 to 255.255.255.255."""
-    (family, number), (mask_family, mask_number) = parse_address(address), parse_address(mask)
+    family, number = parse_address(address)
+    mask_family, mask_number = parse_address(mask)
     is_mask = mask_number in NETMASKS and mask_number >= SHORTEST_NETMASK
     return family == mask_family == 4 and is_mask and number < MULTICAST[4].network
 
 
 def _is_block(first: str, last: str) -> bool:
     """Return whether two addresses start and end blocks of at least 16 addresses, as two hosts rarely do."""
-    (_, start), (_, end) = parse_address(first), parse_address(last)
+    _, start = parse_address(first)
+    _, end = parse_address(last)
     return start < end and start % 16 == 0 and end % 16 == 15

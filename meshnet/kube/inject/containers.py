@@ -25,7 +25,9 @@ from meshnet.proxy.settings import settings_from_spec
 
 DEFAULT_SPEC = Spec(inbound=Inbound(exclude_sources=(NODE,)))
 INIT_CONTAINER = "meshnet-init"
-SPEC_VOLUME, SPEC_DIRECTORY, SPEC_FILE = "meshnet-spec", "/etc/meshnet", "spec.json"
+SPEC_VOLUME = "meshnet-spec"
+SPEC_DIRECTORY = "/etc/meshnet"
+SPEC_FILE = "spec.json"
 MAX_ID = (1 << 31) - 1
 MAX_SPEC_BYTES = 120_000
 """Kubernetes allows 256 KiB of annotations, and `kubectl apply` keeps a second copy in them."""
@@ -93,7 +95,8 @@ def build_additions(
     if spec.outbound.user_names or spec.outbound.cgroups != ALL:
         message = "user names and cgroups would be looked up outside the application's container"
         raise UsageError(message, "use numeric ids in outbound.users, and remove outbound.cgroups")
-    annotation, text = SPEC_ANNOTATION if cni else INIT_SPEC_ANNOTATION, _spec_json(spec)
+    annotation = SPEC_ANNOTATION if cni else INIT_SPEC_ANNOTATION
+    text = _spec_json(spec)
     if cni:
         parse_spec_annotation(text)
     # Each further container delays the pod by a second. A proxy that needs no NET_ADMIN must not get it, though.
@@ -197,9 +200,12 @@ def _ids(spec: Spec) -> tuple[int, int]:
 
 
 def _embedded(spec: Spec, image: str, steps: str, limits: Mapping[str, str], check_port: int | None) -> Object:
-    capabilities, (uid, gid) = _capabilities(spec), _ids(spec)
+    capabilities = _capabilities(spec)
+    uid, gid = _ids(spec)
     if capabilities:  # only root gets what `add` lists, so the proxy starts as root and changes its ids itself
-        uid, gid, capabilities = 0, 0, [*capabilities, "SETUID", "SETGID"]
+        uid = 0
+        gid = 0
+        capabilities = [*capabilities, "SETUID", "SETGID"]
     command = _command(steps, f"--ready-port={READY_PORT}", check_port=check_port)
     command += [f"--{name}={text}" for name, text in limits.items()]
     return _sidecar(image, command, _security(uid, gid, capabilities)) | {
@@ -209,7 +215,8 @@ def _embedded(spec: Spec, image: str, steps: str, limits: Mapping[str, str], che
 
 
 def _envoy(spec: Spec, image: str, options: EnvoyOptions, check_port: int | None) -> Object:
-    capabilities, (uid, gid) = _capabilities(spec), _ids(spec)
+    capabilities = _capabilities(spec)
+    uid, gid = _ids(spec)
     if capabilities and not (spec.sidecar.gids or 0 in spec.sidecar.uids):
         raise UsageError(
             f"Envoy has to stay root for {capabilities[0]}, so the rules can know it only by its group",

@@ -11,7 +11,8 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.runtime.rule_check import ADVICE
 from meshnet.proxy.settings import Settings
 
-READY_PORT, ENVOY_ADMIN_PORT = 15021, 15000
+READY_PORT = 15021
+ENVOY_ADMIN_PORT = 15000
 READY_PATH = "/ready"
 CHECK = "rule-check"
 

@@ -18,7 +18,8 @@ class Manifest:
     """YAML documents, or JSON values one after the other. An empty document is None."""
 
     def __init__(self, text: str, name: str) -> None:
-        self.text, self.name = text.removeprefix("\ufeff"), name
+        self.text = text.removeprefix("\ufeff")
+        self.name = name
         try:
             self._values = list(_json_values(self.text))
         except (ValueError, RecursionError):  # YAML's flow style starts with a brace too
@@ -52,7 +53,8 @@ class Manifest:
             raise UsageError(f"{self.name} has no Kubernetes objects", HINT)
 
     def _edit_json(self, documents: list[Any]) -> str:
-        parts, position = [], 0
+        parts = []
+        position = 0
         for (start, end, old), new in zip(self._values, documents, strict=True):
             original = self.text[start:end]
             if old != new:
@@ -70,7 +72,8 @@ class Manifest:
 
 
 def _json_values(text: str) -> Iterator[tuple[int, int, Any]]:
-    decoder, end = json.JSONDecoder(), 0
+    decoder = json.JSONDecoder()
+    end = 0
     while (space := SPACE.match(text, end)) and space.end() < len(text):
         data, end = decoder.raw_decode(text, space.end())
         yield space.end(), end, data

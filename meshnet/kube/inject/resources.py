@@ -62,7 +62,8 @@ def choose_resources(pod: Object, choices: Mapping[str, str]) -> Object:
     defaults = _defaults(pod)
     resources: Object = {"requests": {}, "limits": {}}
     for name in NAMES:
-        request, limit = choices.get(f"{name}-request"), choices.get(f"{name}-limit")
+        request = choices.get(f"{name}-request")
+        limit = choices.get(f"{name}-limit")
         if defaults is GUARANTEED:
             request, limit = request or limit, limit or request
         request, limit = _complete(name, request, limit, defaults[name])
@@ -89,7 +90,8 @@ def _defaults(pod: Object) -> Mapping[str, Amounts]:
 
 def _complete(name: str, request: str | None, limit: str | None, defaults: Amounts) -> Amounts:
     """Fill in the defaults. One that contradicts a choice gives way."""
-    full_request, full_limit = request or defaults[0], limit or defaults[1]
+    full_request = request or defaults[0]
+    full_limit = limit or defaults[1]
     if full_limit == NONE or _amount(full_request) <= _amount(full_limit):
         return full_request, full_limit
     if request and limit:

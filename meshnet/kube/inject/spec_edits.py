@@ -58,7 +58,8 @@ def intercepts(inbound: Inbound, port: int) -> bool:
 
 
 def _edits(options: Options, probed_ports: Collection[int]) -> Edits:
-    spec, inbound = options.spec, options.spec.inbound
+    spec = options.spec
+    inbound = options.spec.inbound
     edits: Edits = {}
     if options.leaves_outbound_alone:
         edits |= {"outbound": {"mode": "none"}, "dns": None}

@@ -132,7 +132,8 @@ def index_by_label(pods: Iterable[InjectedPod]) -> LabelIndex:
 
 def service_warnings(service: Object, pods: LabelIndex) -> Iterator[str]:
     """An unnamed namespace may turn out to be any."""
-    spec, namespace = mapping_at(service, "spec"), text_at(service, "metadata", "namespace")
+    spec = mapping_at(service, "spec")
+    namespace = text_at(service, "metadata", "namespace")
     is_external = spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs")
     selector = mapping_at(spec, "selector")
     candidates = min((pods.get((key, str(value)), []) for key, value in selector.items()), key=len, default=[])

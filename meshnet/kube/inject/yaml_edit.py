@@ -32,7 +32,8 @@ def edit_documents(text: str, roots: Sequence[Node], documents: Sequence[Any]) -
         if root.data != document:
             editor.update(root, document)
     newline = "\r\n" if "\r\n" in text else "\n"
-    parts, position = [], 0
+    parts = []
+    position = 0
     for start, end, replacement in sorted(editor.splices, key=lambda splice: splice[:2]):
         parts += [text[position:start], replacement.replace("\n", newline)]
         position = max(position, end)
@@ -62,7 +63,8 @@ class _Editor:
         pending: dict[Any, Any] = {}
         for name, value in data.items():
             if name in last_keys:
-                added[name], pending = pending, {}
+                added[name] = pending
+                pending = {}
             elif name not in node.data or node.data[name] != value:  # an own key overrides a merged one
                 pending[name] = value
         previous_end = 0

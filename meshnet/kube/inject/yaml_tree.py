@@ -14,7 +14,8 @@ from yaml import events
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.text import printable
 
-MAX_DEPTH, MAX_VALUES = 100, 2_000_000
+MAX_DEPTH = 100
+MAX_VALUES = 2_000_000
 LOADER = getattr(
     yaml, "CSafeLoader", yaml.SafeLoader
 )  # libyaml is 20 times faster, and kubectl's parser is a port of it
@@ -83,7 +84,9 @@ class _InvalidNode(ValueError):
 
 class _Builder:
     def __init__(self, stream: Iterator[Any], text: str, name: str) -> None:
-        self._stream, self._text, self._name = stream, text, name
+        self._stream = stream
+        self._text = text
+        self._name = name
         self._anchors: dict[str, Node] = {}
         self._value_count = 0  # in all documents, with aliases expanded
 

@@ -29,7 +29,8 @@ class Survey:
         self.report = Report("pod")
         self._pods: dict[str, list[Pod]] = {}  # by node
         self._services = ServicePorts(kubectl, namespace, warn)
-        namespaces, names = self._read_namespaces(kubectl, namespace, warn), set()
+        namespaces = self._read_namespaces(kubectl, namespace, warn)
+        names = set()
         for manifest, is_named in select_pods(kubectl, namespace, references, labels):
             pod = to_pod(manifest, namespaces)
             if pod.name not in names:

@@ -38,7 +38,8 @@ def read_endpoints(slices: Sequence[Object], namespace: str) -> Iterator[Endpoin
         for entry in objects_at(one, "endpoints") if one.get("addressType") != "FQDN" else ():
             if not entry.get("addresses"):
                 continue
-            target, conditions = mapping_at(entry, "targetRef"), mapping_at(entry, "conditions")
+            target = mapping_at(entry, "targetRef")
+            conditions = mapping_at(entry, "conditions")
             pod = f"{target.get('namespace') or namespace}/{target.get('name')}" if target.get("kind") == "Pod" else ""
             is_ready = conditions.get("ready") is not False
             is_draining = conditions.get("serving") is not False and conditions.get("terminating") is True

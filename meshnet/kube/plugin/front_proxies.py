@@ -10,7 +10,8 @@ from meshnet.kube.objects import Object, mapping_at, objects_at, text_at
 from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.own_spec import inbound_of, spec_text
 
-GATEWAY_API, OPENSHIFT_API = "gateway.networking.k8s.io", "route.openshift.io"
+GATEWAY_API = "gateway.networking.k8s.io"
+OPENSHIFT_API = "route.openshift.io"
 INJECT = "have it send the PROXY protocol, and run meshnet inject --proxy-protocol CIDR with the addresses of its pods"
 READ_HEADER = "read X-Forwarded-For in the application"
 HTTP_FIX = (

@@ -13,7 +13,8 @@ from meshnet.kube.checkup import Checkup, Problem
 from meshnet.kube.membership import SIDECARS
 from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at, text_at, value_at
 
-RECENT_SECONDS, RECENT_PROXY_SECONDS = 60, 600
+RECENT_SECONDS = 60
+RECENT_PROXY_SECONDS = 600
 """How long a restart is reported. Between two crashes, a container without a probe counts as ready."""
 NUMBER = re.compile(r"(?<![\w.])\d{2,5}(?![\w.])")
 LOGS = "read its log with kubectl logs --previous"
@@ -44,7 +45,8 @@ def find_troubles(pod: Object) -> tuple[Trouble, ...]:
 
 
 def _of_container(status: Object, container: Object) -> Iterator[Trouble]:
-    name, state = text_at(status, "name"), mapping_at(status, "state")
+    name = text_at(status, "name")
+    state = mapping_at(status, "state")
     last_run = mapping_at(state, "terminated") or mapping_at(status, "lastState", "terminated")
     waiting_reason = printable(text_at(state, "waiting", "reason"), 100)
     reason = printable(text_at(last_run, "reason"), 100)

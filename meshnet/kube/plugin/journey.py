@@ -151,7 +151,8 @@ class Cluster:
                     yield Client("a new pod", neighbour, pod.node)
 
     def _on_node(self, journey: Journey, node: str, address: str, port: int) -> Iterator[Journey]:
-        snapshot, client = self._node_snapshot(node), journey.entrance.client
+        snapshot = self._node_snapshot(node)
+        client = journey.entrance.client
         if isinstance(snapshot, str):
             yield journey.end("unknown", node, f"not checked: {snapshot}")
         elif snapshot.network.link("kube-ipvs0") and not journey.hops and journey.entrance.kind != "headless":
@@ -177,7 +178,9 @@ class Cluster:
         return journey.end("fails", node, f"the packet {reason}")
 
     def _passed_on(self, journey: Journey, node: str, outcome: PacketOutcome, *, is_local: bool) -> Iterator[Journey]:
-        address, port, entrance = outcome.destination, outcome.port, journey.entrance
+        address = outcome.destination
+        port = outcome.port
+        entrance = journey.entrance
         is_untranslated = (address, port) == (entrance.address, entrance.port) and entrance.kind != "headless"
         if is_untranslated and node == entrance.node:
             action = "no rule translates the Service's address: kube-proxy isn't running, or eBPF replaces it"
@@ -257,7 +260,8 @@ class Cluster:
         return journey.end("unknown", pod.name, f"{cause}; the proxy may choose another port")
 
     def _at_listener(self, journey: Journey, subject: Subject, address: str, port: int) -> Journey:
-        snapshot, place = self._snapshot(subject), str(journey.endpoint)
+        snapshot = self._snapshot(subject)
+        place = str(journey.endpoint)
         if snapshot.known_sockets is None:
             return journey.end("unknown", place, "its sockets could not be listed")
         if not (sockets := _listeners(snapshot, journey, port)):
@@ -292,7 +296,8 @@ class Cluster:
 
     def _through_proxy(self, journey: Journey, pod: Pod, snapshot: Snapshot, explanation: Explanation) -> Journey:
         """Ask doctor about the rest, because it knows how this proxy connects onward."""
-        flow, diagnosis = explanation.flow, self._diagnose((pod.node, pod.uid))
+        flow = explanation.flow
+        diagnosis = self._diagnose((pod.node, pod.uid))
         paths = (
             path
             for path in diagnosis.checked

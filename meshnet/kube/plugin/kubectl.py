@@ -13,7 +13,8 @@ from meshnet.core.model.errors import MeshnetError, MissingToolError, Permission
 from meshnet.core.model.text import printable
 from meshnet.kube.objects import Object, objects_at, text_at
 
-TIMEOUT_SECONDS, LOGIN_SECONDS = 60, 300
+TIMEOUT_SECONDS = 60
+LOGIN_SECONDS = 300
 PAGE_SIZE = 500
 MAX_MESSAGE_LENGTH = 1000
 

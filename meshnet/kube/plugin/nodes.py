@@ -16,8 +16,11 @@ from meshnet.kube.objects import Object, mapping_at, objects_at, text_at, value_
 from meshnet.kube.plugin.job import RUN_LABEL, JobSettings, build_job
 from meshnet.kube.plugin.kubectl import MAX_MESSAGE_LENGTH, Kubectl
 
-POLL_SECONDS, EVENT_SECONDS, REFUSAL_SECONDS = 0.4, 1.5, 8
-MAX_LOG_READERS, MAX_POLL_FAILURES = 4, 3
+POLL_SECONDS = 0.4
+EVENT_SECONDS = 1.5
+REFUSAL_SECONDS = 8
+MAX_LOG_READERS = 4
+MAX_POLL_FAILURES = 3
 IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "ImageInspectError")
 START_ERRORS = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
 IMAGE_REMEDY = "pass meshnet's image with --image, and a secret for its registry with --image-pull-secret"
@@ -73,7 +76,10 @@ class NodeScan:
         subjects: Mapping[str, Sequence[str]],
         warn: Callable[[str], None],
     ) -> None:
-        self._kubectl, self._settings, self._subjects, self._warn = kubectl, settings, subjects, warn
+        self._kubectl = kubectl
+        self._settings = settings
+        self._subjects = subjects
+        self._warn = warn
         self._namespace = f"--namespace={settings.namespace}"
         self._waiting = deque(enumerate(subjects, 1))
         self._jobs: dict[str, _Job] = {}  # by node
@@ -191,7 +197,8 @@ class NodeScan:
         problem, remedy = _describe_end(pod, self._settings, was_created=job.has_pod)
         if not state.keys() & {"running", "terminated"} or text_at(state, "terminated", "reason") == "StartError":
             return NodeResult(node, problem=problem, remedy=remedy)
-        limit, name = f"--limit-bytes={wire.MAX_LOG_BYTES}", text_at(pod, "metadata", "name")
+        limit = f"--limit-bytes={wire.MAX_LOG_BYTES}"
+        name = text_at(pod, "metadata", "name")
         try:
             log = self._kubectl.run("logs", self._namespace, limit, "--container=scan", "--", name).text
         except PermissionMissing as error:

@@ -44,7 +44,8 @@ class Pod(NamedTuple):
 
 
 def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
-    namespace, node = text_at(pod, "metadata", "namespace"), text_at(pod, "spec", "nodeName")
+    namespace = text_at(pod, "metadata", "namespace")
+    node = text_at(pod, "spec", "nodeName")
     # A static pod's cgroup is named after its file's hash, not after the mirror pod.
     uids = (text_at(pod, "metadata", "annotations", "kubernetes.io/config.mirror"), text_at(pod, "metadata", "uid"))
     uid = next((uid for uid in uids if UID.fullmatch(uid)), "") if _is_static(pod) else uids[1]

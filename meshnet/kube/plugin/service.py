@@ -24,7 +24,8 @@ from meshnet.kube.plugin.kubectl import Kubectl
 from meshnet.kube.plugin.nodes import read_nodes
 from meshnet.kube.plugin.pods import Pod, to_pod
 
-MAX_NODES, MAX_PODS_PER_NODE = 3, 4
+MAX_NODES = 3
+MAX_PODS_PER_NODE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +129,12 @@ def read_service(
     manifest = kubectl.get(namespace, reference if "/" in reference else f"service/{reference}")
     if manifest.get("kind") != "Service":
         raise UsageError(f"{reference} is not a Service", "use svc/NAME, or check pods with kubectl meshnet doctor")
-    name, spec = text_at(manifest, "metadata", "name"), mapping_at(manifest, "spec")
+    name = text_at(manifest, "metadata", "name")
+    spec = mapping_at(manifest, "spec")
     if spec.get("type") == "ExternalName":
         raise UsageError(f"Service {name} is only a DNS name", "no rule handles it, so there is nothing to explain")
-    ports, selector = _choose_ports(manifest, port), f"kubernetes.io/service-name={name}"
+    ports = _choose_ports(manifest, port)
+    selector = f"kubernetes.io/service-name={name}"
     slices = list(kubectl.list("endpointslices", namespace, api="apis/discovery.k8s.io/v1", labelSelector=selector))
     endpoints = list(read_endpoints(slices, namespace))
     service = Service(f"{namespace}/{name}", manifest, ports, usable_endpoints(endpoints, spec))

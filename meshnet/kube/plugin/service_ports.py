@@ -30,7 +30,9 @@ class ServicePorts:
     """Lists the Services of ``namespace``, or all if it is empty, once a pod has a listener that they can't reach."""
 
     def __init__(self, kubectl: Kubectl, namespace: str, warn: Callable[[str], None]) -> None:
-        self._kubectl, self._namespace, self._warn = kubectl, namespace, warn
+        self._kubectl = kubectl
+        self._namespace = namespace
+        self._warn = warn
         self._by_namespace: dict[str, list[ServicePort]] | None = None
 
     def problems(self, pod: Pod, checkup: Checkup) -> Iterator[Problem]:

@@ -86,7 +86,8 @@ def _examine_all(
 
 def _examine_in_worker(target: Target, *, thorough: bool, snapshots: bool) -> str:
     limit_memory(HOST_MEMORY_BYTES if target.is_host else MAX_MEMORY_BYTES)
-    packed, side = "", HostSide()
+    packed = ""
+    side = HostSide()
     try:
         with open_namespace(target.ref) as namespace:
             if namespace.inode != target.inode:

@@ -20,7 +20,8 @@ from meshnet.diagnosis.observe.processes import OWNER_SEARCH_SECONDS
 from meshnet.diagnosis.snapshot import Snapshot
 from meshnet.kube.checkup import Checkup, Stall, to_problem
 
-WAIT_SECONDS, POLL_SECONDS = 3.0, 0.05
+WAIT_SECONDS = 3.0
+POLL_SECONDS = 0.05
 HEALTH_PORT = 15021  # of meshnet's proxy, and of Istio's
 
 

@@ -36,7 +36,8 @@ class Target:
 
 def find_targets() -> tuple[list[Target], int]:
     """Return the namespaces, oldest first, and the number of processes that may not be inspected."""
-    processes, hidden_count = [], 0
+    processes = []
+    hidden_count = 0
     for pid in (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()):
         try:
             inode = Path(f"/proc/{pid}/ns/net").stat().st_ino
@@ -64,7 +65,8 @@ def _from_process(pid: int, inode: int, command: str) -> Target:
         return Target(ref, inode, "host", pid, is_host=True)
     cgroups = Path(f"/proc/{pid}/cgroup").read_text(errors="replace")
     # The first match counts, because a pod can name the cgroups below its own.
-    pod, container = POD_UID.search(cgroups), CONTAINER_ID.search(cgroups)
+    pod = POD_UID.search(cgroups)
+    container = CONTAINER_ID.search(cgroups)
     name = _read_hostname(pid) or (container[1] if container else command)
     if pod:
         return Target(ref, inode, printable(name, 100), pid, pod[1].replace("_", "-"))

@@ -18,8 +18,10 @@ from meshnet.core.model.errors import ToolError
 
 T = TypeVar("T")
 
-MAX_BUSY, MAX_WORKERS = 4, 16
-POLL_SECONDS, STOP_SECONDS = 0.25, 1.0
+MAX_BUSY = 4
+MAX_WORKERS = 16
+POLL_SECONDS = 0.25
+STOP_SECONDS = 1.0
 MAX_OUTPUT_BYTES = 16 << 20
 
 

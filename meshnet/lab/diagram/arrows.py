@@ -13,15 +13,20 @@ from meshnet.lab.diagram.packets import UDP, Segment, parse_frames
 from meshnet.lab.testbed.capture import Frame
 from meshnet.lab.testbed.topology import ADDRESSES
 
-CLIENT, SIDECAR, APPLICATION = "client", "sidecar", "application"
+CLIENT = "client"
+SIDECAR = "sidecar"
+APPLICATION = "application"
 SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
 """The packet kinds to draw. Plain ACKs and FINs are left out."""
 
 STEP = "step"
-ARROWS_BEFORE_GAP, ARROWS_AFTER_GAP = 22, 4
+ARROWS_BEFORE_GAP = 22
+ARROWS_AFTER_GAP = 4
 """A long diagram keeps only this many arrows from its start and its end."""
 
-INBOUND_PORTS, OUTBOUND_PORT, DNS_PORT = range(15006, 15010), 15001, 15053
+INBOUND_PORTS = range(15006, 15010)
+OUTBOUND_PORT = 15001
+DNS_PORT = 15053
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +142,8 @@ class _ArrowBuilder:
         syn_source = receiver if is_reply else sender
         syn_on_interface = self._syns_by_interface.get((segment.frame.interface, *syn_source))
         syn = syn_on_interface or self._syns.get(syn_source, segment)
-        initiator, responder = self._initiator(syn), self._responder(syn)
+        initiator = self._initiator(syn)
+        responder = self._responder(syn)
         from_lane, to_lane = (responder, initiator) if is_reply else (initiator, responder)
         interface = segment.frame.interface
         if interface != "lo":

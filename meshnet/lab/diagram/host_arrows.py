@@ -54,9 +54,11 @@ def _step_arrows(segments: list[Segment], is_proxied: bool, origin_ns: int) -> I
         source, target = reversed(ends) if is_reply else ends
         problem = ""
         if leg and is_reply and segment.frame.is_outgoing:
-            target, problem = CLIENT, "the reply goes to the client instead of the proxy"
+            target = CLIENT
+            problem = "the reply goes to the client instead of the proxy"
         elif leg and not is_reply and _comes_from_another_host(segment):
-            source, problem = CLIENT, "the client never opened this connection and resets it"
+            source = CLIENT
+            problem = "the client never opened this connection and resets it"
         elif segment.kind == "SYN-ACK" and (leg, False) not in progress:
             problem = "the reply is never delivered"
         elif segment.kind == "RST" and is_reply and (leg, False) not in progress:

@@ -13,10 +13,18 @@ from meshnet.core.model.cidr import Family, format_address
 from meshnet.lab.testbed.capture import Frame
 from meshnet.probe.traffic import frames
 
-SYN, RST, PSH, ACK, FIN = 0x02, 0x04, 0x08, 0x10, 0x01
-IPV4_HEADER_BYTES, TCP_CHECKSUM_OFFSET = 20, 16
-IPV4_VERSION_AND_IHL, IPV6_VERSION_WORD, TCP_DATA_OFFSET = 0x45, 6 << 28, 5 << 4
-TTL, TCP_WINDOW = 64, 512
+SYN = 0x02
+RST = 0x04
+PSH = 0x08
+ACK = 0x10
+FIN = 0x01
+IPV4_HEADER_BYTES = 20
+TCP_CHECKSUM_OFFSET = 16
+IPV4_VERSION_AND_IHL = 0x45
+IPV6_VERSION_WORD = 6 << 28
+TCP_DATA_OFFSET = 5 << 4
+TTL = 64
+TCP_WINDOW = 512
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,8 @@ from meshnet.core.model.value import replace
 from meshnet.lab.scenario import Step, Transport
 from meshnet.lab.testbed.topology import ADDRESSES, APPLICATION_UID, DEVICES, Device, Layout, is_free_interface_name
 
-MAX_PORTS, MAX_STEPS = 4, 12
+MAX_PORTS = 4
+MAX_STEPS = 12
 
 
 def with_lab_interfaces(spec: HostSpec) -> HostSpec:
@@ -58,7 +59,8 @@ def _devices(selector: Selector, main_interface: str) -> Iterator[Device]:
     sources = selector.sources or Addresses()
     for pattern in selector.interfaces or (main_interface,):
         interface = "" if _example(pattern) == main_interface else _example(pattern)
-        mac, container = next(iter(selector.macs or ()), ""), ""
+        mac = next(iter(selector.macs or ()), "")
+        container = ""
         if mac.startswith(ABSENT):
             mac, container = "02:42:" + zlib.crc32(mac.encode()).to_bytes(4).hex(":"), mac.removeprefix(ABSENT)
         yield Device(mac, interface, _client(sources, 4), _client(sources, 6), container)
@@ -112,6 +114,7 @@ def _processes(intent: Intent) -> Iterator[tuple[Step, Flow]]:
     local = (capture.selector for capture in acting_captures(intent) if capture.selector.direction == "out")
     for selector in local:
         first, last = next(iter(selector.users or selector.groups or ()), (APPLICATION_UID, APPLICATION_UID))
-        uid, cgroup = min(max(first, APPLICATION_UID), last), next(iter(selector.cgroups or ()), "")
+        uid = min(max(first, APPLICATION_UID), last)
+        cgroup = next(iter(selector.cgroups or ()), "")
         flow = Flow("out", 4, "tcp", _number("pod", 4), _number("remote", 4), 80, "eth0", uid, uid, cgroup=cgroup)
         yield Step(f"uid {uid} {cgroup}".strip(), origin="pod", target="remote", uid=uid, cgroup=cgroup), flow

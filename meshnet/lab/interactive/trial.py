@@ -20,7 +20,8 @@ from meshnet.lab.testbed.services import Services
 from meshnet.lab.testbed.topology import ADDRESSES, POD_MAC, Layout, is_free_interface_name
 from meshnet.proxy.envoy.bootstrap import DeclaredPort
 
-FRONT_PORT, BACKEND_PORT = 80, 8080
+FRONT_PORT = 80
+BACKEND_PORT = 8080
 CLIENT_STEP = Step("client")
 
 
@@ -123,7 +124,8 @@ def find_variant(reference: str) -> Scenario:
     """
     name, _, variant_name = reference.partition("/")
     if Path(reference).is_file():
-        name, variant_name = reference, ""
+        name = reference
+        variant_name = ""
     elif Path(reference).parent.is_file():
         name, _, variant_name = reference.rpartition("/")
     elif reference.endswith((".yaml", ".yml")):  # so that the error names the missing file

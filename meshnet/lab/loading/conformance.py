@@ -17,7 +17,8 @@ from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed.topology import ADDRESSES
 from meshnet.proxy.envoy.bootstrap import DeclaredPort
 
-CLIENT_STEP, OWN_POD_STEP = "measured", "own pod"
+CLIENT_STEP = "measured"
+OWN_POD_STEP = "own pod"
 WORKING_RULES = "current-plus-nat-mark-return"
 """The case that the broken ones are compared with. It has the same form, so few rules differ."""
 

@@ -75,7 +75,8 @@ def _overview_cell(
 
 def _annotate_arrows(result: VariantResult) -> list[dict[str, Any]]:
     """Return the diagram's arrows, with a warning on each SYN that timed out or has the wrong source address."""
-    (run, record), steps = result.shown_run, result.variant.steps
+    run, record = result.shown_run
+    steps = result.variant.steps
     steps_by_name = {step.name: step for step in steps}
     step = steps[0]
     arrows = [dict(arrow) for arrow in record["arrows"]]

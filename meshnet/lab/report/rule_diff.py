@@ -32,7 +32,8 @@ def rule_diff(scenario: Scenario) -> list[str]:
 
     Rules are in iptables syntax, for one family. The list is empty unless the scenario names both variants.
     """
-    problem, fix = _find_run(scenario, scenario.problem_variant), _find_run(scenario, scenario.fix_variant)
+    problem = _find_run(scenario, scenario.problem_variant)
+    fix = _find_run(scenario, scenario.fix_variant)
     if problem is None or fix is None:
         return []
     try:
@@ -103,7 +104,8 @@ def _spec_lines(spec: AnySpec, scenario: Scenario, family: Family) -> Setup:
 
 def _iptables_lines(script: Setup) -> Setup:
     """Return the rules of an input for iptables-restore, each with its table and without its id."""
-    table, rules = "", {}
+    table = ""
+    rules = {}
     for line, reason in script.items():
         if line.startswith("*"):
             table = line[1:]

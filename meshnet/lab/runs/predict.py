@@ -124,7 +124,8 @@ def _simulated_pod(run: Run) -> SimulatedNamespace:
     variant = run.variant
     addresses = tuple(f"{ADDRESSES['pod'][family]}/{PREFIX_LENGTH[family]}" for family in FAMILIES)
     settings = PodSettings(addresses, forward=False)
-    loaded, network = LoadedRules("", ()), bare_network(settings)
+    loaded = LoadedRules("", ())
+    network = bare_network(settings)
     if variant.rules is not None:  # iptables-save output instead of a spec
         loaded = LoadedRules("", (parse_iptables(variant.rules.text, 4, "rules"),))
         network = bare_network(settings, route_localnet=variant.rules.route_localnet)
@@ -141,7 +142,8 @@ def _simulated_pod(run: Run) -> SimulatedNamespace:
 
 def _listeners(run: Run) -> tuple[Listener, ...]:
     """Return the listening sockets of the sidecar and the application."""
-    application, inbound = run.variant.application, sidecar_settings(run).inbound_ports
+    application = run.variant.application
+    inbound = sidecar_settings(run).inbound_ports
     bind_address = None if application.listens == "any" else address_to_int(ADDRESSES[application.listens][run.family])
     return (
         *sidecar_listeners(_sidecar_behaviour(run), run.family, range(inbound.first + 1, inbound.last + 1)),

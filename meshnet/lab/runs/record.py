@@ -26,7 +26,8 @@ from meshnet.probe.traffic import craft
 RUN_TIMEOUT_SECONDS = 150
 """The slowest run starts three JVMs and waits for a quorum, which takes up to 90 seconds on a busy machine."""
 
-MAX_LOG_CHARS, MAX_DECODED_FRAMES = 4000, 40
+MAX_LOG_CHARS = 4000
+MAX_DECODED_FRAMES = 40
 
 
 def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:

@@ -218,7 +218,9 @@ class Testbed:
             links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
             self._add_service()
-        masquerade, application, link = self.variant.masquerade, self.variant.application, "eth0"
+        masquerade = self.variant.masquerade
+        application = self.variant.application
+        link = "eth0"
         if application.listens == "guest":
             host_roles.publish_guest_ports(pod, self.run.backend, application.ports)
             link = self.run.scenario.layout.guest_interface
@@ -231,7 +233,8 @@ class Testbed:
     def _add_service(self) -> None:
         """Imitate kube-proxy on the node: DNAT the service address to the pod, and masquerade hairpin traffic."""
         for family in self.topology.families:
-            pod, service = address("pod", family), address("service", family)
+            pod = address("pod", family)
+            service = address("service", family)
             target = f"{pod}:80" if family == 4 else f"[{pod}]:80"
             text = (
                 f"*nat\n-A PREROUTING -d {service} -p tcp --dport 80 -j DNAT --to-destination {target}\n"
@@ -275,7 +278,8 @@ class Testbed:
 
     def _start_sidecar(self, pod: str) -> None:
         """Start the variant's sidecar, if any. Both Envoy and the embedded proxy are configured with EnvoyOptions."""
-        sidecar, namespace = self.variant.sidecar, self.topology[pod]
+        sidecar = self.variant.sidecar
+        namespace = self.topology[pod]
         if sidecar.kind == "none":
             return
         if sidecar.front_port:

@@ -22,7 +22,9 @@ from meshnet.lab.testbed.servers import is_listening, launch_server
 from meshnet.lab.testbed.topology import ADDRESSES, address
 
 MAIN_CLASS = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-CLIENT_PORT, PEER_PORT, ELECTION_PORT = 2181, 2888, 3888
+CLIENT_PORT = 2181
+PEER_PORT = 2888
+ELECTION_PORT = 3888
 START_SECONDS = 60.0
 MAX_FAILED_ROUNDS = 4
 """Give up after this many election rounds (0.2 to 0.8 s each) without any contact between members. If a member is

@@ -15,16 +15,19 @@ from pathlib import Path
 from meshnet.core.kernel.netns import Namespace
 
 ETH_P_ALL = 0x0003
-SO_RCVBUFFORCE, SO_TIMESTAMPNS = 33, 35
+SO_RCVBUFFORCE = 33
+SO_TIMESTAMPNS = 35
 PACKET_OUTGOING = 4
 """linux/if_ether.h, asm-generic/socket.h, linux/if_packet.h."""
 
 BUFFER_BYTES = 64 * 1024 * 1024
 """Queue size per interface. A loop that is stopped after 600 connections fills about a quarter of it."""
 
-SNAP_LENGTH, ANCILLARY_BYTES = 65535, 256
+SNAP_LENGTH = 65535
+ANCILLARY_BYTES = 256
 PCAP_VERSION = (2, 4)
-PCAP_NANOSECONDS, LINKTYPE_ETHERNET = 0xA1B23C4D, 1
+PCAP_NANOSECONDS = 0xA1B23C4D
+LINKTYPE_ETHERNET = 1
 """The magic number of classic pcap with nanosecond timestamps, and the link type. lo also has Ethernet headers."""
 
 

@@ -86,7 +86,8 @@ def _start_unwrap(proxy: FrontProxy, namespace: Enterable) -> Sidecar:
 
 def start_gateway(kind: str, gateway: Gateway, namespace: Enterable) -> Sidecar:
     """Its connections count as outbound. Raises ToolError if the program is missing or fails to start."""
-    program, settings = GATEWAYS[kind](gateway), gateway.settings
+    program = GATEWAYS[kind](gateway)
+    settings = gateway.settings
     child = _launch(kind, program, namespace, settings.outbound_port, settings.uid, settings.gid)
     return Sidecar(kind, child, lambda child: Counts(outbound=program.count_clients(child)))
 
@@ -194,7 +195,8 @@ def _envoy_bootstrap(proxy: FrontProxy) -> dict[str, Any]:
         listener_filters.append(_extension("header", "filters.listener.proxy_protocol.v3.ProxyProtocol"))
     if proxy.original_source:
         listener_filters.append(_extension("source", "filters.listener.original_src.v3.OriginalSrc"))
-    chains, clusters = [], []
+    chains = []
+    clusters = []
     for family, backend in proxy.backend.items():
         name = f"ipv{family}"
         relay = _extension("relay", "filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=name, cluster=name)

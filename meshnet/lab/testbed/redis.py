@@ -12,7 +12,8 @@ from meshnet.lab.testbed.process import Child, Enterable
 from meshnet.lab.testbed.servers import is_listening, launch_server
 from meshnet.proxy.runtime.privilege import CAP_NET_BIND_SERVICE
 
-ADMITTED, DENIED = "admitted", "denied"
+ADMITTED = "admitted"
+DENIED = "denied"
 ADMITTED_BY_NEW_VERSIONS = "admitted since Redis 7.2"
 """The expected outcome for a client in 127.0.0.0/8. Earlier versions take only 127.0.0.1 for local."""
 

@@ -17,7 +17,8 @@ from meshnet.proxy.runtime.privilege import CAP_NET_BIND_SERVICE, die_with_paren
 from meshnet.proxy.wire import dns_message
 
 CLIENT_TIMEOUT_SECONDS = 2.0
-MAX_QUERY_BYTES, LENGTH_PREFIX_BYTES = 512, 2
+MAX_QUERY_BYTES = 512
+LENGTH_PREFIX_BYTES = 2
 
 
 def main(arguments: list[str]) -> int:

@@ -187,7 +187,9 @@ class Topology(Network):
 
     def _add_device(self, name: str, device: Device) -> None:
         """Attach a device with routes for single addresses, so that it can have any address on any bridge."""
-        host, addresses, router = self.namespaces[name], self.layout.addresses(name), ADDRESSES["guest-gateway"]
+        host = self.namespaces[name]
+        addresses = self.layout.addresses(name)
+        router = ADDRESSES["guest-gateway"]
         bridge = device.interface or self.layout.guest_interface
         if bridge not in links.interface_names(self.pod):
             links.add_bridge(self.pod, bridge)

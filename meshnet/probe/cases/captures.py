@@ -92,7 +92,9 @@ class _Generator:
     """Generates the probes of one family."""
 
     def __init__(self, intent: Intent, layout: NetworkLayout, family: Family) -> None:
-        self._intent, self._layout, self._family = intent, layout, family
+        self._intent = intent
+        self._layout = layout
+        self._family = family
         self._captures = [capture for spec in intent.captures for capture in (*spec.proxy, *spec.captures)]
         # By identity, because hashing a capture would hash its list of addresses.
         self._conditions = {id(one): find_conditions(one.selector, layout, family) for one in self._captures}
@@ -162,7 +164,8 @@ class _Generator:
 
         def is_decisive(values: Values) -> bool:
             flow = self._flow(capture, transport, values)
-            actual, otherwise = predict_intent(self._intent, flow), predict_intent(without, flow)
+            actual = predict_intent(self._intent, flow)
+            otherwise = predict_intent(without, flow)
             if capture.action == "direct":
                 return (actual.disposition, actual.port) != (otherwise.disposition, otherwise.port)
             return actual != otherwise
@@ -201,7 +204,9 @@ class _Generator:
             yield {key: value for key, (_, value) in zip(keys, combination, strict=True)}
 
     def _flow(self, capture: Capture, transport: FlowTransport, values: Values) -> Flow:
-        family, link, destination = self._family, self._layout.links[values["link"]], values["destination"]
+        family = self._family
+        link = self._layout.links[values["link"]]
+        destination = values["destination"]
         port = ECHO_REQUEST_TYPE[family] if transport == "icmp" else values["port"]
         is_own = self._layout.is_own(family, destination)
         if capture.selector.direction == "in":

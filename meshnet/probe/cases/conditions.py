@@ -89,7 +89,8 @@ def _within(ranges: Ranges, is_usable: Callable[[int], bool]) -> Condition:
         numbers = range(start, start + step * EDGE_WIDTH, step)
         return [number for number in numbers if accepts(number) == is_inside and is_usable(number)][:1]
 
-    hits, misses = [], []
+    hits = []
+    misses = []
     for first, last in sample(ranges, SAMPLED_RANGES):
         ends = nearest(first, 1, True) + nearest(last, -1, True)
         hits += ends or nearest((first + last) // 2, 1, True)

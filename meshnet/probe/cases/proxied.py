@@ -21,8 +21,10 @@ from meshnet.probe.traffic.veths import first_outside_address
 from meshnet.proxy.egress.dry_runs import DIRECT, REJECTED, Question, list_digest
 from meshnet.proxy.upstream.quick_connect import literal_endpoint
 
-UNLISTED_NAME, USUAL_PORT = "probe.meshnet.example", 443
-SAMPLED_PATTERNS, SAMPLED_RANGES = 4, 2
+UNLISTED_NAME = "probe.meshnet.example"
+USUAL_PORT = 443
+SAMPLED_PATTERNS = 4
+SAMPLED_RANGES = 2
 TREATMENTS = {
     Treatment.FORWARD.name: "passed on",
     Treatment.FORWARD_IF_DIRECT.name: "real address",
@@ -59,8 +61,12 @@ class GroupCases:
         synthetic: Sequence[Cidr],
         locate: Callable[[str], Address],
     ) -> None:
-        self._group, self._upstreams, self._synthetic, self._locate = group, upstreams, synthetic, locate
-        self._flows, self._family = flows, flows[0].family
+        self._group = group
+        self._upstreams = upstreams
+        self._synthetic = synthetic
+        self._locate = locate
+        self._flows = flows
+        self._family = flows[0].family
         self._base = replace(
             flows[0], destination=first_outside_address(self._family), transport="tcp", port=USUAL_PORT
         )
@@ -111,17 +117,20 @@ class GroupCases:
         return not is_mapped and not any(cidr.contains(self._family, address) for cidr in self._synthetic)
 
     def _lookup(self, name: str) -> DryRun:
-        flow, decision = replace(self._base, transport="udp", port=DNS_PORT), decide_query(self._group, name)
+        flow = replace(self._base, transport="udp", port=DNS_PORT)
+        decision = decide_query(self._group, name)
         question = _question(self._group, flow)._replace(name=name, is_lookup=True)
         limits = self._limits(name, question.address, "udp", DNS_PORT, is_indirect=True)
         return DryRun(f"lookup of {name}", flow, question, decision.rule, TREATMENTS[decision.treatment.name], limits)
 
     def _connection(self, flow: Flow, name: str) -> Iterator[DryRun]:
         """Yield the dry run, unless such a connection never gets as far as the proxy's routing."""
-        group, question = self._group, _question(self._group, flow)._replace(name=name)
+        group = self._group
+        question = _question(self._group, flow)._replace(name=name)
         if name and decide_query(group, name).treatment is Treatment.FORWARD:
             return
-        address, use = self._locate(question.address), (flow.port, question.transport, flow.family)
+        address = self._locate(question.address)
+        use = (flow.port, question.transport, flow.family)
         decision = decide(group, name, None, *use) if name else decide(group, None, address, *use)
         is_direct = decision.verdict is Verdict.RELAY and not decision.via
         if name and (is_direct or decision.verdict is Verdict.LOOK_UP):
@@ -146,7 +155,8 @@ class GroupCases:
         return next((name for name in names if transport == "tcp" or self._upstreams[name].carries_udp), "")
 
     def _limits(self, name: str, host: str, transport: Transport, port: int, *, is_indirect: bool) -> list[Rules]:
-        confined, address = confinement(self._group, name, is_indirect=is_indirect), self._locate(host)
+        confined = confinement(self._group, name, is_indirect=is_indirect)
+        address = self._locate(host)
         return confined.limits(address, transport, port) if confined and address.place != "own" else []
 
 

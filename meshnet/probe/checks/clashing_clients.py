@@ -58,7 +58,8 @@ def check_redirect_clash(pod: Namespace, intent: Intent, families: tuple[Family,
         flow = pair.flow
         if receives_tproxy(intent, flow.interface, flow.family):
             return None  # that comes before NAT, so a real proxy might get the connections
-        ip, other_port = "ip" if flow.family == 4 else "ip6", flow.port ^ 1
+        ip = "ip" if flow.family == 4 else "ip6"
+        other_port = flow.port ^ 1
         match = f"{ip} saddr {pair.client} {ip} daddr {pair.server} tcp dport {{ {flow.port}, {other_port} }}"
         chain = f"type nat hook prerouting priority {BEFORE_OTHER_NAT}; {match} dnat to :{flow.port};"
         with sink.probe_table(flow.family, f"chain prerouting {{ {chain} }}"):
@@ -80,7 +81,9 @@ class _Pair:
 
     def __init__(self, testbed: ProbeTestbed, family: Family, sockets: ExitStack) -> None:
         link = testbed.layout.main
-        self._peer, self._family, self._sockets = testbed.peer, family, sockets
+        self._peer = testbed.peer
+        self._family = family
+        self._sockets = sockets
         self.client, self.server = (format_address(family, one[family]) for one in (link.peer, link.pod))
         self._listener = self._bind(testbed.pod, self.server, 0)
         self._listener.listen()

@@ -37,9 +37,12 @@ class LaterPackets:
     """
 
     def __init__(self, testbed: ProbeTestbed, *, has_clash_rules: bool, has_drift: bool) -> None:
-        self._testbed, self._spec = testbed, testbed.spec
-        self._has_clash_rules, self._has_drift = has_clash_rules, has_drift
-        self._ports, self._low_ports = source_ports(time.time(), set()), clash_ports()
+        self._testbed = testbed
+        self._spec = testbed.spec
+        self._has_clash_rules = has_clash_rules
+        self._has_drift = has_drift
+        self._ports = source_ports(time.time(), set())
+        self._low_ports = clash_ports()
         self.results: list[ProbeResult] = []
         self.skipped: list[SkippedInterface] = []
         self.proven: set[tuple[Family, str]] = set()
@@ -65,7 +68,8 @@ class LaterPackets:
         return (flow.transport, flow.interface, probe.predicted.disposition) == ("tcp", interface, proxy)
 
     def _probe_older_connection(self, probe: Probe) -> None:
-        spec, direction = self._spec, probe.flow.direction
+        spec = self._spec
+        direction = probe.flow.direction
         is_sealed = spec.outbound.otherwise == "reject"
         if spec.enrol != "new-connections" or is_sealed:
             return
@@ -78,23 +82,27 @@ class LaterPackets:
         self._record(older, partial(self._continue_connection, older), needs)
 
     def _continue_connection(self, probe: Probe, sockets: ExitStack) -> None:
-        testbed, flow = self._testbed, probe.flow
+        testbed = self._testbed
+        flow = probe.flow
         source = format_address(flow.family, flow.source), testbed.prepare(probe, self._ports)
         target = format_address(flow.family, flow.destination), flow.port
         outside = connections.open_socket(testbed.peer, flow.family, sockets)
         if flow.direction == "in":
-            client, server = outside, connections.open_socket(testbed.pod, flow.family, sockets)
+            client = outside
+            server = connections.open_socket(testbed.pod, flow.family, sockets)
         else:
             make_transparent(outside, flow.family)
             links.bring_up(testbed.peer, "lo")
             links.add_local_route(testbed.peer, target[0])
             with testbed.pod.entered():
-                client, server = sockets.enter_context(open_as_sender(flow)), outside
+                client = sockets.enter_context(open_as_sender(flow))
+                server = outside
         connections.join_without_handshake(client, server, source, target)
         connections.exchange(client, server)
 
     def _probe_tproxy(self, probe: Probe) -> None:
-        spec, flow = self._spec, probe.flow
+        spec = self._spec
+        flow = probe.flow
         proxy = ListenerConfig("inbound-proxy", flow.family, "tcp", spec.inbound.port.first, transparent=True)
         configs = (proxy, ListenerConfig("direct", flow.family, "tcp", flow.port))
 
@@ -113,7 +121,8 @@ class LaterPackets:
 
     def _route_through_pod(self, probe: Probe) -> Probe | None:
         """Return a probe for an address that the pod doesn't have. Only a mark delivers its later segments locally."""
-        link, family = self._testbed.layout.main, probe.flow.family
+        link = self._testbed.layout.main
+        family = probe.flow.family
         flow = value.replace(probe.flow, destination=link.remote_address[family] - 1, forwarded=True)
         predicted = predict(self._spec, flow)
         if predicted.disposition != "inbound-proxy":

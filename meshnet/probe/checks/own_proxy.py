@@ -100,7 +100,8 @@ def _gaps(run: DryRun, answer: Answer, group: SenderGroup, upstream: Upstream | 
         reason = f"the proxy has no route to bind its socket to, as for {answer.routing_error}"
         yield SkippedInterface("", reason, "to.interfaces")
     if upstream:
-        url, field = parse_proxy_url(upstream.url), f"upstream {run.via}"
+        url = parse_proxy_url(upstream.url)
+        field = f"upstream {run.via}"
         yield SkippedInterface("", "nothing is sent to it. `meshnet status` shows whether it works", field)
         if group.specs_with_interfaces and literal_endpoint(url.host, url.port) is None:
             yield SkippedInterface("", f"the interface that leads to {url.host} is unknown without a lookup", field)

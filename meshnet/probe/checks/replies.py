@@ -31,7 +31,9 @@ from meshnet.probe.traffic.client import SOCKET_TYPES, ProbeClient
 from meshnet.probe.traffic.network import ProbeTestbed, first_outside_address
 from meshnet.probe.verify import POLL_SECONDS, REPLY_TIMEOUT_SECONDS, ProbeResult
 
-RTA_MARK, RTA_IP_PROTO, RTA_SPORT = 16, 27, 28
+RTA_MARK = 16
+RTA_IP_PROTO = 27
+RTA_SPORT = 28
 
 
 def check_return_path(pod: Namespace, intent: Intent, families: tuple[Family, ...]) -> tuple[ProbeResult, ...]:
@@ -165,7 +167,8 @@ def check_reply_links(intent: Intent, reply_links: Iterable[ReplyLink], *, has_d
     for link in reply_links:
         own = {one.family: one.number for family in intent.families for one in _addresses_on(link.name, family)}
         for family, source in (own or {4: 0}).items():
-            client, mark = first_outside_address(family), slots[link.name].packet_mark.number
+            client = first_outside_address(family)
+            mark = slots[link.name].packet_mark.number
             flow = Flow("out", family, "tcp", source, client, 40000, link.name, 0, 0, mark, 80)
             route = _route_of(flow, "tcp")
             outcome = f"left via {route.device}" if route else "no route"

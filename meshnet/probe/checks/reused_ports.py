@@ -33,8 +33,11 @@ class PortUser:
     def __init__(
         self, testbed: ProbeTestbed, listeners: Listeners, probe: Probe, port: int, sockets: ExitStack
     ) -> None:
-        self._testbed, self._probe, self._sockets = testbed, probe, sockets
-        self.flow, self.port = probe.flow, port
+        self._testbed = testbed
+        self._probe = probe
+        self._sockets = sockets
+        self.flow = probe.flow
+        self.port = port
         self._listeners = {config.name: server for server, config in listeners.servers.items()}
 
     def connect(self) -> Ends:

@@ -65,7 +65,8 @@ def _servers(pod: Namespace, family: Family) -> dict[str, int]:
 
 def _translated_sources(family: Family, flows: list[Flow]) -> dict[tuple[str, str], str]:
     """Send the flows, and return the new source of each translated one, by (destination, transport)."""
-    ip, client = "ip" if family == 4 else "ip6", CLIENTS[family]
+    ip = "ip" if family == 4 else "ip6"
+    client = CLIENTS[family]
     rules = f"""
         set seen {{ type ipv{family}_addr . inet_proto . ipv{family}_addr; flags dynamic; }}
         chain last {{

@@ -29,7 +29,9 @@ class ProbeClient:
     """
 
     def __init__(self, flow: Flow, source_port: int, stray: str = "") -> None:
-        self.error, self.was_stopped, self._stray = "", False, stray
+        self.error = ""
+        self.was_stopped = False
+        self._stray = stray
         self.socket = open_as_sender(flow, is_stray=bool(stray))
         try:
             self._send(flow, source_port)

@@ -18,7 +18,9 @@ from meshnet.probe.verify import POLL_SECONDS, REPLY_TIMEOUT_SECONDS
 Endpoint = tuple[str, int]
 
 TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ = 19, 20, 21  # linux/tcp.h
-REPAIR_ON, REPAIR_OFF, REPAIR_OFF_SILENTLY = 1, 0, -1
+REPAIR_ON = 1
+REPAIR_OFF = 0
+REPAIR_OFF_SILENTLY = -1
 REPAIR_QUEUES = (1, 2)
 SEQUENCE = 1000
 
@@ -29,7 +31,9 @@ class ConnectionFault(Exception):
 
 def readable(*sockets: socket.socket, seconds: float = REPLY_TIMEOUT_SECONDS) -> Iterator[socket.socket]:
     """Yield each socket whenever it has data, a new connection or an error, until the time is up."""
-    poller, by_descriptor, waited = select.poll(), {sock.fileno(): sock for sock in sockets}, 0.0
+    poller = select.poll()
+    by_descriptor = {sock.fileno(): sock for sock in sockets}
+    waited = 0.0
     for descriptor in by_descriptor:
         poller.register(descriptor, select.POLLIN)
     while waited < seconds:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from meshnet.core.kernel import packet_headers as headers
 from meshnet.core.kernel.packet_headers import Segment as Segment
 
-IPV4, IPV6 = 0x0800, 0x86DD
+IPV4 = 0x0800
+IPV6 = 0x86DD
 FAMILIES = {IPV4: 4, IPV6: 6}
-ETHERTYPE_OFFSET, IP_OFFSET = 12, 14
+ETHERTYPE_OFFSET = 12
+IP_OFFSET = 14
 
 
 def parse_frame(frame: bytes) -> Segment | None:
@@ -18,7 +20,13 @@ def parse_frame(frame: bytes) -> Segment | None:
 
 
 # deprecated
-TCP, UDP, ICMP, ICMP6 = headers.TCP, headers.UDP, headers.ICMP[4], headers.ICMP[6]
-FRAGMENT_OFFSET_MASK, IPV6_HEADER_BYTES = headers.FRAGMENT_OFFSET, headers.IPV6.size
+TCP = headers.TCP
+UDP = headers.UDP
+ICMP = headers.ICMP[4]
+ICMP6 = headers.ICMP[6]
+FRAGMENT_OFFSET_MASK = headers.FRAGMENT_OFFSET
+IPV6_HEADER_BYTES = headers.IPV6.size
 TCP_HEADER_BYTES, UDP_HEADER_BYTES = headers.TCP_HEADER_BYTES, headers.UDP_HEADER_BYTES
-OPTION_END, OPTION_NOP, OPTION_MSS = headers.OPTION_END, headers.OPTION_NOP, headers.OPTION_MSS
+OPTION_END = headers.OPTION_END
+OPTION_NOP = headers.OPTION_NOP
+OPTION_MSS = headers.OPTION_MSS

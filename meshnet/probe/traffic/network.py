@@ -81,7 +81,8 @@ class ProbeTestbed:
         clients: tuple[str, ...] = (),
         exits: tuple[str, ...] = (),
     ) -> None:
-        self._clients, self._exits = (*clients, *exits), exits
+        self._clients = (*clients, *exits)
+        self._exits = exits
         self._guests = (*spec.interfaces.all_guests, *self._clients)
         self.unrouted: list[tuple[Family, str]] = []
         self.pod = pod
@@ -129,13 +130,15 @@ class ProbeTestbed:
         with self.pod.entered():
             entries = (entry for family in self.families for entry in conntrack.list_entries(family, PROBE_PROTOCOLS))
             conntrack.delete_entries(filter(self._is_from_probe, entries))
-        self._policy_rules, self.veths = set(), []
+        self._policy_rules = set()
+        self.veths = []
         if self._existing_peer is None:
             self.peer.close()
 
     def reset_routes(self) -> None:
         """Give each link its table, and forget the flows that were prepared."""
-        self._policy_rules, self.unrouted = set(), []
+        self._policy_rules = set()
+        self.unrouted = []
         with self.pod.entered():
             flow_routes.clear()
             for table, veth in zip(flow_routes.TABLES, self.veths, strict=False):
@@ -158,7 +161,8 @@ class ProbeTestbed:
         return (flow.family, flow.exit if flow.direction == "in" else flow.interface) not in self.unrouted
 
     def _is_from_probe(self, entry: conntrack.Entry) -> bool:
-        family, (source, destination) = entry.family, entry.original
+        family = entry.family
+        source, destination = entry.original
         if (family, source, destination[0]) in self._senders or (family, destination, source[0]) in self._senders:
             return True
         for link in (veth.link for veth in self.veths if veth.temporary):
@@ -190,8 +194,10 @@ class ProbeTestbed:
 
     def _required_rules(self, probe: Probe, port: int) -> Iterator[tuple[Family, int, int, int, bytes]]:
         """Yield the arguments of ``flow_routes.add_rule`` for the packets that a probe makes the pod send."""
-        flow, family = probe.flow, probe.flow.family
-        veth, table = self.veths[probe.link_index], flow_routes.TABLES[probe.link_index]
+        flow = probe.flow
+        family = probe.flow.family
+        veth = self.veths[probe.link_index]
+        table = flow_routes.TABLES[probe.link_index]
         own_port = (port, port)
         if flow.direction == "out":
             routes = [(table, flow.source, flow.destination, [(own_port, flow.port)])]
@@ -299,7 +305,9 @@ class ProbeTestbed:
         peer_interface = f"probe{index}"
         links.add_veth(self.pod, name, self.peer, peer_interface)
         try:
-            pod_addresses, peer_addresses, outside_addresses = {}, {}, {}
+            pod_addresses = {}
+            peer_addresses = {}
+            outside_addresses = {}
             for family in self.families:
                 _, veth_base = parse_address(VETH_BASES[family])
                 subnet = veth_base + 4 * index

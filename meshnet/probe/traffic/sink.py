@@ -16,7 +16,9 @@ from meshnet.core.model.errors import ToolError
 from meshnet.core.model.labels import PROBE
 
 TABLE_NAME = "meshnet_probe"
-AFTER_CONNTRACK, BEFORE_SOURCE_NAT, AFTER_FILTERS = -199, 90, 1000
+AFTER_CONNTRACK = -199
+BEFORE_SOURCE_NAT = 90
+AFTER_FILTERS = 1000
 LIFETIME_SECONDS = 600
 """After ``kill -9``, the table stops matching after this time."""
 
@@ -64,7 +66,8 @@ def sink_rules(family: Family, senders: Iterable[tuple[int, int]], *, with_label
     ]
     trace = "; ".join(f"{match} meta nftrace set 1" for match in probes)
     drop = "; ".join(f"{match} drop" for match in (*probes, *related))
-    timeout, elements = f"flags timeout; timeout {LIFETIME_SECONDS}s", ", ".join(map(" . ".join, pairs))
+    timeout = f"flags timeout; timeout {LIFETIME_SECONDS}s"
+    elements = ", ".join(map(" . ".join, pairs))
     label = "; ".join(f"{match} ct label set {PROBE}" for match in probes)
     labelling = "\n".join(
         f"chain label_{hook} {{ type filter hook {hook} priority {AFTER_CONNTRACK}; {label}; }}"

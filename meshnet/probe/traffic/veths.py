@@ -11,7 +11,8 @@ from meshnet.core.model.cidr import Family, parse_address
 from meshnet.core.model.errors import UsageError
 from meshnet.probe.cases.layout import PodLink
 
-OUTSIDE4, OUTSIDE6 = "203.0.113.16", "2001:db8:6d::10"
+OUTSIDE4 = "203.0.113.16"
+OUTSIDE6 = "2001:db8:6d::10"
 
 
 @dataclass(frozen=True, slots=True)

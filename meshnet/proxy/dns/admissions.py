@@ -32,8 +32,11 @@ MAX_TTL = 7 * 86400
 MAX_NAMES = 64
 """For one address. A wildcard can give it any number of names."""
 
-LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5000, 0.001
-HEADER_BYTES, MIN_STALE_LINES, CLEAN_UP_SECONDS = 17, 4096, 10
+LOCK_ATTEMPTS = 5000
+LOCK_PAUSE_SECONDS = 0.001
+HEADER_BYTES = 17
+MIN_STALE_LINES = 4096
+CLEAN_UP_SECONDS = 10
 LINE = re.compile(r"^(\d{1,12}) (\w{1,16}) ([0-9a-f]{8}|[0-9a-f]{32}) ([!-~]{1,253})\n", re.MULTILINE | re.ASCII)
 REVOKED = "revoked"
 """The key of an entry that no rule allows now. It is kept, because specs may be applied again one after the other."""
@@ -63,7 +66,8 @@ class Admissions:
     """Works in the current namespace. Methods raise OSError, and BlockingIOError while another process has the lock."""
 
     def __init__(self, journal_fd: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._fd, self._clock = journal_fd, clock
+        self._fd = journal_fd
+        self._clock = clock
         self._expiries: dict[Element, dict[str, int]] = {}
         self._header = b""
         self._offset = self._count = self._lines = self._live_lines = self._cleaned_at = 0
@@ -117,7 +121,8 @@ class Admissions:
 
     def _put(self, element: Element, name: str, needed: int, now: int) -> Entry:
         """Add an element to its set, unless another name keeps it there for long enough."""
-        kernel_set, latest = self._set(element), max(self._expiries.get(element, {}).values(), default=0)
+        kernel_set = self._set(element)
+        latest = max(self._expiries.get(element, {}).values(), default=0)
         expiry = needed + MARGIN_SECONDS
         if latest >= needed and kernel_set.has(element.address):
             return element, name, min(latest, expiry)
@@ -175,7 +180,10 @@ class Admissions:
                 self._remember(Element(line[2], bytes.fromhex(line[3])), line[4], int(line[1]))
 
     def _start_over(self, header: bytes) -> None:
-        self._header, self._offset, self._expiries, self._sets = header, HEADER_BYTES, {}, {}
+        self._header = header
+        self._offset = HEADER_BYTES
+        self._expiries = {}
+        self._sets = {}
         self._count = self._lines = 0
 
     def _rewrite(self, entries: list[Entry]) -> None:

@@ -23,7 +23,8 @@ from meshnet.proxy.wire.dns_records import Reply
 MAX_MESSAGE_BYTES = 65535
 ID_BYTES = LENGTH_BYTES = 2
 
-PORT_SECONDS, PORT_QUERIES = 0.1, 64
+PORT_SECONDS = 0.1
+PORT_QUERIES = 64
 """A UDP port takes queries only briefly, so that a forger has to guess it as well as the id (RFC 5452)."""
 
 IDLE_SECONDS = 2.0
@@ -54,7 +55,9 @@ class Channel(abc.ABC):
     """A socket to ``server``. ``pending`` has the requests by id, oldest first."""
 
     def __init__(self, server: Endpoint, now: float, capacity: int) -> None:
-        self.server, self.active_at, self.capacity = server, now, capacity
+        self.server = server
+        self.active_at = now
+        self.capacity = capacity
         self.pending: dict[bytes, Request] = {}
         self.has_answered = False
 
@@ -110,7 +113,8 @@ class DatagramChannel(Channel):
 
     def __init__(self, server: Endpoint, way: WayOut, poller: Poller, now: float) -> None:
         super().__init__(server, now, PORT_QUERIES)
-        self._poller, self._socket = poller, way.socket(socket.SOCK_DGRAM, server)
+        self._poller = poller
+        self._socket = way.socket(socket.SOCK_DGRAM, server)
         try:
             self._socket.connect(server.sockaddr)
             poller.epoll.register(self._socket, select.EPOLLIN)

@@ -62,7 +62,8 @@ class Asker:
         resolver = self.direct_resolver()
         if resolver is None or resolver in (configured, *host_files().servers) or is_on_this_host(resolver.host):
             return False
-        rule, (family, number, _) = self._decide(self.transport).rule, locate(resolver.host)
+        rule = self._decide(self.transport).rule
+        family, number, _ = locate(resolver.host)
         ranges = rule.destinations.listed.ranges(family) if rule else ()
         return not any(first <= number <= last < first + MAX_ADJACENT_RESOLVERS for first, last in ranges)
 

@@ -15,7 +15,8 @@ from typing import Any
 from meshnet.proxy.dns.failures import LookupFailed
 from meshnet.proxy.original_destination import endpoint_from_sockaddr
 
-THREADS, MAX_THREADS = 4, 64
+THREADS = 4
+MAX_THREADS = 64
 """For each client, and for all."""
 
 _turns: weakref.WeakValueDictionary[object, asyncio.Semaphore] = weakref.WeakValueDictionary()

@@ -72,7 +72,8 @@ async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
     has_ipv4 = not isinstance(first, LookupFailed) and first.addresses()
     if not ipv6.done():
         await asyncio.wait((ipv6,), timeout=IPV6_WAIT_SECONDS if has_ipv4 else None)
-    answers, failure = [], None
+    answers = []
+    failure = None
     for result in (first, ipv6.result()) if ipv6.done() else (first,):
         try:
             answers.append(read_addresses(result))
@@ -135,7 +136,8 @@ class CachingResolver:
     async def _find_anew(
         self, files: HostFiles, host: str, way: WayOut, client: str, source: ServerGroup | None
     ) -> NameAddresses:
-        name, now = normalise_host_name(host), time.monotonic()
+        name = normalise_host_name(host)
+        now = time.monotonic()
         addresses = files.fixed_addresses(name) if name else _literal(host)
         if addresses or name is None:
             return NameAddresses(addresses, bool(addresses), now + CACHE_TTL_SECONDS)
@@ -155,7 +157,8 @@ async def look_up(host: str) -> tuple[str, ...]:
 
 async def _search(ask: Ask, short_name: str, names: Sequence[str]) -> NameAddresses:
     """Return the addresses of the first name that has some. Like libc, go on after an error, but not after silence."""
-    answers, failure = [], None
+    answers = []
+    failure = None
     for name in names:
         try:
             answers.append(await ask_both_families(ask, name))
@@ -180,7 +183,8 @@ def _literal(host: str) -> tuple[str, ...]:
 
 
 def _by_preference(addresses: Sequence[str], way: WayOut) -> tuple[str, ...]:
-    ipv4, ipv6 = [one for one in addresses if ":" not in one], [one for one in addresses if ":" in one]
+    ipv4 = [one for one in addresses if ":" not in one]
+    ipv6 = [one for one in addresses if ":" in one]
     return (*ipv6, *ipv4) if ipv4 and ipv6 and _prefers_ipv6(ipv6[0], way) else (*ipv4, *ipv6)
 
 

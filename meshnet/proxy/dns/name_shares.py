@@ -19,7 +19,8 @@ CLIENT_SHARE = 8
 CROWDED_SHARE = 64
 """This replaces ``CLIENT_SHARE`` in a network that already holds as much as one client may."""
 
-NETWORK_SHARES, ALL_NETWORKS_SHARES = 3, 6
+NETWORK_SHARES = 3
+ALL_NETWORKS_SHARES = 6
 """How many shares of a client one network may hold, and all networks together."""
 
 ACCOUNT = struct.Struct("=II")
@@ -28,7 +29,10 @@ ACCOUNT = struct.Struct("=II")
 OWNERS = struct.Struct("=3H")
 """The accounts of a place: its client, its network, and that of all networks."""
 
-NOBODY, ALL_NETWORKS, FIRST_ACCOUNT, MAX_ACCOUNTS = 0, 1, 2, 1 << 16
+NOBODY = 0
+ALL_NETWORKS = 1
+FIRST_ACCOUNT = 2
+MAX_ACCOUNTS = 1 << 16
 RELEASE_BATCH = 1024
 
 
@@ -52,17 +56,23 @@ class Shares:
     def __init__(
         self, fd: int, start: int, capacity: int, digest: Callable[[str], bytes], erase_if_idle: Callable[[int], bool]
     ) -> None:
-        self._fd, self._capacity, self._digest, self._erase_if_idle = fd, capacity, digest, erase_if_idle
-        self._accounts_start, self._owners_start = start, start + MAX_ACCOUNTS * ACCOUNT.size
+        self._fd = fd
+        self._capacity = capacity
+        self._digest = digest
+        self._erase_if_idle = erase_if_idle
+        self._accounts_start = start
+        self._owners_start = start + MAX_ACCOUNTS * ACCOUNT.size
 
     def admit(self, holder: Holder, minute: int) -> tuple[int, int, int]:
         """Return the accounts to charge for a new name. Raises ShareReached if one has no room."""
-        client, share = self._account(holder.client), max(1, self._capacity // CLIENT_SHARE)
+        client = self._account(holder.client)
+        share = max(1, self._capacity // CLIENT_SHARE)
         if not self._has_room(client, share, minute):
             raise ShareReached(f"it has its share of the table of names, which is {share:,} names")
         if not holder.network:
             return client, NOBODY, NOBODY
-        network, small_share = self._account(holder.network), max(1, self._capacity // CROWDED_SHARE)
+        network = self._account(holder.network)
+        small_share = max(1, self._capacity // CROWDED_SHARE)
         if (
             (self._has_room(network, share, minute) or self._has_room(client, small_share, minute))
             and self._has_room(network, NETWORK_SHARES * share, minute)
@@ -99,7 +109,8 @@ class Shares:
 
         If they were only left out of the count, a client could collect idle names, and then use them all again.
         """
-        slots, released = list(self._slots(account)), 0
+        slots = list(self._slots(account))
+        released = 0
         for slot in slots:
             if released < RELEASE_BATCH and self._erase_if_idle(slot):
                 self.release(slot)
@@ -109,7 +120,8 @@ class Shares:
 
     def _slots(self, account: int) -> Iterator[int]:
         size = self._capacity * OWNERS.size
-        owners, index = array.array("H", os.pread(self._fd, size, self._owners_start).ljust(size, b"\0")), -1
+        owners = array.array("H", os.pread(self._fd, size, self._owners_start).ljust(size, b"\0"))
+        index = -1
         with contextlib.suppress(ValueError):
             while True:
                 index = owners.index(account, index + 1)

@@ -17,7 +17,8 @@ from meshnet.core.model.name_policy import LOCAL_ZONES, Domains, DomainUnion, Se
 from meshnet.core.model.packed_domains import PackedDomains
 from meshnet.proxy.dns.through_upstream import is_outside_dns
 
-MAX_GROUPS, MAX_LISTS = 128, 256
+MAX_GROUPS = 128
+MAX_LISTS = 256
 MAX_CANDIDATES = 1000
 """How many listed names below a parent are tried. Another rule may reject each of them."""
 

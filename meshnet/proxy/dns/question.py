@@ -82,7 +82,8 @@ class Question(Responder):
 
     def _is_family_closed(self) -> bool:
         """Return whether the resolver's answer would have addresses of a family in which the name is rejected."""
-        family, decision = FAMILY_OF_TYPE.get(self.query.record_type), self.decision
+        family = FAMILY_OF_TYPE.get(self.query.record_type)
+        decision = self.decision
         is_forwarded = decision.treatment in (Treatment.FORWARD, Treatment.FORWARD_IF_DIRECT)
         return is_forwarded and family is not None and family not in decision.families
 
@@ -93,7 +94,8 @@ class Question(Responder):
 
     def _stays_local(self, reverse: str | None) -> bool:
         """Return whether a name is for the local network, or is an upstream's, which the proxy itself must resolve."""
-        group, name = self.asker.group, self.name
+        group = self.asker.group
+        name = self.name
         if group.is_local and name in self.site.upstream_names:
             return True
         if reverse is None:
@@ -105,7 +107,8 @@ class Question(Responder):
 
     def _own_addresses(self) -> Sequence[str]:
         """Return the addresses that /etc/hosts gives one of this host's own names, unless a rule lists that name."""
-        group, addresses = self.asker.group, host_files().hosts.get(self.name)
+        group = self.asker.group
+        addresses = host_files().hosts.get(self.name)
         if not addresses or group.is_sandbox or self.query.record_type not in FAMILY_OF_TYPE:
             return ()
         usable = [one for one in addresses if group.is_local or not Endpoint(one, 0).is_loopback]
@@ -147,13 +150,15 @@ class Question(Responder):
 
     def _ask_for_keys(self) -> bool:
         """Look up the keys of a refused zone in the way of an allowed name that needs them. False if none does."""
-        group, zone = self.asker.group, self.name
+        group = self.asker.group
+        zone = self.name
         if self.query.flags & wire.OPCODE_MASK or is_denied_by_name(group, zone):
             return False
         name = parents_of(group).allowed_below(zone) or self.site.names.read_alias(f"zone {group.port} {zone}")
         if name is None or (decision := decide_query(group, name)).treatment is Treatment.REJECT:
             return False
-        self.name, self.decision = name, decision
+        self.name = name
+        self.decision = decision
         if decision.treatment in (Treatment.LOOK_UP, Treatment.UPSTREAM):
             self._answer_allowed()
         else:
@@ -170,7 +175,8 @@ class Question(Responder):
 
     def _note_targets(self, result: Result) -> None:
         """Let a validating client fetch the keys for the targets of an allowed name's CNAME records."""
-        asker, names = self.asker, self.site.names
+        asker = self.asker
+        names = self.site.names
         if not self.query.edns_flags or self.query.record_type in KEY_TYPES or isinstance(result, LookupFailed):
             return
         if (targets := result.aliases()) and not asker.chose_resolver(self.site.configured_resolver):
@@ -181,7 +187,8 @@ class Question(Responder):
                     names.write_alias(key, self.name, seconds)
 
     def _answer_allowed(self) -> None:
-        query, decision = self.query, self.decision
+        query = self.query
+        decision = self.decision
         is_for_address = query.record_type in FAMILY_OF_TYPE and query.name is not None
         only_by_address = decision.rule is None  # ``run --allow CIDR`` allows a name's addresses, and no other record
         if query.record_type in KEY_TYPES and decision.treatment is not Treatment.FORWARD_IF_DIRECT:
@@ -199,7 +206,9 @@ class Question(Responder):
 
     def _forward(self, step: Callable[[Result], None], *, is_untouched: bool = False) -> None:
         """Ask the client's resolver, or the host's if the rules keep the client from its own."""
-        asker, query, way = self.asker, self.query, self.site.way(self.asker, self.name)
+        asker = self.asker
+        query = self.query
+        way = self.site.way(self.asker, self.name)
         source = choice.forwarding_source(asker, way, int(time.monotonic()))
         is_verbatim = query.has_records and is_untouched and asker.direct_resolver()  # a signature covers every byte
         if query.flags & wire.OPCODE_MASK and not is_verbatim:
@@ -233,7 +242,9 @@ class Question(Responder):
         """Pass a reply on once the kernel has its addresses. A resolver that the client chose could claim any."""
         if isinstance(result, LookupFailed):
             raise result
-        answers, asker, name = self.site.real_answers, self.asker, self.name
+        answers = self.site.real_answers
+        asker = self.asker
+        name = self.name
         assert answers is not None
         is_trusted = not asker.chose_resolver(self.site.configured_resolver)
         elements = answers.needed_elements(asker.group, name, result)
@@ -269,7 +280,10 @@ class Question(Responder):
         if not is_for_address:
             self._forward(self._pass_on_records)
             return
-        asker, name, files, way = self.asker, self.name, host_files(), self.site.way(self.asker, self.name)
+        asker = self.asker
+        name = self.name
+        files = host_files()
+        way = self.site.way(self.asker, self.name)
         self._note_own_way(way)
         if addresses := files.hosts.get(name):
             self._reply_as_found(NameAddresses(addresses, True, time.monotonic() + SHORT_TTL_SECONDS))
@@ -285,7 +299,8 @@ class Question(Responder):
             self.site.remember_resolver(self.asker, self.name)
 
     def _look_up_in_steps(self) -> None:
-        tasks, client = self.shared.tasks, self.asker.client
+        tasks = self.shared.tasks
+        client = self.asker.client
         if len(tasks) >= MAX_WAITING_PER_CLIENT and list(tasks.values()).count(client) >= MAX_WAITING_PER_CLIENT:
             raise self.shared.resolver.refuse(client)
         task = asyncio.create_task(self.site.direct.find(self.name, OWN_WAY, client))
@@ -301,7 +316,10 @@ class Question(Responder):
         self._reply_as_found(read_addresses(result))
 
     def _ask_through_upstream(self, *, is_for_address: bool) -> None:
-        asker, site, query, name = self.asker, self.site, self.query, self.name
+        asker = self.asker
+        site = self.site
+        query = self.query
+        name = self.name
         try:
             upstream = site.upstream(self.decision)
         except UpstreamDown:
@@ -347,7 +365,9 @@ class Question(Responder):
 
     def _reply_as_found(self, answer: NameAddresses, *, is_direct: bool = True) -> None:
         """Reply with a synthetic address only where the name has a real one."""
-        addresses, seconds, group = answer.addresses, answer.expires - time.monotonic(), self.asker.group
+        addresses = answer.addresses
+        seconds = answer.expires - time.monotonic()
+        group = self.asker.group
         may_be_real = is_direct and addresses
         if may_be_real and group.is_local and all(Endpoint(one, 0).is_loopback for one in addresses):
             self._reply_with(LOOPBACK if group.is_sandbox else addresses, seconds, answer.aliases)

@@ -23,12 +23,14 @@ from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.wire.dns_records import Reply
 
-ALIAS_BYTES, MAX_RECENT = 4 << 20, 4096
+ALIAS_BYTES = 4 << 20
+MAX_RECENT = 4096
 
 
 class RealAnswers:
     def __init__(self, admissions: Admissions, log: LimitedLog) -> None:
-        self.admissions, self._log = admissions, log
+        self.admissions = admissions
+        self._log = log
         self._groups: Mapping[int, SenderGroup] = {}
         self._aliases: Cache[tuple[int, str], tuple[str, float]] = Cache(ALIAS_BYTES)
         self._recent: deque[tuple[Element, str]] = deque(maxlen=MAX_RECENT)

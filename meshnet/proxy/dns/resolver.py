@@ -27,12 +27,15 @@ from meshnet.proxy.wire.dns_records import Reply
 TIMEOUT_SECONDS = 9.0
 """glibc gives up after 10 seconds, and should hear of the failure before."""
 
-RETRY_SECONDS, TICK_SECONDS = 2.5, 0.25
+RETRY_SECONDS = 2.5
+TICK_SECONDS = 0.25
 SILENT_SECONDS = 30.0
 """A server that has stopped answering is asked last for this long."""
 
-CACHE_BYTES, RECORD_BYTES = 8 << 20, 160
-MAX_WAITING, MAX_WAITING_PER_CLIENT = 4096, 512
+CACHE_BYTES = 8 << 20
+RECORD_BYTES = 160
+MAX_WAITING = 4096
+MAX_WAITING_PER_CLIENT = 512
 MAX_STREAMS_PER_CLIENT = 4
 FILE_SHARE = 8
 
@@ -64,7 +67,8 @@ class Resolver:
         self.on_share_reached: Callable[[str], None] = lambda _: None
         self.on_trouble: Callable[[ServerGroup, bytes, Result | None], None] = lambda _source, _query, _result: None
         """Gets each query that fails, and with None each that is overdue."""
-        self._loop, self._poller = asyncio.get_running_loop(), open_poller()
+        self._loop = asyncio.get_running_loop()
+        self._poller = open_poller()
         self._sources: weakref.WeakValueDictionary[object, ServerGroup] = weakref.WeakValueDictionary()
         self._cache: Cache[tuple[ServerGroup, bytes], Reply] = Cache(CACHE_BYTES)
         self._exchanges: dict[tuple[ServerGroup, bytes], _Exchange] = {}
@@ -88,7 +92,8 @@ class Resolver:
 
     def ask(self, source: ServerGroup, message: bytes, question_size: int, client: str, done: Done) -> None:
         """Call ``done`` once with the result of a query, possibly before this returns."""
-        key, now = (source, message), time.monotonic()
+        key = (source, message)
+        now = time.monotonic()
         reply = self._cache.get(key)
         if reply is not None and now < reply.expires:
             done(reply)
@@ -176,7 +181,8 @@ class Resolver:
                 self._loop.call_exception_handler({"message": "DNS callback", "exception": error})
 
     def _tick(self) -> None:
-        self._timer, now = self._loop.call_later(TICK_SECONDS, self._tick), time.monotonic()
+        self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
+        now = time.monotonic()
         for exchange in list(self._exchanges.values()):
             if exchange.attempts and now - exchange.sent_at >= STALL_SECONDS:
                 if now - exchange.started >= RETRY_SECONDS and exchange.source.answered_at < exchange.started:
@@ -199,7 +205,9 @@ class _Exchange:
     __slots__ = ("attempts", "message", "question", "resolver", "sent_at", "source", "started", "untried", "waiters")
 
     def __init__(self, resolver: Resolver, source: ServerGroup, message: bytes, question_size: int, now: float) -> None:
-        self.resolver, self.source, self.message = resolver, source, message
+        self.resolver = resolver
+        self.source = source
+        self.message = message
         self.question = message[HEADER.size : HEADER.size + question_size]
         self.started = self.sent_at = now
         self.untried = source.in_order(now) if source.silent_until else source.servers
@@ -207,7 +215,8 @@ class _Exchange:
         self.waiters: list[tuple[str, Done]] = []
 
     def ask_next_server(self, now: float) -> None:
-        server, self.untried = self.untried[0], self.untried[1:]
+        server = self.untried[0]
+        self.untried = self.untried[1:]
         self.sent_at = now
         self._send(server, now)
 

@@ -40,7 +40,8 @@ class SharedState:
     """What all queries of one proxy share: earlier replies, and the running lookups with the client of each."""
 
     def __init__(self, site: Site) -> None:
-        self.site, self.resolver = site, running_resolver()
+        self.site = site
+        self.resolver = running_resolver()
         self.earlier: Cache[tuple[Asker, bytes], Earlier] = Cache(MEMORY_BYTES)
         self.tasks: dict[asyncio.Task[NameAddresses], str] = {}
         self.replies_by_code = [0] * (RCODE_MASK + 1)  # a refused name is an event instead
@@ -53,8 +54,12 @@ class Responder:
     decision: NameDecision
 
     def __init__(self, shared: SharedState, asker: Asker, query: Query, message: bytes, send: Send) -> None:
-        self.shared, self.site, self.asker = shared, shared.site, asker
-        self.query, self.message, self._send = query, message, send
+        self.shared = shared
+        self.site = shared.site
+        self.asker = asker
+        self.query = query
+        self.message = message
+        self._send = send
         self.name = query.name or spellings(query.question)[0]
 
     def send(self, reply: bytes) -> None:
@@ -72,7 +77,8 @@ class Responder:
     def _pass_on(self, result: Result, *, may_repeat: bool = True) -> None:
         if isinstance(result, LookupFailed):
             raise result
-        query, now = self.query, time.monotonic()
+        query = self.query
+        now = time.monotonic()
         reply = result.aged(now) if result.expires > now else result.message
         if len(reply) > query.max_reply_bytes and self.asker.transport == "udp":
             reply = wire.truncated_reply(query)
@@ -111,14 +117,16 @@ class Responder:
         """Replace the name's own addresses in the answer to ANY, and remove all others."""
         if not record.is_answer:
             return self._for_untouched_name(record)
-        query, family = self.query, FAMILY_OF_TYPE.get(record.record_type)
+        query = self.query
+        family = FAMILY_OF_TYPE.get(record.record_type)
         is_own = query.record_type == wire.ANY and query.name and name_text(record.owner) == query.name
         if not is_own or record.is_signature or family not in self.decision.families:
             return None
         return Endpoint(self.site.assign(self.asker, self.name)[family == 6], 0).packed
 
     def _reply_with_synthetic(self, seconds: float, aliases: Sequence[bytes] = ()) -> None:
-        query, family = self.query, FAMILY_OF_TYPE.get(self.query.record_type)
+        query = self.query
+        family = FAMILY_OF_TYPE.get(self.query.record_type)
         if query.name is None or family not in self.decision.families:
             self._reply_without_records(wire.NO_ERROR, min(seconds, SHORT_TTL_SECONDS))
             return
@@ -129,7 +137,8 @@ class Responder:
         self._reply(reply, seconds)
 
     def _reply_with(self, addresses: Sequence[str], seconds: float, aliases: Sequence[bytes] = ()) -> None:
-        kind, plain = self.query.record_type, (one.partition("%")[0] for one in addresses)
+        kind = self.query.record_type
+        plain = (one.partition("%")[0] for one in addresses)
         if kind in FAMILY_OF_TYPE and (records := wire.address_records(kind, plain)):
             self.send(self._with_aliases(records, aliases, _ttl(seconds)))
         else:

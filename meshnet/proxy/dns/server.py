@@ -17,7 +17,8 @@ from meshnet.proxy.dns.channels import framed, receive_message
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.host_files import LOOPBACK as LOOPBACK
 
-MAX_QUERIES, MAX_CONNECTIONS = 256, 64
+MAX_QUERIES = 256
+MAX_CONNECTIONS = 64
 """Limits on the open queries of a socket, and on a sandbox's connections. Further ones wait in the kernel's buffers."""
 
 IDLE_TIMEOUT_SECONDS = 10.0
@@ -28,7 +29,8 @@ class DnsServer:
     """Serves one client over UDP and TCP. ``get_asker`` returns it with the rules that hold now."""
 
     def __init__(self, answerer: Answerer, get_asker: Callable[[Transport], Asker]) -> None:
-        self._answerer, self._get_asker = answerer, get_asker
+        self._answerer = answerer
+        self._get_asker = get_asker
         self._query_slots = asyncio.Semaphore(MAX_QUERIES)
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
 
@@ -49,7 +51,8 @@ class DnsServer:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             await self._query_slots.acquire()
-            asker, send = self._get_asker("udp"), partial(self._reply, sock, client)
+            asker = self._get_asker("udp")
+            send = partial(self._reply, sock, client)
             if reply := self._answerer.repeat(asker, client[1], message, time.monotonic()):
                 send(reply)
             elif not self._answerer.answer(asker, client[1], message, send):
@@ -106,7 +109,9 @@ class _Stream:
     """A client's connection. No query is read while too many replies are missing or unsent."""
 
     def __init__(self, client: socket.socket) -> None:
-        self._client, self._open_queries, self._has_sent = client, 0, asyncio.Event()
+        self._client = client
+        self._open_queries = 0
+        self._has_sent = asyncio.Event()
         self.replies: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def next_query(self) -> bytes:

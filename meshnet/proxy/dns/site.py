@@ -33,7 +33,8 @@ class Site(abc.ABC):
     upstream_names: frozenset[str] = frozenset()
 
     def __init__(self, *, search: bool) -> None:
-        self.direct, self.through_upstream = CachingResolver(search=search), UpstreamLookups()
+        self.direct = CachingResolver(search=search)
+        self.through_upstream = UpstreamLookups()
         self.events = EventStream()
 
     @abc.abstractmethod

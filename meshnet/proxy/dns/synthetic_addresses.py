@@ -32,17 +32,20 @@ FIRST_OFFSET = 256
 
 MAX_NAMES = (1 << 17) - FIRST_OFFSET
 
-NAME_BYTES, STAMP_BYTES = 253, 3
+NAME_BYTES = 253
+STAMP_BYTES = 3
 """A record is a name, padded with zeros, and the minute of its last use."""
 
-RECORD_BYTES, MINUTES = NAME_BYTES + STAMP_BYTES, 1 << 8 * STAMP_BYTES
+RECORD_BYTES = NAME_BYTES + STAMP_BYTES
+MINUTES = 1 << 8 * STAMP_BYTES
 LAST_WORD = struct.Struct(f"!{RECORD_BYTES - 4}xI")
 """A record's stamp is the remainder of this number."""
 
 BUCKET_SIZE = 16
 """A name may take any place of its bucket, which fills one page."""
 
-MAX_BUCKETS, MAX_BUCKETS_BEFORE_EVICTION = 64, 8
+MAX_BUCKETS = 64
+MAX_BUCKETS_BEFORE_EVICTION = 8
 """If its bucket has no room, a name tries further ones. The first bucket fills at a third of the table."""
 
 HOLD_MINUTES = 60
@@ -56,7 +59,8 @@ MAX_FLAGS = 1 << 18
 """Flags follow the notes, one byte each. They are never cleared, so no client can make the service forget one."""
 
 ALIAS = struct.Struct("!8sQ254p")
-MAX_ALIASES, ALIAS_PLACES = 1 << 12, 4
+MAX_ALIASES = 1 << 12
+ALIAS_PLACES = 4
 """Aliases follow the flags. Each has the hash of its key, its expiry and a name, and may take one of a few places."""
 
 NOTES_START = MAX_NAMES * RECORD_BYTES
@@ -92,7 +96,9 @@ class NameTable:
         hold_minutes: int = 0,
     ) -> None:
         self._fd = libc.memfd_create("names") if fd is None else fd
-        self._cidrs, self._key, self._hold_minutes = cidrs, key[: hashlib.blake2s.MAX_KEY_SIZE], hold_minutes
+        self._cidrs = cidrs
+        self._key = key[: hashlib.blake2s.MAX_KEY_SIZE]
+        self._hold_minutes = hold_minutes
         room = min(limit, MAX_NAMES, *(cidr.last - cidr.network + 1 - FIRST_OFFSET for cidr in cidrs))
         self._bucket_size = min(room, BUCKET_SIZE)
         self.capacity = room - room % self._bucket_size
@@ -186,7 +192,8 @@ class NameTable:
         return next(names, b"").decode("ascii", "replace") or None
 
     def _read_aliases(self, key: str) -> tuple[bytes, int, list[tuple[bytes, int, bytes]]]:
-        digest, size = self._hash(key), ALIAS_PLACES * ALIAS.size
+        digest = self._hash(key)
+        size = ALIAS_PLACES * ALIAS.size
         start = ALIASES_START + int.from_bytes(digest) % (MAX_ALIASES // ALIAS_PLACES) * size
         return digest, start, list(ALIAS.iter_unpack(os.pread(self._fd, size, start).ljust(size, b"\0")))
 
@@ -218,7 +225,9 @@ class NameTable:
 
     def _find_record(self, digest: int, name: str) -> tuple[int | None, bytes]:
         """Return the place of a name and the stamp of its last use. The place is None if it has none."""
-        text, step, depth = name.encode(), 0, 0
+        text = name.encode()
+        step = 0
+        depth = 0
         while step <= depth:
             first, data = self._read_bucket(digest, step)
             position = data.find(text)  # a search for the padded name is far slower among all the zeros
@@ -226,7 +235,8 @@ class NameTable:
                 position = data.find(text, position - position % RECORD_BYTES + RECORD_BYTES)
             if position >= 0:
                 return first + position // RECORD_BYTES, data[position + NAME_BYTES : position + RECORD_BYTES]
-            step, depth = step + 1, depth or self._depth(digest)
+            step = step + 1
+            depth = depth or self._depth(digest)
         return None, b""
 
     def _add(self, digest: int, padded: bytes, holder: Holder | None) -> int:
@@ -244,7 +254,8 @@ class NameTable:
 
     def _find_room(self, digest: int) -> tuple[int, int, bool]:
         """Return a place for a new name, the number of buckets before that one, and whether the place is free."""
-        preferred, candidates = digest % self._bucket_size, []
+        preferred = digest % self._bucket_size
+        candidates = []
         max_buckets = MAX_BUCKETS if self._hold_minutes else MAX_BUCKETS_BEFORE_EVICTION
         for step in range(min(max_buckets, self.capacity // self._bucket_size)):
             first, data = self._read_bucket(digest, step)
@@ -263,7 +274,8 @@ class NameTable:
 
     def _read_bucket(self, digest: int, step: int) -> tuple[int, bytes]:
         """Return the first place and the records of a name's own bucket, or of a further one."""
-        bucket, size = digest % self.capacity // self._bucket_size, self._bucket_size * RECORD_BYTES
+        bucket = digest % self.capacity // self._bucket_size
+        size = self._bucket_size * RECORD_BYTES
         if step:
             count = self.capacity // self._bucket_size
             stride = next(one for one in itertools.count(digest // self.capacity % count) if math.gcd(one, count) == 1)

@@ -30,13 +30,15 @@ from meshnet.proxy.upstream.connect import connect
 from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire import dns_message as wire
 
-PROBE_SECONDS, SILENCE_SECONDS = 1.0, 3.5
+PROBE_SECONDS = 1.0
+SILENCE_SECONDS = 3.5
 """When to test a route that has never answered with ``PROBE``, and when to give it up. Clients wait for 5 seconds."""
 
 PROBE = wire.HEADER.pack(0, 0, 1, 0, 0, 0) + b"\0" + wire.QUESTION_FIELDS.pack(wire.NS, wire.CLASS_IN)
 """Asks for the root's servers without recursion, which a resolver answers or refuses at once."""
 
-RETRY_SECONDS, SILENT_RETRY_SECONDS = 5.0, 30.0
+RETRY_SECONDS = 5.0
+SILENT_RETRY_SECONDS = 30.0
 """How long a route that has failed isn't tried. Trying a silent one makes a connection wait."""
 
 MAX_ROUTES = 1024
@@ -141,7 +143,9 @@ class _Route:
     """The servers behind one upstream. Once they have answered, a failure is only that of a lookup."""
 
     def __init__(self, source: ServerGroup, upstream: Upstream, answered: AnsweredServers) -> None:
-        self._source, self._upstream, self._answered = source, upstream, answered
+        self._source = source
+        self._upstream = upstream
+        self._answered = answered
         self._has_answered_here = self._is_shared = False
         self._problem, self._retry_at = ("", 0.0) if source.servers else (NO_RESOLVER, math.inf)
         self._waiting: dict[object, Done] = {}

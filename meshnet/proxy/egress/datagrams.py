@@ -58,7 +58,9 @@ class EgressRelay(RoutedRelay):
         report: Report,
     ) -> None:
         super().__init__(router, min(DEFAULT_FLOWS, PEERS_PER_FILE * max_flows), None, report, max_files=max_flows)
-        self._lookups, self._answerer, self._unreachable = router.lookups, answerer, unreachable
+        self._lookups = router.lookups
+        self._answerer = answerer
+        self._unreachable = unreachable
         self._query_ports: dict[tuple[Any, bytes], QueryPort] = {}
         self._query_hosts: dict[tuple[str, bytes], QueryHost] = {}
         self._poller = open_poller()
@@ -92,13 +94,15 @@ class EgressRelay(RoutedRelay):
 
     def _on_readable(self, fd: int, _events: int) -> None:
         """Handle one datagram. Queries mostly come alone, so a second read would only fail."""
-        listener, now = self._listeners[fd], time.monotonic()
+        listener = self._listeners[fd]
+        now = time.monotonic()
         try:
             data, ancillary, _, sender = listener.recvmsg(MAX_DATAGRAM_BYTES, ANCILLARY_BYTES)
             key = sender, ancillary[0][2]
         except (OSError, IndexError):  # the kernel reports no destination for port 0
             return
-        port, expects_more = self._query_ports.get(key), self._poller.batch_size > QUIET_EVENTS
+        port = self._query_ports.get(key)
+        expects_more = self._poller.batch_size > QUIET_EVENTS
         if port is None or now >= port[0]:
             port = None if key in self.table.by_key else self._next_port_of_host(key, now)
         if port is not None:
@@ -130,8 +134,11 @@ class EgressRelay(RoutedRelay):
 
     def _create(self, listener: socket.socket, key: tuple[Any, bytes], data: memoryview, now: float) -> Flow | None:
         """Answer a DNS query without a flow, because each has another source port and would push out real flows."""
-        sender, (local, source), lookups = endpoint_from_sockaddr(key[0]), _own_end(key[1]), self._lookups
-        original, group = self.find_original(sender, local), self._router.plan.groups.get(local.port)
+        sender = endpoint_from_sockaddr(key[0])
+        local, source = _own_end(key[1])
+        lookups = self._lookups
+        original = self.find_original(sender, local)
+        group = self._router.plan.groups.get(local.port)
         if original is None or group is None:
             return None
         client, destination = original

@@ -35,7 +35,8 @@ from meshnet.proxy.way_out import WayOut
 
 DRY_RUN_VERSION = 1
 MAX_MESSAGE_BYTES = 8192
-REJECTED, DIRECT = "rejected", "relayed directly"
+REJECTED = "rejected"
+DIRECT = "relayed directly"
 
 
 class Question(NamedTuple):
@@ -84,7 +85,8 @@ class DryRuns:
     """The same socket takes the request of ``--reset-connections``, which gets the result of ``reset``."""
 
     def __init__(self, router: Router, reset: Callable[[], int] = lambda: 0) -> None:
-        self._router, self._reset = router, reset
+        self._router = router
+        self._reset = reset
         self._tasks: set[asyncio.Task[None]] = set()
 
     @cached_property
@@ -146,12 +148,15 @@ class _DryRouter(Router):
         vars(self).update(vars(running))
         self.names = NameTable(cidrs=running.plan.synthetic)
         self.lookups = cast("Lookups", _KnownAddress(question.address))
-        self._routing, self._question, self._client = routing, question, Endpoint(question.client, 0)
+        self._routing = routing
+        self._question = question
+        self._client = Endpoint(question.client, 0)
         source = int.from_bytes(self._client.packed) if question.arrival else None
         routing.sender = Sender(Origin(question.uid, question.arrival, source), self._client.family)
 
     def try_lookup(self, group: SenderGroup) -> Answer:
-        name, resolver = self._question.name, Endpoint(self._question.address, DNS_PORT)
+        name = self._question.name
+        resolver = Endpoint(self._question.address, DNS_PORT)
         way = self.way(group, self._routing.identify(group, self._client, resolver, "udp"), name, is_indirect=True)
         return _open_socket(decide_query(group, name).treatment.name, way, "udp", resolver)
 

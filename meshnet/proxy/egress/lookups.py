@@ -49,12 +49,14 @@ class Lookups(Site):
 
     def __init__(self, router: RoutingState) -> None:
         super().__init__(search=False)  # a client applies its own search list
-        self._router, self.events = router, router.events
+        self._router = router
+        self.events = router.events
         self._name_without_room = ""
         self._topics: set[str] = set()
 
     def follow_plan(self) -> None:
-        plan, self.names = self._router.plan, self._router.names
+        plan = self._router.plan
+        self.names = self._router.names
         self.configured_resolver = plan.resolvers.get("")
         rules = (rule for group in plan.groups.values() for spec in group.specs for rule in spec.rules)
         answered = self.through_upstream.answered
@@ -85,7 +87,8 @@ class Lookups(Site):
         return self._upstream(rule.via if rule else "")
 
     def has_replaced(self, upstream: Upstream, decision: NameDecision, /) -> bool:
-        states, names = self._router.upstreams, decision.rule.upstreams if decision.rule else ()
+        states = self._router.upstreams
+        names = decision.rule.upstreams if decision.rule else ()
         working = [states[name].address for name in names if not states.is_failing(name)]
         return bool(working) and upstream.address not in working
 
@@ -121,9 +124,12 @@ class Lookups(Site):
         return False
 
     def refusal(self, asker: Asker, name: str, decision: NameDecision, count: int) -> ReportRefusal:
-        router, label, name = self._router, decision.rule.label if decision.rule else "", name or "."
+        router = self._router
+        label = decision.rule.label if decision.rule else ""
+        name = name or "."
         reason = decide(asker.group, name, None, MAX_PORT, "tcp").refusal or f"{label} takes another spelling of it"
-        client, resolver = Endpoint(asker.client, 0), asker.resolver or Endpoint(asker.client, DNS_PORT)
+        client = Endpoint(asker.client, 0)
+        resolver = asker.resolver or Endpoint(asker.client, DNS_PORT)
         event = Attempt("lookup", asker.transport, client, resolver, refusal_reason=reason, rule=label, host=name)
         event.weight = count
 

@@ -30,12 +30,14 @@ TICK_SECONDS = 0.5
 PATIENCE_SECONDS = 2.0
 """How long a client may wait before its upstream or resolver is tested."""
 
-TEST_SECONDS, PAUSE_SECONDS = 5.0, 2.0
+TEST_SECONDS = 5.0
+PAUSE_SECONDS = 2.0
 MAX_LOGIN_PAUSE_SECONDS = 300.0
 """A refused login is repeated ever more rarely, because the upstream may lock the account."""
 
 FORGET_SECONDS = 600.0
-MAX_RESOLVERS, MIN_ERROR_REPLIES = 32, 3
+MAX_RESOLVERS = 32
+MIN_ERROR_REPLIES = 3
 RECURSION_DESIRED = 0x0100
 ROOT_SERVERS = b"\0" + wire.QUESTION_FIELDS.pack(wire.NS, wire.CLASS_IN)
 
@@ -52,7 +54,8 @@ class _Trouble:
 
 class Monitor:
     def __init__(self, router: Router, resolver: Resolver) -> None:
-        self._router, self._resolver = router, resolver
+        self._router = router
+        self._resolver = resolver
         self._troubles: dict[ServerGroup, _Trouble] = {}
         self._tests: dict[object, asyncio.Task[None]] = {}
         self._query_ids = itertools.cycle(range(1, 1 << 16))
@@ -70,7 +73,8 @@ class Monitor:
 
     def report(self) -> dict[str, Any]:
         """Return the state of each upstream, the resolvers that fail, and whether the table of names is full."""
-        now, upstreams = time.monotonic(), self._router.upstreams
+        now = time.monotonic()
+        upstreams = self._router.upstreams
         resolvers = [
             {
                 "servers": [one.host for one in source.servers],
@@ -102,12 +106,14 @@ class Monitor:
         task.add_done_callback(lambda _: self._tests.pop(subject))
 
     async def _test_upstream(self, name: str, state: UpstreamState) -> None:
-        started, checks_login = time.monotonic(), state.failure is not None and state.failure.kind == "login"
+        started = time.monotonic()
+        checks_login = state.failure is not None and state.failure.kind == "login"
         assert state.way is not None and not isinstance(state.address, str)
         try:
             await check_upstream(state.address, state.way, TEST_SECONDS, checks_login=checks_login)
         except NotAllowed:  # the sender may not reach it now, as while its VPN is down
-            state.waiting_since, state.is_suspect = 0.0, False
+            state.waiting_since = 0.0
+            state.is_suspect = False
         except OSError as error:
             is_news = state.reached_at < started and self._router.upstreams.get(name) is state
             if is_news and (kind := failure_kind(error)):
@@ -128,12 +134,14 @@ class Monitor:
         has_replied = result is not None and not isinstance(result, LookupFailed)
         for name in () if has_replied else self._upstreams_of(source):
             state = self._router.upstreams[name]
-            state.way, state.is_suspect = source.way, True
+            state.way = source.way
+            state.is_suspect = True
             if isinstance(cause, UpstreamDown):
                 self._router.note_attempt(name, cause)
         if not self._is_relied_on(source):
             return
-        now, trouble = time.monotonic(), self._troubles.get(source)
+        now = time.monotonic()
+        trouble = self._troubles.get(source)
         if trouble is None or trouble.last < source.answered_at:
             if trouble is None and len(self._troubles) >= MAX_RESOLVERS:
                 return

@@ -45,11 +45,13 @@ class BaseRouter(RoutingState, abc.ABC):
 
     def route(self, group: SenderGroup, client: Endpoint, destination: Endpoint, transport: Transport) -> Route:
         """Return the route of a connection. Raises OSError."""
-        host, name = destination.host, None
+        host = destination.host
+        name = None
         if not self.names.is_synthetic(host):
             decision = self.decide(group, None, destination, transport)
         elif name := self.names.find_name(host):
-            host, decision = name, self.decide(group, name, destination, transport)
+            host = name
+            decision = self.decide(group, name, destination, transport)
         else:
             decision = Decision(Verdict.REJECT, refusal=UNASSIGNED_ADDRESS)
         if decision.verdict is REJECT:
@@ -151,9 +153,11 @@ class BaseRouter(RoutingState, abc.ABC):
 
         ``reserve`` first gets the number of sockets that this may take.
         """
-        upstream, port = self.upstream(route.via), route.destination.port
+        upstream = self.upstream(route.via)
+        port = route.destination.port
         reserve(sockets_needed(upstream, port, addresses))
-        may_name, on_failure = partial(self.has_same_upstream, route), partial(self.note_attempt, route.via)
+        may_name = partial(self.has_same_upstream, route)
+        on_failure = partial(self.note_attempt, route.via)
         return await connect(
             upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure, route.way, may_name
         )

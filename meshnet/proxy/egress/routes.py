@@ -69,8 +69,10 @@ class Router(BaseRouter):
 
         An IPv6 client would fall back to IPv4, but can't, because the proxy has already accepted its connection.
         """
-        ipv4, ipv6 = [one for one in addresses if ":" not in one], [one for one in addresses if ":" in one]
-        family, sender = route.destination.family, route.way.sender
+        ipv4 = [one for one in addresses if ":" not in one]
+        ipv6 = [one for one in addresses if ":" in one]
+        family = route.destination.family
+        sender = route.way.sender
         own, other = (ipv4, ipv6) if family == 4 else (ipv6, ipv4)
         if route.via:  # it gets only one address, and many upstreams lack IPv6
             return ipv4 + ipv6 if family == 6 else ipv4 or ipv6
@@ -85,7 +87,8 @@ class Router(BaseRouter):
             return Decision(Verdict.REJECT, refusal=RESOLVER_LOOP)
         if host.startswith("::ffff:"):  # it would be judged and routed in one family, and used in the other
             return Decision(Verdict.REJECT, refusal=f"its address {host} is IPv4-mapped")
-        port, transport = route.destination.port, route.transport
+        port = route.destination.port
+        transport = route.transport
         return decide(route.group, route.name, locate(host), port, transport, route.destination.family)
 
     def checks_server_names(self, group: SenderGroup) -> bool:

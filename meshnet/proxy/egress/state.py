@@ -89,8 +89,11 @@ class RoutingState:
     """The state that one worker's TCP, UDP and DNS share."""
 
     def __init__(self, plan: EgressPlan, names: NameTable, log: LimitedLog, events: EventStream | None = None) -> None:
-        self.plan, self.names, self.log = plan, names, log
-        self.usage, self._routing = Usage(), SenderRouting()
+        self.plan = plan
+        self.names = names
+        self.log = log
+        self.usage = Usage()
+        self._routing = SenderRouting()
         self.events = events or EventStream()
         self.events.counters = self.usage.add
         self.upstreams = UpstreamStates()
@@ -101,7 +104,8 @@ class RoutingState:
     def find_owner(self, event: Event, group: SenderGroup) -> None:
         """Give the event of a local client its user and its program."""
         if group.is_local:
-            event.uid, event.process = group.only_uid, None
+            event.uid = group.only_uid
+            event.process = None
             self.events.identify(event)
 
     def way(self, group: SenderGroup, sender: Sender | None, name: str | None, *, is_indirect: bool) -> WayOut:
@@ -118,7 +122,8 @@ class RoutingState:
 
     def note_attempt(self, via: str, error: BaseException | None) -> bool:
         """Record the result of using an upstream. If the upstream is at fault, print one line and return True."""
-        state, kind = self.upstreams.get(via), failure_kind(error)
+        state = self.upstreams.get(via)
+        kind = failure_kind(error)
         if state is None:
             return False
         if error is None or kind is None:

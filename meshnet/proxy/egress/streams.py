@@ -28,7 +28,8 @@ from meshnet.proxy.upstream.socks_tunnel import start_handshake
 class EgressAdmitter(Admitter):
     def __init__(self, router: Router, answerer: Answerer, connections: OpenConnections) -> None:
         super().__init__(connections)
-        self._router, self._answerer = router, answerer
+        self._router = router
+        self._answerer = answerer
         self._quick = QuickConnects(CONNECT_TIMEOUT_SECONDS)
         self._pool = connections.pools["outbound"]
         self._pool.on_limit = lambda client: router.usage.note_limit(client.host, "connections")
@@ -38,13 +39,15 @@ class EgressAdmitter(Admitter):
         await self._quick.expire_periodically()
 
     def admit(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> Connection:
-        local, original = endpoint_from_sockaddr(client_socket.getsockname()), original_destination(client_socket)
+        local = endpoint_from_sockaddr(client_socket.getsockname())
+        original = original_destination(client_socket)
         was_redirected = original is not None and original[:2] not in (local[:2], client[:2])
         destination = original if was_redirected and listener.port in self._router.plan.groups else None
         return self._open.add(listener, client_socket, client, local, destination)
 
     def start(self, listener: Listener, connection: Connection, /) -> None:
-        router, group = self._router, self._router.plan.groups[listener.port]
+        router = self._router
+        group = self._router.plan.groups[listener.port]
         if router.lookups.takes(group, connection.destination):
             connection.kind = "lookup"
             connection.connect_task = asyncio.create_task(self._serve_queries(connection, group.port))
@@ -79,7 +82,8 @@ class EgressAdmitter(Admitter):
         if route.needs_lookup or route.way.confinement or (via and len(route.upstreams) > 1):
             return False
         if not via:
-            target, steps = route.destination, None
+            target = route.destination
+            steps = None
         elif upstream is None or isinstance(upstream, str) or upstream.scheme != "socks5":
             return False
         else:

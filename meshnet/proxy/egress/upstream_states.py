@@ -49,13 +49,17 @@ class UpstreamState:
             self.waiting_since = time.monotonic()
 
     def succeed(self) -> None:
-        self.reached_at, self.waiting_since, self.is_suspect, self.failure = time.monotonic(), 0.0, False, None
+        self.reached_at = time.monotonic()
+        self.waiting_since = 0.0
+        self.is_suspect = False
+        self.failure = None
 
     def fail(self, kind: FailureKind, error: BaseException) -> None:
         now = time.monotonic()
         first = self.failure.first if self.failure else now
         self.failure = Failure(kind, printable(str(error), MAX_REASON_LENGTH), first, now)
-        self.waiting_since, self.is_suspect = 0.0, False
+        self.waiting_since = 0.0
+        self.is_suspect = False
         while self._deadlines:
             self._deadlines.pop().reschedule(0)
 

@@ -108,7 +108,8 @@ class Usage:
                 total.sent += byte_counts[0]
                 total.received += byte_counts[1]
         rows = [(*key, *astuple(one)) for key, one in traffic.items() if key[0] or one.refused]
-        now, share = time.monotonic(), (MAX_REPORTED_BYTES - len(str(rows))) // max(1, 2 * len(usages))
+        now = time.monotonic()
+        share = (MAX_REPORTED_BYTES - len(str(rows))) // max(1, 2 * len(usages))
         rules = {
             origin: {"by_name": one.by_name, "allowed": _top(one.allowed, share), "refused": _top(one.refused, share)}
             for origin, one in usages.items()
@@ -119,12 +120,14 @@ class Usage:
 
 
 def _count_name(rules: dict[str, RuleUsage], event: Event, connections: int) -> None:
-    usage, host = rules[event.rule], event.host or event.destination.host
+    usage = rules[event.rule]
+    host = event.host or event.destination.host
     if event.host:
         usage.by_name += connections
     names = usage.allowed
     if event.refusal_reason is not None:
-        names, host = rules[event.rejected_by or event.rule].refused, event.server_name or host
+        names = rules[event.rejected_by or event.rule].refused
+        host = event.server_name or host
     if host not in names and len(names) >= MAX_NAMES_PER_RULE:
         for rare, _ in names.most_common()[MAX_NAMES_PER_RULE // 2 :]:
             del names[rare]

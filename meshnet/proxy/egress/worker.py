@@ -41,7 +41,8 @@ from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp.server import Proxy
 from meshnet.proxy.udp.unreachable import Unreachable
 
-ADD_LISTENERS, USE_PLAN = b"l", b"p"
+ADD_LISTENERS = b"l"
+USE_PLAN = b"p"
 """Commands that come with descriptors. A plan follows its listeners, and comes with its file, the table of names
 and any journal of admitted addresses."""
 
@@ -66,8 +67,10 @@ class Worker:
     async def serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         for name in LATE_IMPORTS:
             importlib.import_module(name)
-        log, events = LimitedLog(program=f"meshnet: {self.spec}"), self.outlet.open_egress_stream(self.spec)
-        resources, has_udp = claim_resources(), self.index == 0
+        log = LimitedLog(program=f"meshnet: {self.spec}")
+        events = self.outlet.open_egress_stream(self.spec)
+        resources = claim_resources()
+        has_udp = self.index == 0
         files = resources.files - running_resolver().reserve_files(resources.files)
         settings = fit_limits(SETTINGS, replace(resources, files=files, memory=resources.memory // self.count))
         unreachable = Unreachable() if has_udp else None
@@ -171,7 +174,8 @@ class _Updates:
                 os.close(fd)
         plan = EgressPlan.map(plan_fd)
         os.close(plan_fd)
-        self.sockets, self._next = self._next, {}
+        self.sockets = self._next
+        self._next = {}
         return plan, NameTable(cidrs=plan.synthetic, fd=names_fd, key=self._key, hold_minutes=HOLD_MINUTES)
 
     def streams(self) -> list[Listener]:

@@ -48,7 +48,8 @@ LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 LOCALHOST = tuple(map(parse_cidr, ("127.0.0.0/8", "0.0.0.0/32", "::/127", "::ffff:0:0/96")))
 """The destinations with which a connection can reach a service on loopback."""
 
-IPPROTO_TCP, TCP_MAXSEG = 6, 2
+IPPROTO_TCP = 6
+TCP_MAXSEG = 2
 """From linux/tcp.h. Envoy takes socket options by number."""
 
 
@@ -307,7 +308,8 @@ def _needs_lo(options: EnvoyOptions, route: _Route) -> bool:
 
 
 def _inbound_chain(options: EnvoyOptions, route: _Route) -> Config:
-    match, cluster = _chain_match(options.settings, route.family), route.cluster_name
+    match = _chain_match(options.settings, route.family)
+    cluster = route.cluster_name
     if route.declared:
         match["destination_port"] = route.declared.port
     if route.is_from_pod:

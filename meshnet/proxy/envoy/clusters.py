@@ -11,8 +11,13 @@ from meshnet.proxy.settings import Settings
 
 Config = dict[str, Any]
 
-SOL_SOCKET, SO_REUSEADDR, SO_RCVBUF, SO_BINDTODEVICE, SO_MARK = 1, 2, 8, 25, 36
-IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT = 0, 24
+SOL_SOCKET = 1
+SO_REUSEADDR = 2
+SO_RCVBUF = 8
+SO_BINDTODEVICE = 25
+SO_MARK = 36
+IPPROTO_IP = 0
+IP_BIND_ADDRESS_NO_PORT = 24
 """From asm-generic/socket.h and linux/in.h. Envoy takes socket options by number."""
 
 UNLIMITED = 2**32 - 1

@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from meshnet.core.model.cidr import Cidr
 from meshnet.proxy.envoy.filters import TYPE_URL_PREFIX, Config
 
-PEER, CLIENT, VERDICT = "meshnet.peer", "meshnet.client", "meshnet.verdict"
+PEER = "meshnet.peer"
+CLIENT = "meshnet.client"
+VERDICT = "meshnet.verdict"
 """Keys in a connection's filter state."""
 
 

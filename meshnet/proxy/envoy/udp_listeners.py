@@ -20,7 +20,8 @@ IDLE_TIMEOUT = "29s"
 """Below conntrack's 30 seconds. After those, an answer would leave from the listener's port."""
 
 MAX_DATAGRAM_BYTES = 65535
-IP_MTU_DISCOVER, IPV6_MTU_DISCOVER = {"level": 0, "name": 10}, {"level": 41, "name": 23}
+IP_MTU_DISCOVER = {"level": 0, "name": 10}
+IPV6_MTU_DISCOVER = {"level": 41, "name": 23}
 
 
 class UdpRoute(NamedTuple):

@@ -132,7 +132,8 @@ def _common_warnings(spec: Spec) -> Iterator[str]:
 
 
 def _udp_warnings(spec: Spec, options: EnvoyOptions) -> Iterator[str]:
-    settings, unserved = options.settings, "inbound.udpPort is not served"
+    settings = options.settings
+    unserved = "inbound.udpPort is not served"
     if options.udp_addresses and not needs_udp_addresses(settings):
         yield "--udp-address has no effect: Envoy sends no UDP to the pod's address; remove it"
     if not spec.inbound.udp_active:

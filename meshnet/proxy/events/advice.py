@@ -57,7 +57,8 @@ def refused_target(record: ConnectionRecord) -> Target | None:
     has_invalid_port = not record.port and _is_relayable(record)
     if record.allowed or not record.rule or has_invalid_port:
         return None
-    name, port = record.server_name or record.host, 0 if record.kind == "lookup" else record.port
+    name = record.server_name or record.host
+    port = 0 if record.kind == "lookup" else record.port
     return parse_target(name or record.address, port, is_name=bool(name))
 
 
@@ -78,7 +79,9 @@ class FlagAdvice:
     def __init__(
         self, get_rules: Callable[[], AccessRules], policy: str | None, direct_flags: str | None = None
     ) -> None:
-        self._get_rules, self._policy, self._direct_flags = get_rules, policy, direct_flags
+        self._get_rules = get_rules
+        self._policy = policy
+        self._direct_flags = direct_flags
 
     def is_undecided(self, target: Target) -> bool:
         """Return whether no entry allows or denies the target."""
@@ -86,7 +89,8 @@ class FlagAdvice:
         return not (target.find_in(rules.deny) or target.find_in(rules.allow))
 
     def advise(self, record: ConnectionRecord) -> str:
-        target, rules = refused_target(record), self._get_rules()
+        target = refused_target(record)
+        rules = self._get_rules()
         extra = "" if _is_relayable(record) else self._direct_flags
         if target is None:
             return f"use {extra}" if extra and rules.default_deny and _is_synthetic(record.address) else ""

@@ -6,15 +6,18 @@ import time
 
 from meshnet.proxy.events.event import Event
 
-REFUSALS_PER_SECOND, REFUSALS_AT_ONCE = 100, 5000
-RESERVED_CLIENTS, RESERVED_DESTINATIONS = 16, 4
+REFUSALS_PER_SECOND = 100
+REFUSALS_AT_ONCE = 5000
+RESERVED_CLIENTS = 16
+RESERVED_DESTINATIONS = 4
 
 
 class TokenBucket:
     """Allows ``burst`` units at once, and ``rate`` more each second."""
 
     def __init__(self, rate: float, burst: float) -> None:
-        self._rate, self._burst_seconds = rate, burst / rate
+        self._rate = rate
+        self._burst_seconds = burst / rate
         self._empty_until = time.monotonic() - self._burst_seconds
 
     def has_room(self) -> bool:
@@ -39,7 +42,8 @@ class RefusalBudget(TokenBucket):
             return True
         if now >= self._reserve_until:
             self._reserve, self._reserve_until = {}, now + 1
-        client, destination = (event.client.host, event.uid), event.host or event.destination
+        client = (event.client.host, event.uid)
+        destination = event.host or event.destination
         reported = self._reserve.get(client)
         if reported is None and len(self._reserve) < RESERVED_CLIENTS:
             reported = self._reserve[client] = set()

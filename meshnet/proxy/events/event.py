@@ -76,10 +76,16 @@ class Attempt:
         uid: int | None = None,
     ) -> None:
         self.kind: Kind = kind
-        self.protocol, self.started = protocol, time.monotonic()
-        self.client, self.uid = client, uid
-        self.destination, self.host, self.address = destination, host, None if host else destination.host
-        self.refusal_reason, self.rule, self.rejected_by = refusal_reason, rule, rule if refusal_reason else ""
+        self.protocol = protocol
+        self.started = time.monotonic()
+        self.client = client
+        self.uid = uid
+        self.destination = destination
+        self.host = host
+        self.address = None if host else destination.host
+        self.refusal_reason = refusal_reason
+        self.rule = rule
+        self.rejected_by = rule if refusal_reason else ""
 
     @property
     def real_client(self) -> Endpoint:

@@ -21,8 +21,10 @@ from meshnet.proxy.policy.access import MAX_RULES, RuleIndex
 from meshnet.proxy.policy.file import MAX_FILE_BYTES, parse_policy
 
 FTP_PORT = 21
-SAVE_SECONDS, SAVING_SHARE = 0.5, 0.02
-LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 200, 0.01
+SAVE_SECONDS = 0.5
+SAVING_SHARE = 0.02
+LOCK_ATTEMPTS = 200
+LOCK_PAUSE_SECONDS = 0.01
 
 
 class LearnedPolicy:
@@ -39,12 +41,15 @@ class LearnedPolicy:
         is_wanted: Callable[[Target], bool] | None = None,
         other_files: Mapping[str, str | None] | None = None,
     ) -> None:
-        self._path, self._say, self._is_wanted = path, say, is_wanted
+        self._path = path
+        self._say = say
+        self._is_wanted = is_wanted
         self._targets: set[Target] = set()
         self._unsaved: set[Target] = set()
         self._added: set[Target] = set()
         self._warnings: set[str] = set()
-        self._pause, self.due = SAVE_SECONDS, math.inf
+        self._pause = SAVE_SECONDS
+        self.due = math.inf
         if path in ("", "-"):
             raise UsageError("--learn needs the name of a file", hint="pass one, such as --learn hosts.policy")
         real_path = Path(os.path.realpath(path))
@@ -239,8 +244,10 @@ def _sorted(lines: list[str], new: list[str]) -> list[str]:
             blocks.append([])
     *rules, footer = blocks
     if rules:
-        header, rules[0] = rules[0][:-1], rules[0][-1:]
+        header = rules[0][:-1]
+        rules[0] = rules[0][-1:]
     else:
-        header, footer = footer, []
+        header = footer
+        footer = []
     rules = sorted([*rules, *([line] for line in new)], key=lambda block: block[-1].split())
     return [*header, *(line for block in rules for line in block), *footer]

@@ -16,9 +16,12 @@ from meshnet.proxy.events.owners import Owners
 from meshnet.proxy.events.stream import EventStream
 from meshnet.proxy.limited_log import LimitedLog
 
-MAX_MESSAGE_BYTES, COUNT_BYTES = 8192, 8
+MAX_MESSAGE_BYTES = 8192
+COUNT_BYTES = 8
 MAX_REMEMBERED = 4096
-ANSWER_SECONDS, ASKING_SHARE, ASKING_BURST_SECONDS = 0.05, 0.02, 0.2
+ANSWER_SECONDS = 0.05
+ASKING_SHARE = 0.02
+ASKING_BURST_SECONDS = 0.2
 """How long a worker waits for the name of one program, and how much of its time all such waits may take."""
 
 
@@ -26,7 +29,8 @@ class SharedCount:
     """A number that forked processes add to without a lock, and that one process reads."""
 
     def __init__(self) -> None:
-        self._fd, self._total = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC), 0
+        self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._total = 0
 
     def fileno(self) -> int:
         return self._fd

@@ -8,7 +8,8 @@ from collections.abc import Callable, Hashable
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.events.event import Event
 
-MAX_REMEMBERED, FLUSH_SECONDS = 4096, 30.0
+MAX_REMEMBERED = 4096
+FLUSH_SECONDS = 30.0
 
 
 class Repeats:
@@ -34,13 +35,15 @@ class Repeats:
         if not self._records:
             asyncio.get_running_loop().call_later(FLUSH_SECONDS, self.flush)
         if len(self._records) < MAX_REMEMBERED:
-            self._records[_key(event)], self._counts[_key(event)] = record, 0
+            self._records[_key(event)] = record
+            self._counts[_key(event)] = 0
 
     def flush(self) -> None:
         for key, count in self._counts.items():
             if count:
                 self._send(self._records[key], count)
-        self._records, self._counts = {}, {}
+        self._records = {}
+        self._counts = {}
 
 
 def _key(event: Event) -> Hashable:

@@ -32,7 +32,9 @@ class EventStream:
     """
 
     def __init__(self, log: Reader | None = None, *, spec: str = "", warnings: LimitedLog | None = None) -> None:
-        self.log, self.warnings, self._spec = log, warnings, spec
+        self.log = log
+        self.warnings = warnings
+        self._spec = spec
         self.counters: Callable[[Event], None] | None = None
         self.refusals: Reader | None = None
         self.destinations: Reader | None = None

@@ -10,8 +10,11 @@ from meshnet.core.model.text import printable
 from meshnet.proxy.connection_log import ConnectionRecord
 from meshnet.proxy.events.budget import TokenBucket
 
-LINES_AT_ONCE, LINES_PER_SECOND = 50, 0.2
-MAX_DESTINATIONS, MAX_LISTED, MAX_LINE_LENGTH = 10_000, 5, 1000
+LINES_AT_ONCE = 50
+LINES_PER_SECOND = 0.2
+MAX_DESTINATIONS = 10_000
+MAX_LISTED = 5
+MAX_LINE_LENGTH = 1000
 TOO_MANY = "too many refused destinations to print each one; use --log or --learn to record them"
 
 Advise = Callable[[ConnectionRecord], str]
@@ -40,7 +43,9 @@ class Terminal:
     def __init__(
         self, say: Callable[[str], None], advise: Advise, describe: Callable[[ConnectionRecord], str] = describe_refusal
     ) -> None:
-        self._say, self._advise, self._describe = say, advise, describe
+        self._say = say
+        self._advise = advise
+        self._describe = describe
         self._lines = TokenBucket(LINES_PER_SECOND, LINES_AT_ONCE)
         self._counts: Counter[str] = Counter()
         self._printed: set[tuple[str | None, str, str | None]] = set()
@@ -58,7 +63,8 @@ class Terminal:
             if len(self._printed) >= MAX_DESTINATIONS:
                 self._printed.clear()
             self._printed.add(key)
-            line, advice = self._describe(record), self._advise(record)
+            line = self._describe(record)
+            advice = self._advise(record)
             self._say(printable(f"{line}; to allow it, {advice}" if advice else line, MAX_LINE_LENGTH))
         elif not self._has_skipped:
             self._has_skipped = True
@@ -66,7 +72,8 @@ class Terminal:
 
     def _count(self, destination: str, count: int) -> None:
         if destination not in self._counts and len(self._counts) >= MAX_DESTINATIONS:
-            self._counts, self._has_forgotten = Counter(dict(self._counts.most_common(MAX_DESTINATIONS // 2))), True
+            self._counts = Counter(dict(self._counts.most_common(MAX_DESTINATIONS // 2)))
+            self._has_forgotten = True
         self._counts[destination] += count
         self.total += count
 

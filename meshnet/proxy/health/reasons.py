@@ -11,7 +11,8 @@ from collections import deque
 
 from meshnet.proxy.original_destination import Endpoint
 
-MAX_REASONS, MAX_TEXT_LENGTH = 256, 200
+MAX_REASONS = 256
+MAX_TEXT_LENGTH = 200
 _latest: deque[tuple[float, str, Endpoint, str]] = deque(maxlen=MAX_REASONS)
 
 

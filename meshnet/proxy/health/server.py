@@ -51,7 +51,9 @@ class Reports:
         build: Callable[[], bytes],
         follow_up: Callable[[socket.socket], None] = lambda _: None,
     ) -> None:
-        self._listener, self._build, self._follow_up = listener, build, follow_up
+        self._listener = listener
+        self._build = build
+        self._follow_up = follow_up
 
     def may_read(self, _client: socket.socket, /) -> bool:
         return True
@@ -71,7 +73,8 @@ class Reports:
         loop = asyncio.get_running_loop()
         loop.remove_reader(listener)
         loop.call_later(PAUSE_SECONDS, self.start)
-        report, reasons = functools.cache(self._build), functools.cache(report_reasons)
+        report = functools.cache(self._build)
+        reasons = functools.cache(report_reasons)
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 client, _ = listener.accept()
@@ -102,7 +105,8 @@ class HealthServer(Reports):
 
     def __init__(self, listener: socket.socket | None, ports: Iterable[int], outcomes: Mapping[str, Outcomes]) -> None:
         super().__init__(listener, self.report)
-        self._ports, self._outcomes = sorted(ports), outcomes
+        self._ports = sorted(ports)
+        self._outcomes = outcomes
 
     def report(self) -> bytes:
         """Return one JSON object. Its times are ages in seconds, because the reader may have another clock."""

@@ -187,7 +187,8 @@ def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
     Raises UsageError listing every invalid entry. An empty list is also an error: ``--allow ""`` would create no
     allow rules, and a sandbox without allow rules can reach every host.
     """
-    rules, problems = [], []
+    rules = []
+    problems = []
     for entry in text.replace(",", " ").split():
         try:
             rules.append(_parse_rule(entry, f"{origin} {entry}"))

@@ -40,7 +40,8 @@ class PolicyFile:
         self.path = path
         self._report = report
         self._on_load = on_load
-        self._allow, self._deny = tuple(allow), tuple(deny)
+        self._allow = tuple(allow)
+        self._deny = tuple(deny)
         self._last_error = ""
         self._version = self._current_version()
         self._rules = self._load()
@@ -88,7 +89,8 @@ class PolicyFile:
         if len(content) > MAX_FILE_BYTES:
             raise UsageError(f"the policy file {self.path} is larger than {MAX_FILE_BYTES >> 20} MiB")
         allow, deny = parse_policy(content, os.path.basename(self.path))
-        allow, deny = self._allow + allow, self._deny + deny
+        allow = self._allow + allow
+        deny = self._deny + deny
         rules = build_access_rules(allow, deny, default_deny=True)
         if self._on_load is not None:
             self._on_load(allow, deny)

@@ -34,7 +34,8 @@ def take_ports(ports: Iterable[int]) -> None:
 @contextlib.contextmanager
 def offer_ports(ports: Iterable[int], stop_listening: Callable[[], None]) -> Iterator[None]:
     """While the block runs, call ``stop_listening`` when a process of root or of this user asks for the ports."""
-    loop, offers = asyncio.get_running_loop(), contextlib.ExitStack()
+    loop = asyncio.get_running_loop()
+    offers = contextlib.ExitStack()
 
     def answer(offer: socket.socket) -> None:
         try:

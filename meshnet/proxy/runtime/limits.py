@@ -51,7 +51,8 @@ def claim_resources() -> Resources:
 
 def require_files(listener_count: int = 0) -> None:
     """Raise the open file limit. Raises ShortageError if it leaves no room for traffic beside the listeners."""
-    files, needed = claim_resources().files, SPARE_FILES + listener_count + MIN_TRAFFIC_FILES
+    files = claim_resources().files
+    needed = SPARE_FILES + listener_count + MIN_TRAFFIC_FILES
     if files < needed:
         problem = f"the proxy needs at least {needed} open files, but the limit is {files}"
         raise ShortageError(f"{problem}; raise it with `ulimit -n` or LimitNOFILE=")
@@ -67,9 +68,11 @@ def cgroup_memory_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
     cgroups = {name: PurePosixPath(path) for _, names, path in memberships for name in names.split(",")}
     for _, _, _, root, mount_point, *_, kind, _, options in mounts:
         if kind == "cgroup2":
-            cgroup, file_names = cgroups.get(""), ["memory.max", "memory.high"]
+            cgroup = cgroups.get("")
+            file_names = ["memory.max", "memory.high"]
         elif kind == "cgroup" and "memory" in options.split(","):
-            cgroup, file_names = cgroups.get("memory"), ["memory.limit_in_bytes"]
+            cgroup = cgroups.get("memory")
+            file_names = ["memory.limit_in_bytes"]
         else:
             continue
         if cgroup is None or not cgroup.is_relative_to(root):

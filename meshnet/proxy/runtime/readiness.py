@@ -33,7 +33,8 @@ class Readiness:
     """Listens on ``settings.ready_port``, if there is one. ``problem`` returns why the proxy isn't ready, or ""."""
 
     def __init__(self, settings: Settings, metrics_page: Callable[[], str], problem: Callable[[], str]) -> None:
-        self._settings, self._problem = settings, problem
+        self._settings = settings
+        self._problem = problem
         self._metrics_page = metrics.RationedPage(metrics_page)
         self._sockets: list[socket.socket] = []
         self._waiting: dict[socket.socket, bytes] = {}  # the requests so far, oldest first
@@ -121,11 +122,15 @@ class Readiness:
         self._forget(client)
 
     def _response(self, request: bytes) -> bytes:
-        status, kind, body = "200 OK", "text/plain", "ready\n"
+        status = "200 OK"
+        kind = "text/plain"
+        body = "ready\n"
         if METRICS_REQUEST.match(request):
-            kind, body = metrics.CONTENT_TYPE, self._metrics_page()
+            kind = metrics.CONTENT_TYPE
+            body = self._metrics_page()
         elif not LIVENESS_REQUEST.match(request) and (problem := self._problem()):
-            status, body = "503 Service Unavailable", f"not ready: {problem}\n"
+            status = "503 Service Unavailable"
+            body = f"not ready: {problem}\n"
         head = f"HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n"
         return f"{head}\r\n{body}".encode()
 

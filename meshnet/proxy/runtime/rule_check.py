@@ -51,7 +51,8 @@ class RuleCheck:
     """``problem`` says why the rules are not known to work, and is empty after a test connection has arrived."""
 
     def __init__(self, settings: Settings, port: int) -> None:
-        self._settings, self._port = settings, port
+        self._settings = settings
+        self._port = port
         self._arrivals: dict[Endpoint, asyncio.Event] = {}
         self.problem = "the rules have not been tested yet"
 

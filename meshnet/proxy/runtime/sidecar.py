@@ -41,7 +41,9 @@ class Sidecar:
         stack: contextlib.ExitStack,
         inherited: Mapping[Binding, socket.socket] | None = None,
     ) -> None:
-        self._settings, self._writer, events = settings, writer, _open_events(writer)
+        self._settings = settings
+        self._writer = writer
+        events = _open_events(writer)
         self.is_retired = False
         # This may import modules, which the sidecar's user may be unable to read.
         tcp = self.tcp = Proxy(settings, report=events, log=events.warnings)

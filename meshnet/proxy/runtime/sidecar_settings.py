@@ -23,9 +23,11 @@ def sidecar_settings(spec: AnySpec, ports: Collection[int] = (), **overrides: An
     """
     namespace_facts = facts.gather_facts(netns.CURRENT_NAMESPACE)
     if isinstance(spec, HostSpec):
-        plan, process = HostProxyPlan(spec, ports), Process.current()
+        plan = HostProxyPlan(spec, ports)
+        process = Process.current()
         plan.check(process)
-        families, is_exempt = namespace_facts.families, plan.is_exempt(process)
+        families = namespace_facts.families
+        is_exempt = plan.is_exempt(process)
     else:
         families = resolve_families(spec, namespace_facts)
         is_exempt = os.geteuid() in spec.sidecar.uids or os.getegid() in spec.sidecar.gids

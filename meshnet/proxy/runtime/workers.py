@@ -30,19 +30,23 @@ from meshnet.proxy.poller import ProxyLoop
 from meshnet.proxy.runtime.privilege import kill_child
 from meshnet.proxy.runtime.signals import REQUESTS
 
-DRAIN, SEND_STATS, REPLACE_FD = b"d", b"s", b"="
+DRAIN = b"d"
+SEND_STATS = b"s"
+REPLACE_FD = b"="
 MAX_COMMAND_BYTES = 16
 HANDLED_SIGNALS = tuple(REQUESTS)
 REPLY_SECONDS = 5.0
 START_SECONDS = 0.001
 """Commands wait for this long, so that the relays have set themselves up."""
 
-ASK_SECONDS, HANG_SECONDS = 2.0, 8.0
+ASK_SECONDS = 2.0
+HANG_SECONDS = 8.0
 """How often a worker is asked for its counters, and how long it may take to answer."""
 
 MAX_FDS_PER_MESSAGE = 200
 MAX_DEFAULT_WORKERS = 4
-STABLE_SECONDS, MAX_PAUSE_SECONDS = 1.0, 8.0
+STABLE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 8.0
 """A worker that ends sooner after its start waits before the next one, and twice as long each time."""
 
 Commands = Mapping[bytes, Callable[[Sequence[int]], None]]
@@ -82,7 +86,8 @@ class _Slot:
                 return False
             if not data:
                 return False
-            self.unanswered, self.silent_seconds = max(0, self.unanswered - 1), 0.0
+            self.unanswered = max(0, self.unanswered - 1)
+            self.silent_seconds = 0.0
             with contextlib.suppress(ValueError, TypeError, RecursionError):  # a worker isn't trusted
                 self.stats = dict(json.loads(data))
         return True
@@ -109,7 +114,8 @@ class Workers:
     """The supervisor's view of ``count`` workers. ``start`` takes a worker's index, and calls ``start_worker``."""
 
     def __init__(self, count: int, start: Callable[[int], tuple[int, socket.socket]]) -> None:
-        self._slots, self._start = [_Slot() for _ in range(count)], start
+        self._slots = [_Slot() for _ in range(count)]
+        self._start = start
         self._checked = time.monotonic()
 
     @property
@@ -126,7 +132,9 @@ class Workers:
         for index, slot in enumerate(self._slots):
             if slot.control is None and time.monotonic() >= slot.started + slot.pause:
                 slot.started = slot.asked = time.monotonic()
-                slot.unanswered, slot.silent_seconds, slot.stats = 0, 0.0, {}
+                slot.unanswered = 0
+                slot.silent_seconds = 0.0
+                slot.stats = {}
                 slot.pid, slot.control = self._start(index)
                 started.append(slot.control)
         return started
@@ -149,7 +157,8 @@ class Workers:
         """Ask each worker for a sign of life, and kill those that give none. Call this about once a second."""
         now = time.monotonic()
         # If the supervisor itself was held up or suspended, the workers may have been too.
-        elapsed, self._checked = min(now - self._checked, ASK_SECONDS), now
+        elapsed = min(now - self._checked, ASK_SECONDS)
+        self._checked = now
         for slot in self._slots:
             if not slot.read_answers():
                 continue
@@ -253,7 +262,8 @@ def _work(namespace: Namespace, shared_fds: set[int], serve: Callable[[], Corout
 
 def _give_up_fds(shared_fds: set[int]) -> None:
     """Drop the supervisor's locks, namespaces and other listeners. Objects refer to the numbers, which stay."""
-    null, (limit, _) = os.open(os.devnull, os.O_RDWR), resource.getrlimit(resource.RLIMIT_NOFILE)
+    null = os.open(os.devnull, os.O_RDWR)
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     for fd in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         if fd >= limit:  # inherited from a shell with a higher limit
             os.close(fd)
@@ -276,7 +286,8 @@ async def obey(
     draining: list[asyncio.Future[None]] = []
 
     def read_command() -> None:
-        command, fds = b"", list[int]()
+        command = b""
+        fds = list[int]()
         with contextlib.suppress(ConnectionError):
             command, fds, _, _ = socket.recv_fds(control, MAX_COMMAND_BYTES, MAX_FDS_PER_MESSAGE)
         if commands and command in commands:

@@ -21,7 +21,9 @@ class Admitter(abc.ABC):
 
     def __init__(self, connections: OpenConnections) -> None:
         self._open = connections
-        self.settings, self.ledger, self.log = connections.settings, connections.ledger, connections.log
+        self.settings = connections.settings
+        self.ledger = connections.ledger
+        self.log = connections.log
 
     @abc.abstractmethod
     def admit(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> Connection | None:

@@ -20,7 +20,8 @@ class Sizes(NamedTuple):
     unsent: int
 
 
-SMALL, LARGE = Sizes(64 * KIB, 32 * KIB), Sizes(512 * KIB, 512 * KIB)
+SMALL = Sizes(64 * KIB, 32 * KIB)
+LARGE = Sizes(512 * KIB, 512 * KIB)
 MAX_LARGE_STREAMS = 12
 
 SMALL_AFTER_BYTES = 16 * KIB

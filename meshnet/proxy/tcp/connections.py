@@ -158,7 +158,8 @@ class ConnectionPool:
 
     def share_limit(self, opposite: ConnectionPool, limit: int) -> None:
         """Limit this pool and that of the other direction together. Each can claim half from the other."""
-        self._opposite, opposite._opposite = opposite, self
+        self._opposite = opposite
+        opposite._opposite = self
         self._shared_limit = opposite._shared_limit = limit
 
     def add(self, connection: Connection) -> bool:
@@ -183,7 +184,8 @@ class ConnectionPool:
 
     def resize(self, connection: Connection, sockets: int) -> bool:
         """Count a connection by the sockets that it needs. Return False if it must be refused for lack of room."""
-        places, queue = (sockets + 1) // 2, connection._client_queue
+        places = (sockets + 1) // 2
+        queue = connection._client_queue
         connection.mark_active()  # so that it isn't evicted for its own sake
         while self._count + places - connection.places > self.limit:
             if not self._make_room(queue):

@@ -15,7 +15,8 @@ MAX_PREAMBLE_BYTES = 4096
 MYSQL_SSL_REQUEST_BYTES = 36
 """A MySQL client sends its ClientHello after these bytes, without waiting for a reply."""
 
-HELLO_START, HELLO_START_BYTES = re.compile(rb"\x16\x03[\x00-\x04]..\x01", re.DOTALL), 6
+HELLO_START = re.compile(rb"\x16\x03[\x00-\x04]..\x01", re.DOTALL)
+HELLO_START_BYTES = 6
 
 HTTP_OR_SOCKS = re.compile(rb"[A-Z]+ \S+ HTTP/|[\x04\x05]")
 """In these protocols, a ClientHello is payload, and doesn't select a site on this server."""
@@ -92,7 +93,8 @@ class HelloFilter(StreamFilter):
             and len(self._data) >= HELLO_START_BYTES
         ):
             return b""
-        start, self._forwarded = self._forwarded, len(self._data)
+        start = self._forwarded
+        self._forwarded = len(self._data)
         return bytes(self._data[start:])
 
     def _parse_hello(self) -> None:

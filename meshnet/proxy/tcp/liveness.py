@@ -37,7 +37,8 @@ async def drop_vanished_peers(
     while True:
         await asyncio.sleep(silence_seconds / CHECKS_PER_TIMEOUT)
         candidates = [item for item in connections() if item.last_used >= checked_at or item in waiting]
-        waiting, checked_at = set(), time.monotonic()
+        waiting = set()
+        checked_at = time.monotonic()
         for number, connection in enumerate(candidates, start=1):
             if number % BATCH_SIZE == 0:
                 await asyncio.sleep(0)

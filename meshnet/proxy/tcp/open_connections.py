@@ -35,7 +35,9 @@ class OpenConnections:
     relay: Relay
 
     def __init__(self, settings: Settings, report: Report, log: LimitedLog) -> None:
-        self.settings, self.log, self.ledger = settings, log, Ledger()
+        self.settings = settings
+        self.log = log
+        self.ledger = Ledger()
         self.events = as_stream(report, log)
         self.on_failure: Callable[[Connection, OSError], None] = lambda _connection, _error: None
         self.on_close: Callable[[Connection], None] | None = None

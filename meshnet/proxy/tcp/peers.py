@@ -6,9 +6,13 @@ interface: the kernel reports eth0 for a local packet to eth0's address, and a r
 
 import socket
 
-TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ = 19, 20, 21
-RECEIVE_QUEUE, SEND_QUEUE = 1, 2
-REPAIR_ON, REPAIR_OFF_WITHOUT_PROBE = 1, -1
+TCP_REPAIR = 19
+TCP_REPAIR_QUEUE = 20
+TCP_QUEUE_SEQ = 21
+RECEIVE_QUEUE = 1
+SEND_QUEUE = 2
+REPAIR_ON = 1
+REPAIR_OFF_WITHOUT_PROBE = -1
 """From linux/tcp.h."""
 
 

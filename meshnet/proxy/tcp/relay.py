@@ -84,7 +84,8 @@ class Relay:
         client.other = upstream
         upstream.other = client
         upstream.may_be_ftp = connection.host is not None  # only a synthetic address needs help
-        self._sides[client.fd], self._sides[upstream.fd] = client, upstream
+        self._sides[client.fd] = client
+        self._sides[upstream.fd] = upstream
         self._handlers[client.fd] = self._handlers[upstream.fd] = self._handle_events
         self._epoll.register(client.fd, READ_EVENTS)
         self._epoll.register(upstream.fd, READ_EVENTS)

@@ -80,7 +80,8 @@ class RequestFilter(StreamFilter):
                 raise NotAllowed("cannot change to another client after a malformed HTTP response")
             if self._response is not None and self._response.ends_connection:
                 # The load balancer will retry this request, so a new connection would run it twice.
-                self._server_closed, self._buffer = True, b""
+                self._server_closed = True
+                self._buffer = b""
                 return b""
             self.next_client = client
             self.paused = self.can_resume = True
@@ -94,5 +95,6 @@ class RequestFilter(StreamFilter):
         return self._consume(len(self._buffer))
 
     def _consume(self, size: int) -> bytes:
-        part, self._buffer = self._buffer[:size], self._buffer[size:]
+        part = self._buffer[:size]
+        self._buffer = self._buffer[size:]
         return part

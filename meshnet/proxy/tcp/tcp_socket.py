@@ -14,7 +14,10 @@ from array import array
 from collections.abc import Callable
 from typing import Any
 
-ESTABLISHED, SYN_SENT, CLOSE, CLOSE_WAIT = 1, 2, 7, 8
+ESTABLISHED = 1
+SYN_SENT = 2
+CLOSE = 7
+CLOSE_WAIT = 8
 """From include/net/tcp_states.h."""
 
 SIOCOUTQNSD = 0x894B
@@ -23,7 +26,8 @@ BYTES_ACKED = slice(120, 128)
 
 NO_LINGER = struct.pack("ii", 0, 0)
 FLUSH_STALL_SECONDS = 10.0
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.002, 0.25
+MIN_POLL_SECONDS = 0.002
+MAX_POLL_SECONDS = 0.25
 DISCARD_BYTES = 1 << 20
 
 _ONE_INT = array("i", [0])
@@ -35,7 +39,8 @@ _failed_sends: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDi
 class Socket(socket.socket):
     """A socket that skips the Python code of ``socket.socket``, which only ``makefile`` needs."""
 
-    _closed, _io_refs = False, 0
+    _closed = False
+    _io_refs = 0
     __init__ = socket.SocketType.__init__
     close = socket.SocketType.close
     family = socket.SocketType.family  # type: ignore[assignment]
@@ -130,11 +135,14 @@ async def receive(sock: socket.socket, size: int) -> bytes:
 
 async def flush(sock: socket.socket, is_written: Callable[[], bool]) -> None:
     """Wait until ``is_written()`` and the peer has it all, or stops reading. A reset would drop the send queue."""
-    acknowledged, deadline, delay = -1, 0.0, MIN_POLL_SECONDS
+    acknowledged = -1
+    deadline = 0.0
+    delay = MIN_POLL_SECONDS
     is_slow = False
     while state(sock) != CLOSE and not (is_written() and is_flushed(sock)):
         if (total := acknowledged_bytes(sock)) != acknowledged:
-            acknowledged, deadline = total, time.monotonic() + FLUSH_STALL_SECONDS
+            acknowledged = total
+            deadline = time.monotonic() + FLUSH_STALL_SECONDS
         elif time.monotonic() > deadline:
             return
         is_slow |= delay == MAX_POLL_SECONDS

@@ -29,9 +29,11 @@ from meshnet.proxy.original_destination import Endpoint
 
 MAX_REPLY_BYTES = 8192
 FIRST_TUPLE_BYTES = 128
-MESSAGE_TYPE, ERROR_TYPE = slice(4, 6), struct.pack("=H", ERROR)
+MESSAGE_TYPE = slice(4, 6)
+ERROR_TYPE = struct.pack("=H", ERROR)
 
-SOURCE_PORT, DESTINATION_PORT = slice(-12, -10), slice(-4, -2)
+SOURCE_PORT = slice(-12, -10)
+DESTINATION_PORT = slice(-4, -2)
 """A request ends with the attributes for the two ports."""
 
 ORIGINAL_TUPLE = [struct.Struct(f"!{NFGENMSG_SIZE}x 12x{size}s 4x{size}s 16xH 6xH") for size in (4, 16)]
@@ -84,7 +86,9 @@ class Conntrack:
         """
         request = bytearray(_request_without_ports(ct.GET, local.host, sender.host, 0))
         request[SOURCE_PORT] = local.port.to_bytes(2)
-        send, receive, unpack = self._socket.send, self._socket.recv, ORIGINAL_TUPLE[":" in local.host].unpack_from
+        send = self._socket.send
+        receive = self._socket.recv
+        unpack = ORIGINAL_TUPLE[":" in local.host].unpack_from
         expected = original.source.packed, original.destination.packed, original.destination.port
 
         def find_port(port: int) -> int | None:
@@ -120,7 +124,8 @@ class Conntrack:
 
 @functools.lru_cache(maxsize=1024)
 def _request_without_ports(message_type: int, source_host: str, destination_host: str, zone: int) -> bytes:
-    source, destination = Endpoint(source_host, 0), Endpoint(destination_host, 0)
+    source = Endpoint(source_host, 0)
+    destination = Endpoint(destination_host, 0)
     hosts = attribute(ct.IP_SOURCE[source.family], source.packed)
     hosts += attribute(ct.IP_DESTINATION[source.family], destination.packed)
     ports = attribute(ct.PROTO_NUMBER, bytes((ct.UDP,)))

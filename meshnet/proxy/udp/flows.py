@@ -98,7 +98,8 @@ class FlowTable:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._new, self._established = ByClient[Flow](), ByClient[Flow]()
+        self._new = ByClient[Flow]()
+        self._established = ByClient[Flow]()
         self.by_key: dict[Hashable, Flow] = {}
 
     def add(self, flow: Flow) -> None:

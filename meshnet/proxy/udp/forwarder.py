@@ -28,7 +28,8 @@ class DatagramForwarder(RoutedRelay):
 
     def __init__(self, gateway: Gateway, conntrack_socket: socket.socket, report: Report) -> None:
         super().__init__(gateway.router, MAX_FLOWS, conntrack_socket, report)
-        self._sandbox, self._rules = gateway.router, gateway.router.get_rules()
+        self._sandbox = gateway.router
+        self._rules = gateway.router.get_rules()
 
     def group(self, _flow: Flow, /) -> SenderGroup:
         return self._sandbox.get_rules().sender

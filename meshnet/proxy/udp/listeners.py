@@ -13,7 +13,8 @@ from meshnet.proxy.udp.sockets import create_socket, enlarge_buffers
 
 def udp_bindings(settings: Settings) -> Iterator[Binding]:
     """Yield the listeners that the settings need, inbound ones first."""
-    is_tproxy, mark = settings.udp_mode == "tproxy", settings.outbound_mark
+    is_tproxy = settings.udp_mode == "tproxy"
+    mark = settings.outbound_mark
     for port, _ in settings.udp_listeners:
         for family in settings.families:
             yield Binding("udp", family, port, "inbound", LOOPBACK[family] if is_tproxy else "", is_tproxy, mark)

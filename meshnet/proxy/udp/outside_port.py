@@ -25,8 +25,11 @@ from meshnet.proxy.wire import socks
 RECEIVE_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """IP_RECVERR and IPV6_RECVERR. Without them, a socket that isn't connected gets no ICMP errors."""
 
-KEEPALIVE_SECONDS, KEEPALIVE_COUNT = 2, 30
-ERROR_BYTES, MAX_ERRORS, SEND_ATTEMPTS = 128, 64, 3
+KEEPALIVE_SECONDS = 2
+KEEPALIVE_COUNT = 30
+ERROR_BYTES = 128
+MAX_ERRORS = 64
+SEND_ATTEMPTS = 3
 
 Peer = tuple[str, int]
 """An IP address or a name, and a port."""
@@ -42,7 +45,9 @@ class OutsidePort(abc.ABC):
     queue: OrderedDict[Any, None]
 
     def __init__(self, key: Hashable, first: Flow) -> None:
-        self.key, self.client, self.direction = key, first.client, first.direction
+        self.key = key
+        self.client = first.client
+        self.direction = first.direction
         self.flows: dict[Peer, Flow] = {}
         self.sockets: tuple[socket.socket, ...] = ()
         self.last_used = first.last_used
@@ -82,11 +87,14 @@ class DirectPort(OutsidePort):
         self, key: Hashable, first: Flow, sock: socket.socket, on_error: Callable[[Flow, OSError], None], scope: int
     ) -> None:
         super().__init__(key, first)
-        self.sockets, self._on_error, self._scope = (sock,), on_error, scope
+        self.sockets = (sock,)
+        self._on_error = on_error
+        self._scope = scope
         sock.setsockopt(*RECEIVE_ERRORS[sock.family], 1)
 
     def sender(self, peer: Peer) -> Send:
-        sock, address = self.sockets[0], Endpoint(*peer, self._scope).sockaddr
+        sock = self.sockets[0]
+        address = Endpoint(*peer, self._scope).sockaddr
 
         def send(data: memoryview) -> int:
             for _ in range(SEND_ATTEMPTS - 1):
@@ -166,7 +174,8 @@ class SocksPort(OutsidePort):
             del self._named[port]
 
     def sender(self, peer: Peer) -> Send:
-        sock, header = self.sockets[0], socks.datagram_header(*peer)
+        sock = self.sockets[0]
+        header = socks.datagram_header(*peer)
         return lambda data: sock.sendmsg((header, data)) - len(header)
 
     def receive(self, buffer: memoryview) -> tuple[Flow | None, memoryview]:
@@ -178,7 +187,8 @@ class SocksPort(OutsidePort):
 
     def _find_flow(self, source: Peer) -> Flow | None:
         host, port = source
-        flow, named = self.flows.get(source), self._named.get(port)
+        flow = self.flows.get(source)
+        named = self._named.get(port)
         if not port and len(self.flows) == 1:  # the proxy doesn't label its replies
             return next(iter(self.flows.values()))
         if named is None or flow not in (None, named.flow):

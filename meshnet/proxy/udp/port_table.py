@@ -42,7 +42,9 @@ class PortTable:
         on_error: Callable[[Flow, OSError], None],
         on_limit: Callable[[Endpoint], None],
     ) -> None:
-        self._relay, self._on_error, self._on_limit = relay, on_error, on_limit
+        self._relay = relay
+        self._on_error = on_error
+        self._on_limit = on_limit
         self._free_files = self._max_files = max(max_files, SocksPort.files)
         self._shared: dict[Hashable, OutsidePort] = {}
         self._by_flow: dict[Flow, tuple[OutsidePort, Peer]] = {}
@@ -58,7 +60,8 @@ class PortTable:
         """Send a flow to ``target`` from its client's port. Raises OSError or NotAllowed."""
         host, _, scope = target.host.partition("%")
         target = Endpoint(host, target.port, int(scope or target.scope))
-        key, peer = (flow.client, way.route_key(socket.SOCK_DGRAM, target), target.scope), direct_peer(target)
+        key = (flow.client, way.route_key(socket.SOCK_DGRAM, target), target.scope)
+        peer = direct_peer(target)
         port = self._shared.get(key)
         if port is None or not port.can_tell_apart(peer):
             self._make_room(flow, DirectPort.files)

@@ -127,7 +127,8 @@ class QueueingRelay(DatagramRelay):
             self.close(flow)  # the client's next datagram may find room
         except NotAllowed as refusal:
             flow.refusal_reason, flow.rejected_by, flow.error = refusal.rule, refusal.label, None
-            flow.send, flow.is_stopped = self.refuse(flow), True
+            flow.send = self.refuse(flow)
+            flow.is_stopped = True
             if flow.uid is None and not flow.is_published:
                 self.events.identify(flow)
             self.report(flow)
@@ -137,8 +138,12 @@ class QueueingRelay(DatagramRelay):
         else:
             if flow.is_stopped:  # the time without a connection gets a record of its own
                 self.report(flow)
-                flow.refusal_reason, flow.error, flow.is_stopped, flow.started = None, None, False, time.monotonic()
-                flow.is_published, flow.rejected_by = False, ""
+                flow.refusal_reason = None
+                flow.error = None
+                flow.is_stopped = False
+                flow.started = time.monotonic()
+                flow.is_published = False
+                flow.rejected_by = ""
             self.events.announce(flow)
         finally:
             self._tasks.pop(flow, None)

@@ -175,7 +175,8 @@ class DatagramRelay(abc.ABC):
                     self._forward_requests(listener, now)
 
     def _forward_requests(self, listener: socket.socket, now: float) -> None:
-        buffer, flows = self._buffer, self.table.by_key
+        buffer = self._buffer
+        flows = self.table.by_key
         for _ in range(BATCH_SIZE):
             try:
                 size, ancillary, _flags, sender = listener.recvmsg_into((buffer,), ANCILLARY_BYTES)
@@ -220,7 +221,8 @@ class DatagramRelay(abc.ABC):
         return not flow.has_expired(now, self._timeouts) and self.is_tracked(flow)
 
     def _create(self, listener: socket.socket, key: tuple[Any, bytes], data: memoryview, now: float) -> Flow | None:
-        sender, local = endpoint_from_sockaddr(key[0]), parse_destination(key[1])
+        sender = endpoint_from_sockaddr(key[0])
+        local = parse_destination(key[1])
         original = self.find_original(sender, local)
         if original is None:
             return None

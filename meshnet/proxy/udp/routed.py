@@ -83,7 +83,8 @@ class RoutedRelay(QueueingRelay):
     def sweep(self, now: float) -> None:
         super().sweep(now)
         for flow, carried in list(self._carried.items()):
-            has_replies, was_used = flow.replies > carried.replies, flow.last_used > carried.last_used
+            has_replies = flow.replies > carried.replies
+            was_used = flow.last_used > carried.last_used
             carried.last_used, carried.replies = flow.last_used, flow.replies
             if has_replies:
                 carried.silent_sweeps = 0
@@ -113,7 +114,8 @@ class RoutedRelay(QueueingRelay):
 
     def _examine(self, flow: Flow, carried: _Carried) -> None:
         """Find out whether a flow that gets no replies would fare better as a new one."""
-        route, upstreams = carried.route, self._router.upstreams
+        route = carried.route
+        upstreams = self._router.upstreams
         if route.way is not OWN_WAY and not self._is_current(flow, carried):
             self._end(flow)
             return
@@ -123,7 +125,8 @@ class RoutedRelay(QueueingRelay):
                 return
             # This happens ever more rarely, because some flows never get replies.
             if carried.silent_sweeps > 1 and carried.silent_sweeps.bit_count() == 1:
-                state.way, state.is_suspect = route.way, True
+                state.way = route.way
+                state.is_suspect = True
         if port := self.ports.port_of(flow):
             port.watch_closely()
         has_address_of_name = route.name is not None and route.host != route.name

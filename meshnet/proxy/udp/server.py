@@ -123,7 +123,9 @@ class InterceptedRelay(DatagramRelay):
     def __init__(self, proxy: UdpProxy, direction: Direction, report: Report) -> None:
         settings = proxy.settings
         super().__init__(direction, settings.max_flows, proxy.ledger, as_stream(report, proxy.log))
-        self._proxy, self._settings, self._conntrack = proxy, settings, proxy.conntrack
+        self._proxy = proxy
+        self._settings = settings
+        self._conntrack = proxy.conntrack
         self._is_inbound = direction == "inbound"
         self.has_tproxy = settings.udp_modes[0 if self._is_inbound else -1] == "tproxy"
         outbound = settings.outbound_listeners("udp")

@@ -11,8 +11,12 @@ from meshnet.proxy.listener import LOOPBACK, set_transparent
 from meshnet.proxy.original_destination import SOCKADDR_IN, Endpoint, parse_sockaddr_in, parse_sockaddr_in6
 from meshnet.proxy.udp.flows import Send
 
-IP_PKTINFO, IP_MTU_DISCOVER, IP_RECVORIGDSTADDR, IPV6_RECVORIGDSTADDR = 8, 10, 20, 74
-SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
+IP_PKTINFO = 8
+IP_MTU_DISCOVER = 10
+IP_RECVORIGDSTADDR = 20
+IPV6_RECVORIGDSTADDR = 74
+SO_SNDBUFFORCE = 32
+SO_RCVBUFFORCE = 33
 """From linux/in.h, linux/in6.h and asm-generic/socket.h."""
 
 SHARED_BUFFER_BYTES = 4 << 20
@@ -60,7 +64,8 @@ def parse_destination(raw: bytes) -> Endpoint:
 
 def sender_from_listener(listener: socket.socket, source: Endpoint, destination: Endpoint) -> Send:
     """Return a function that answers a redirected client. Conntrack restores the address only if ``source`` matches."""
-    ancillary, address = with_source(source), destination.sockaddr
+    ancillary = with_source(source)
+    address = destination.sockaddr
     return lambda data: listener.sendmsg((data,), ancillary, 0, address)
 
 
@@ -84,8 +89,10 @@ def create_raw_socket(family: Family, mark: int | None) -> socket.socket:
 
 
 def sender_from_raw(raw: socket.socket, source: Endpoint, destination: Endpoint) -> Send:
-    ancillary, address = with_source(source), destination._replace(port=0).sockaddr
-    source_port, destination_port = source.port, destination.port
+    ancillary = with_source(source)
+    address = destination._replace(port=0).sockaddr
+    source_port = source.port
+    destination_port = destination.port
     is_ipv4 = source.family == 4  # the kernel computes only the IPv6 checksum
     fixed_sum = int.from_bytes(source.packed + destination.packed) + socket.IPPROTO_UDP + source_port + destination_port
 

@@ -18,7 +18,8 @@ PROTOCOLS: dict[Family, tuple[socket.AddressFamily, int]] = {
 PORT_UNREACHABLE = {4: bytes((3, 3)), 6: bytes((1, 4))}
 """The type and the code. Unlike "prohibited", every system reports this one to a connected socket."""
 
-IPV4_HEADER, IPV6_HEADER = struct.Struct("!BxH4xBB2x4s4s"), struct.Struct("!B3xHBB16s16s")
+IPV4_HEADER = struct.Struct("!BxH4xBB2x4s4s")
+IPV6_HEADER = struct.Struct("!B3xHBB16s16s")
 HOP_LIMIT = 64
 
 
@@ -38,7 +39,9 @@ class Unreachable:
         sock = self._sockets.get(client.family)
         if sock is None:
             return discard
-        message, ancillary, address = _message(client, listener), with_source(listener), client._replace(port=0)
+        message = _message(client, listener)
+        ancillary = with_source(listener)
+        address = client._replace(port=0)
 
         def send(_data: memoryview) -> int:
             with contextlib.suppress(OSError):

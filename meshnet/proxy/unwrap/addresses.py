@@ -20,7 +20,8 @@ from meshnet.proxy.wire.proxy_header import ProxyHeader
 UNTRUSTED = "the sender is not in --trust"
 RESERVED_CLIENT = "the header names a loopback, multicast or reserved client address"
 
-PSEUDO_IPV4, PSEUDO_IPV4_MASK = 240 << 24, (1 << 27) - 1
+PSEUDO_IPV4 = 240 << 24
+PSEUDO_IPV4_MASK = (1 << 27) - 1
 """240.0.0.0/5, which no host has. It leaves out the broadcast address."""
 
 NAT64_PREFIX = socket.inet_pton(socket.AF_INET6, "64:ff9b::")[:12]
@@ -36,10 +37,12 @@ INVALID_CLIENTS = {
 
 class Addresses:
     def __init__(self, unwrap: Unwrap, log: LimitedLog) -> None:
-        self._trusted, self._log = unwrap.trusted, log
+        self._trusted = unwrap.trusted
+        self._log = log
         by_family = {target.family: target for target in unwrap.targets}
         self._targets = {family: by_family.get(family, unwrap.targets[0]) for family in (4, 6)}
-        self._has_both_families, self._reachability = len(by_family) > 1, Reachability(unwrap.transport)
+        self._has_both_families = len(by_family) > 1
+        self._reachability = Reachability(unwrap.transport)
         self._keeps_port = any(not target.port for target in unwrap.targets)
         self._target_port = unwrap.target_port
         self.is_trusted = functools.lru_cache(maxsize=1024)(self._is_trusted)
@@ -58,10 +61,8 @@ class Addresses:
         family = 6 if ":" in client.host else 4
         own, other = self._targets[family], self._targets[10 - family]
         if self._keeps_port:
-            own, other = (
-                Endpoint(own.host, self._target_port(own, listener_port)),
-                Endpoint(other.host, self._target_port(other, listener_port)),
-            )
+            own = Endpoint(own.host, self._target_port(own, listener_port))
+            other = Endpoint(other.host, self._target_port(other, listener_port))
         return other if self._has_both_families and self._reachability.needs_other_family(client, own, other) else own
 
     def source(self, client: Endpoint, target: Endpoint) -> Endpoint | None:
@@ -97,7 +98,8 @@ def reported_client(header: ProxyHeader | None, sender: Endpoint) -> Endpoint:
         return sender
     family, address, port = header.client
     if address >> 32 == 0xFFFF:
-        family, address = 4, address & 0xFFFFFFFF
+        family = 4
+        address = address & 0xFFFFFFFF
     client = to_endpoint(family, address, port)
     for first, last in INVALID_CLIENTS[family]:
         if first <= address <= last:

@@ -43,8 +43,11 @@ class UnwrapRelay(DatagramRelay):
         log: LimitedLog,
     ) -> None:
         super().__init__("inbound", max_flows, Ledger(), as_stream(report, log))
-        self._addresses, self._framing, self._log = addresses, framing, log
-        self._routes, self._sockets = Netlink(ROUTE, "routes"), Netlink(SOCK_DIAG, "sockets")
+        self._addresses = addresses
+        self._framing = framing
+        self._log = log
+        self._routes = Netlink(ROUTE, "routes")
+        self._sockets = Netlink(SOCK_DIAG, "sockets")
 
     def timeouts(self) -> Timeouts:
         return read_timeouts()
@@ -128,7 +131,8 @@ class UnwrapRelay(DatagramRelay):
     def open(self, flow: Flow) -> None:
         source = self._addresses.source(flow.client, flow.destination)
         if source is None:
-            path, ports = Path(Endpoint("", 0), flow.destination), [0]
+            path = Path(Endpoint("", 0), flow.destination)
+            ports = [0]
         else:
             target = self._replying_address(source, flow.destination) or flow.destination
             path = Path(source, target, is_transparent=True)

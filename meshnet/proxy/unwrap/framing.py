@@ -49,7 +49,8 @@ class Framing:
     """Remembers the clients of at most ``limit`` links. Of a link in use whose client is unknown, it takes nothing."""
 
     def __init__(self, headers: UdpHeaders, limit: int) -> None:
-        self._headers, self._limit = headers, limit
+        self._headers = headers
+        self._limit = limit
         self.sessions: OrderedDict[Link, Session] = OrderedDict()
         self._lost = LostLinks()
 
@@ -86,7 +87,8 @@ class Framing:
         else:
             announced = self._announced(header, link, now)
             if self._headers == "auto" and data[: len(V2_SIGNATURE)] != V2_SIGNATURE:
-                announced.is_pinned, announced.pin_seconds = True, FORGET_SECONDS
+                announced.is_pinned = True
+                announced.pin_seconds = FORGET_SECONDS
             if session is None or not is_pinned:
                 session = announced
             elif announced.client != session.client:

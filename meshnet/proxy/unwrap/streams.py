@@ -34,7 +34,8 @@ class HeaderAdmitter(ConnectorAdmitter):
         connections.on_failure = self._log_failure
 
     def admit(self, listener: Listener, client_socket: socket.socket, client: Endpoint) -> Connection:
-        real_client, refusal = None, None
+        real_client = None
+        refusal = None
         is_trusted = self._addresses.is_trusted(client.host)
         try:
             if not is_trusted:

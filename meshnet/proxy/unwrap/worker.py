@@ -59,7 +59,9 @@ class Worker:
         outlet: Outlet,
         sessions: BinaryIO,
     ) -> None:
-        self._unwrap, self._listeners, self._sessions = unwrap, listeners, sessions
+        self._unwrap = unwrap
+        self._listeners = listeners
+        self._sessions = sessions
         self._name = name
         self._health_socket: socket.socket | None = None
         self._files: list[socket.socket | BinaryIO] = [*listeners, sessions]

@@ -96,8 +96,13 @@ class _Attempt:
         done: Done,
         attempts: dict[Connection, _Attempt],
     ) -> None:
-        self._poller, self._connection, self._socket, self._steps = poller, connection, sock, steps
-        self._done, self._all, self.fd = done, attempts, sock.fileno()
+        self._poller = poller
+        self._connection = connection
+        self._socket = sock
+        self._steps = steps
+        self._done = done
+        self._all = attempts
+        self.fd = sock.fileno()
         self._events = self._needed = 0  # nothing is needed until the socket is connected
         self._received = b""
 
@@ -115,7 +120,8 @@ class _Attempt:
             self.finish(None)
         elif events != self._events:
             (self._poller.epoll.modify if self._events else self._poller.epoll.register)(self.fd, events)
-            self._poller.handlers[self.fd], self._events = self.advance, events
+            self._poller.handlers[self.fd] = self.advance
+            self._events = events
 
     def _begin(self) -> int:
         """Return the events to wait for, or 0 if the attempt is over."""
@@ -135,7 +141,8 @@ class _Attempt:
                 raise EOFError("the proxy closed the connection during the handshake")
             self._received += data
             if len(self._received) == self._needed:
-                reply, self._received = self._received, b""
+                reply = self._received
+                self._received = b""
                 message, self._needed = self._steps.send(reply)
                 if message:
                     self._socket.send(message)

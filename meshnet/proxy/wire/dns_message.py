@@ -15,29 +15,44 @@ from meshnet.core.model.cidr import ADDRESS_BITS, format_address, parse_address
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.hostname import MAX_LABEL_LENGTH, MAX_NAME_LENGTH
 
-A, PTR, TXT, AAAA, OPT = 1, 12, 16, 28, 41
-NS, CNAME, SOA, SVCB, HTTPS, IXFR, AXFR = 2, 5, 6, 64, 65, 251, 252
-DS, RRSIG, DNSKEY, ANY = 43, 46, 48, 255
+A = 1
+PTR = 12
+TXT = 16
+AAAA = 28
+OPT = 41
+NS = 2
+CNAME = 5
+SOA = 6
+SVCB = 64
+HTTPS = 65
+IXFR = 251
+AXFR = 252
+DS = 43
+RRSIG = 46
+DNSKEY = 48
+ANY = 255
 TRANSFER_TYPES = (IXFR, AXFR)
 UNSUPPORTED_TYPE = 0
 CLASS_IN = 1
 
 NO_ERROR, FORMAT_ERROR, SERVER_FAILURE, NO_SUCH_NAME, NOT_IMPLEMENTED, REFUSED = range(6)
-BAD_VERSION, RCODE_MASK = 16, 0x0F
+BAD_VERSION = 16
+RCODE_MASK = 0x0F
 
 HEADER = struct.Struct("!6H")
-RESPONSE, OPCODE_MASK, RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED = (
-    0x8000,
-    0x7800,
-    0x0100,
-    0x0080,
-    0x0010,
-)
+RESPONSE = 0x8000
+OPCODE_MASK = 0x7800
+RECURSION_DESIRED = 0x0100
+RECURSION_AVAILABLE = 0x0080
+CHECKING_DISABLED = 0x0010
 
-TRUNCATED, AUTHENTIC_DATA, DNSSEC_OK = 0x0200, 0x0020, 0x8000
+TRUNCATED = 0x0200
+AUTHENTIC_DATA = 0x0020
+DNSSEC_OK = 0x8000
 
 TTL_SECONDS = 60
-PLAIN_REPLY_BYTES, EDNS_REPLY_BYTES = 512, 1232
+PLAIN_REPLY_BYTES = 512
+EDNS_REPLY_BYTES = 1232
 RECORD_FIELDS = struct.Struct("!2HIH")  # type, class, TTL, size of the RDATA
 POINTER = 0xC0
 
@@ -112,10 +127,8 @@ def parse_query(message: bytes) -> Query | None:
     record_type, record_class = QUESTION_FIELDS.unpack_from(message, name_end)
     text = b".".join(labels).lower()
     is_host_name = text.count(b".") < len(labels) and HOST_NAME.fullmatch(text)
-    name, record_type = (
-        text.decode() if is_host_name else None,
-        record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE,
-    )
+    name = text.decode() if is_host_name else None
+    record_type = record_type if record_class == CLASS_IN else UNSUPPORTED_TYPE
     query = Query(query_id, flags, NO_ERROR, message[HEADER.size : question_end], name, record_type)
     if authority_count or additional_count:
         try:
@@ -149,7 +162,8 @@ def parse_other_operation(message: bytes) -> Query | None:
     query_id, flags, zone_count, *_ = HEADER.unpack_from(message)
     query = parse_query(HEADER.pack(query_id, 0, zone_count, 0, 0, 0) + message[HEADER.size :])
     if query is not None:
-        query.flags, query.has_records = flags, True
+        query.flags = flags
+        query.has_records = True
         _with_edns(query, message)
     return query
 
@@ -304,7 +318,8 @@ def _parse_labels(message: bytes) -> tuple[list[bytes], int]:
     An offset of ``len(message)`` or more means that the name is malformed, truncated or compressed.
     """
     labels = []
-    position, end = HEADER.size, len(message)
+    position = HEADER.size
+    end = len(message)
     while position < end and (length := message[position]):
         position += 1 + length
         if length > MAX_LABEL_LENGTH:

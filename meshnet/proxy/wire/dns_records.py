@@ -20,7 +20,8 @@ from meshnet.core.model.hostname import MAX_LABEL_LENGTH
 from meshnet.proxy.wire import dns_message as wire
 from meshnet.proxy.wire.dns_message import HEADER, Query, Record
 
-MAX_TTL_SECONDS, MAX_NEGATIVE_TTL_SECONDS = 86400, 3600
+MAX_TTL_SECONDS = 86400
+MAX_NEGATIVE_TTL_SECONDS = 3600
 MAX_ALIASES = 16
 QUESTION_NAME = wire.QUESTION_NAME
 MAX_NAME_BYTES = 255
@@ -40,8 +41,11 @@ class Reply:
 
     def __init__(self, message: bytes, question_size: int, received: float) -> None:
         _, flags, question_count, answer_count, authority_count, additional_count = HEADER.unpack_from(message)
-        self.message, self.received, self.expires = message, received, received
-        self.rcode, self.is_truncated = flags & wire.RCODE_MASK, flags & wire.TRUNCATED
+        self.message = message
+        self.received = received
+        self.expires = received
+        self.rcode = flags & wire.RCODE_MASK
+        self.is_truncated = flags & wire.TRUNCATED
         count = 0 if self.is_truncated else answer_count + authority_count + additional_count
         question_end = HEADER.size + question_count * question_size
         self.records = wire.find_records(message, question_end, count)
@@ -51,7 +55,8 @@ class Reply:
 
     def _lifetime(self, asked_type: int) -> int:
         """Return the lowest TTL. A negative answer has one only with an SOA record (RFC 2308 section 5)."""
-        lifetime, is_complete = MAX_TTL_SECONDS, False
+        lifetime = MAX_TTL_SECONDS
+        is_complete = False
         for _, record_type, ttl, _, end in self.records:
             if record_type == wire.OPT:
                 self.rcode |= ttl >> 24 << 4
@@ -60,7 +65,8 @@ class Reply:
                 return 0
             if record_type == wire.SOA:
                 ttl = min(ttl, MAX_NEGATIVE_TTL_SECONDS, *TTL.unpack_from(self.message, end - TTL.size))
-            lifetime, is_complete = min(lifetime, ttl), is_complete or record_type in (asked_type, wire.SOA)
+            lifetime = min(lifetime, ttl)
+            is_complete = is_complete or record_type in (asked_type, wire.SOA)
         return lifetime if is_complete else 0
 
     def aged(self, now: float) -> bytes:
@@ -103,7 +109,9 @@ class Reply:
 
 def read_name(message: bytes, offset: int) -> tuple[bytes, int]:
     """Return a name in wire format without compression, and the offset after it. Raises ValueError."""
-    name, end, position = b"", 0, offset
+    name = b""
+    end = 0
+    position = offset
     try:
         while length := message[position]:
             if length <= MAX_LABEL_LENGTH:
@@ -124,7 +132,8 @@ def read_name(message: bytes, offset: int) -> tuple[bytes, int]:
 
 def name_text(name: bytes) -> str:
     """Return a result of ``read_name`` as the first of its ``spellings``, but faster for a host name."""
-    labels, position = [], 0
+    labels = []
+    position = 0
     while length := name[position]:
         position += 1 + length
         labels.append(name[position - length : position])
@@ -162,7 +171,8 @@ def shared_request(query: Query, *, with_options: bool) -> bytes:
 
 
 def _end_to_end_options(options: bytes) -> bytes:
-    parser, passed = dns.wire.Parser(options), b""
+    parser = dns.wire.Parser(options)
+    passed = b""
     try:
         while parser.remaining():
             code, content = parser.get_uint16(), parser.get_counted_bytes(2)

@@ -12,7 +12,8 @@ from meshnet.proxy.wire.dns_records import Reply, read_name
 ADDRESS_TYPES = frozenset((wire.A, wire.AAAA, wire.SVCB, wire.HTTPS))
 MAX_MESSAGE_BYTES = 65535
 
-NAME, STRING = -1, -2
+NAME = -1
+STRING = -2
 COMPRESSIBLE: dict[int, tuple[int, ...]] = {
     **dict.fromkeys((2, 3, 4, 5, 7, 8, 9, 12, 30, 39), (NAME,)),  # NS, MD, MF, CNAME, MB, MG, MR, PTR, NXT, DNAME
     **dict.fromkeys((6, 14, 17), (NAME, NAME)),  # SOA, MINFO, RP
@@ -37,13 +38,16 @@ class AddressRecord(NamedTuple):
 
 def rewrite(reply: Reply, question: bytes, change: Callable[[AddressRecord], bytes | None]) -> Reply:
     """Return the reply with the RDATA that ``change`` returns. None removes the record. Raises ValueError."""
-    message, changes = reply.message, _changes(reply, change)
+    message = reply.message
+    changes = _changes(reply, change)
     if not changes:
         return reply
     query_id, flags, question_count, *counts = HEADER.unpack_from(message)
-    section_ends, first = (counts[0], counts[0] + counts[1]), min(changes)
+    section_ends = (counts[0], counts[0] + counts[1])
+    first = min(changes)
     # Compressed names point backwards, so only those after the first change need to be written out.
-    body, written = message[HEADER.size : reply.records[first][0]], set()
+    body = message[HEADER.size : reply.records[first][0]]
+    written = set()
     for index, record in enumerate(reply.records[first:], first):
         rdata = changes[index] if index in changes else _expanded_rdata(message, record)
         whole = b"" if rdata is None else _whole_record(message, record, rdata, question, is_new=index in changes)
@@ -63,12 +67,14 @@ def rewrite(reply: Reply, question: bytes, change: Callable[[AddressRecord], byt
 
 def _changes(reply: Reply, change: Callable[[AddressRecord], bytes | None]) -> dict[int, bytes | None]:
     """Return the new RDATA by the index of each record that doesn't stay as it is."""
-    message, changes = reply.message, {}
+    message = reply.message
+    changes = {}
     for index, (offset, own_type, _, start, end) in enumerate(reply.records):
         is_signature = own_type == wire.RRSIG
         record_type = int.from_bytes(message[start : start + 2]) if is_signature else own_type
         if record_type in ADDRESS_TYPES:
-            owner, rdata = read_name(message, offset)[0].lower(), message[start:end]
+            owner = read_name(message, offset)[0].lower()
+            rdata = message[start:end]
             new = change(AddressRecord(index < len(reply.answers), owner, record_type, is_signature, rdata))
             if new != rdata:
                 changes[index] = new

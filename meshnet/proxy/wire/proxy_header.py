@@ -12,13 +12,16 @@ from meshnet.core.model.cidr import Family, parse_address
 from meshnet.core.model.errors import InvalidValue, NotAllowed
 from meshnet.core.model.ports import MAX_PORT, Transport, parse_decimal
 
-V1_SIGNATURE, V2_SIGNATURE = b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"
+V1_SIGNATURE = b"PROXY "
+V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_BYTES = 107
 MAX_V2_BYTES = 4096
 """Version 2 allows 64 KiB, but real headers hold a few hundred bytes, or at most the names from a certificate."""
 
-COMMAND_LOCAL, COMMAND_PROXY = 0x20, 0x21
-MAX_FAMILY_CODE, MAX_TRANSPORT_CODE = 3, 2
+COMMAND_LOCAL = 0x20
+COMMAND_PROXY = 0x21
+MAX_FAMILY_CODE = 3
+MAX_TRANSPORT_CODE = 2
 V2_FIELDS = struct.Struct("!BBH")
 """The fields after the signature: version and command, family and transport, payload size."""
 
@@ -101,7 +104,8 @@ def _parse_v2(data: bytes, transport: Transport) -> ProxyHeader | None:
     if len(data) < payload_start:
         return None
     command, protocol, payload_size = V2_FIELDS.unpack_from(data, len(V2_SIGNATURE))
-    family_code, transport_code = protocol >> 4, protocol & 0xF
+    family_code = protocol >> 4
+    transport_code = protocol & 0xF
     is_known_protocol = family_code <= MAX_FAMILY_CODE and transport_code <= MAX_TRANSPORT_CODE
     length = payload_start + payload_size
     if command not in (COMMAND_LOCAL, COMMAND_PROXY) or not is_known_protocol or length > MAX_V2_BYTES:

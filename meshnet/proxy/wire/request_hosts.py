@@ -99,7 +99,8 @@ class RequestHosts:
                 raise ValueError("a line is too long")
             stripped = self._line.strip()
             ending = b" " if self._line[-1:].isspace() else b""
-            self._line, self._is_cut = stripped[:KEPT_BYTES] + stripped[KEPT_BYTES:][-KEPT_BYTES:] + ending, True
+            self._line = stripped[:KEPT_BYTES] + stripped[KEPT_BYTES:][-KEPT_BYTES:] + ending
+            self._is_cut = True
 
     def _read_request_line(self, line: bytes) -> None:
         spaced = line.translate(SPACES)

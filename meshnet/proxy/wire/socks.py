@@ -14,15 +14,23 @@ from meshnet.proxy.upstream_failures import (
     WrongProtocol,
 )
 
-VERSION, CONNECT, RESERVED, SUCCESS = 5, 1, 0, 0
+VERSION = 5
+CONNECT = 1
+RESERVED = 0
+SUCCESS = 0
 UDP_ASSOCIATE = 3
 PASSWORD_AUTH_VERSION = b"\1"
-PORT_BYTES, MAX_FIELD_BYTES = 2, 255
-AUTH_NONE, AUTH_PASSWORD = 0, 2
-IPV4, DOMAIN_NAME, IPV6 = 1, 3, 4
+PORT_BYTES = 2
+MAX_FIELD_BYTES = 255
+AUTH_NONE = 0
+AUTH_PASSWORD = 2
+IPV4 = 1
+DOMAIN_NAME = 3
+IPV6 = 4
 COMMAND_NOT_SUPPORTED = 7
 IPV4_MAPPED = bytes(10) + b"\xff\xff"
-GREETING, GREETING_WITH_PASSWORD = bytes((VERSION, 1, AUTH_NONE)), bytes((VERSION, 2, AUTH_NONE, AUTH_PASSWORD))
+GREETING = bytes((VERSION, 1, AUTH_NONE))
+GREETING_WITH_PASSWORD = bytes((VERSION, 2, AUTH_NONE, AUTH_PASSWORD))
 
 NO_UDP = "the proxy doesn't carry UDP"
 
@@ -106,7 +114,8 @@ def datagram_header_size(datagram: memoryview) -> int | None:
 @lru_cache(maxsize=1024)
 def datagram_source(header: bytes) -> tuple[str, int]:
     """Return the address or name, and the port, in a header that ``datagram_header_size`` has measured."""
-    address, port = header[4:-PORT_BYTES], int.from_bytes(header[-PORT_BYTES:])
+    address = header[4:-PORT_BYTES]
+    port = int.from_bytes(header[-PORT_BYTES:])
     if header[3] == DOMAIN_NAME:
         return address[1:].decode("latin-1").lower(), port
     address = address.removeprefix(IPV4_MAPPED)

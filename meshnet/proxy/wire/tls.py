@@ -12,15 +12,20 @@ from meshnet.core.model.cidr import format_address, parse_address
 from meshnet.core.model.errors import AmbiguousHello, IncompleteHello, InvalidValue
 from meshnet.core.model.hostname import normalise_host_name
 
-RECORD_TYPES, HANDSHAKE = range(20, 25), 22
+RECORD_TYPES = range(20, 25)
+HANDSHAKE = 22
 MAX_MAJOR_VERSION = 15
 """Some servers accept a first record with any version below 16.0."""
 
-TLS_MAJOR_VERSION, CLIENT_HELLO = 3, b"\x01"
-SERVER_NAME, HOST_NAME = b"\0\0", b"\0"
+TLS_MAJOR_VERSION = 3
+CLIENT_HELLO = b"\x01"
+SERVER_NAME = b"\0\0"
+HOST_NAME = b"\0"
 
-RECORD_HEADER_BYTES, HANDSHAKE_HEADER_BYTES = 5, 4
-VERSION_BYTES, RANDOM_BYTES = 2, 32
+RECORD_HEADER_BYTES = 5
+HANDSHAKE_HEADER_BYTES = 4
+VERSION_BYTES = 2
+RANDOM_BYTES = 32
 ALERT_SIZE = 2
 MAX_RECORD_BYTES = 1 << 14
 MAX_HELLO_BYTES = 1 << 16

@@ -23,7 +23,8 @@ from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import ADDRESS_BITS, Family, parse_address
 from meshnet.core.model.errors import ToolError
 
-INTERFACE_NAME, UNUSED_PEER_NAME = "eth0", "unused"
+INTERFACE_NAME = "eth0"
+UNUSED_PEER_NAME = "unused"
 
 SANDBOX_ADDRESSES: dict[Family, str] = {4: "198.18.0.1", 6: "2001:2::1"}
 PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
@@ -32,10 +33,19 @@ PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
 PREFIX_LENGTHS: dict[Family, int] = {4: 24, 6: 120}
 
 NEW_LINK = 16
-IFLA_IFNAME, IFLA_LINKINFO, IFLA_NET_NS_FD, INFO_KIND, INFO_DATA, VETH_PEER = 3, 18, 28, 1, 2, 1
+IFLA_IFNAME = 3
+IFLA_LINKINFO = 18
+IFLA_NET_NS_FD = 28
+INFO_KIND = 1
+INFO_DATA = 2
+VETH_PEER = 1
 """linux/if_link.h and linux/veth.h."""
 
-TABLE_MAIN, PROTOCOL_BOOT, SCOPE_GLOBAL, SCOPE_LINK, UNICAST = 254, 3, 0, 253, 1
+TABLE_MAIN = 254
+PROTOCOL_BOOT = 3
+SCOPE_GLOBAL = 0
+SCOPE_LINK = 253
+UNICAST = 1
 """linux/rtnetlink.h."""
 
 NO_IPV6_ERRNOS = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)

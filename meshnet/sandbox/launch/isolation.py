@@ -16,7 +16,12 @@ from meshnet.core.kernel.process.userns import CLONE_NEWUSER
 from meshnet.core.model.errors import MeshnetError, PermissionMissing, UnsupportedError
 
 CLONE_NEWNS = 0x00020000
-MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x8, 0x1000, 0x4000, 0x40000
+MS_NOSUID = 0x2
+MS_NODEV = 0x4
+MS_NOEXEC = 0x8
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_PRIVATE = 0x40000
 """linux/sched.h and linux/mount.h."""
 
 MNT_DETACH = 2
@@ -39,7 +44,8 @@ DROPPED_CAPABILITIES = (12, 13, 16, 17, 19, 21, 38, 39)
 """CAP_NET_ADMIN, NET_RAW, SYS_MODULE, SYS_RAWIO, SYS_PTRACE, SYS_ADMIN, PERFMON and BPF (linux/capability.h).
 They would let root in the sandbox change its rules and mounts."""
 
-PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 24, 38
+PR_CAPBSET_DROP = 24
+PR_SET_NO_NEW_PRIVS = 38
 
 
 def can_map_other_users() -> bool:

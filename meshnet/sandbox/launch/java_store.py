@@ -12,9 +12,12 @@ from meshnet.sandbox.launch.trust import PEM_BEGIN
 KEYSTORE_PATHS = ("/etc/ssl/certs/java/cacerts", "/etc/pki/ca-trust/extracted/java/cacerts")
 """The system's Java trust stores: Debian and Alpine, then Red Hat."""
 
-MAGIC, VERSION, TRUSTED_CERT_TAG = 0xFEEDFEED, 2, 2
+MAGIC = 0xFEEDFEED
+VERSION = 2
+TRUSTED_CERT_TAG = 2
 PEM_END = "-----END CERTIFICATE-----"
-PASSWORD, SALT = "changeit", b"Mighty Aphrodite"
+PASSWORD = "changeit"  # noqa: S105
+SALT = b"Mighty Aphrodite"
 """The default keystore password, and the fixed salt of the JKS checksum."""
 
 

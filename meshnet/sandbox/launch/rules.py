@@ -5,7 +5,9 @@ from __future__ import annotations
 from meshnet.core.model.cidr import Family, parse_cidr
 from meshnet.core.model.spec import Dns, Inbound, Outbound, Sidecar, Spec
 
-TCP_PORT, UDP_PORT, DNS_PORT = 15001, 15002, 15053
+TCP_PORT = 15001
+UDP_PORT = 15002
+DNS_PORT = 15053
 RESERVED_PORTS = frozenset((TCP_PORT, UDP_PORT, DNS_PORT))
 
 UNUSED_MARK = 0x53B

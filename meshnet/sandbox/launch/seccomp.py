@@ -68,19 +68,28 @@ confined by network namespaces."""
 BLOCKED_IOCTLS = (0x5412, 0x541C)
 """TIOCSTI and TIOCLINUX (asm-generic/ioctls.h) inject terminal input, which the user's shell would later execute."""
 
-PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 22, 2
+PR_SET_SECCOMP = 22
+SECCOMP_MODE_FILTER = 2
 
-LOAD, JUMP_EQ, JUMP_GE, RETURN = 0x20, 0x15, 0x35, 0x06
+LOAD = 0x20
+JUMP_EQ = 0x15
+JUMP_GE = 0x35
+RETURN = 0x06
 """BPF_LD | BPF_W | BPF_ABS, BPF_JMP | BPF_JEQ | BPF_K, BPF_JMP | BPF_JGE | BPF_K and BPF_RET | BPF_K of
 linux/bpf_common.h."""
 
-SYSCALL_NUMBER, ARCHITECTURE, FIRST_ARGUMENT, SECOND_ARGUMENT = 0, 4, 16, 24
+SYSCALL_NUMBER = 0
+ARCHITECTURE = 4
+FIRST_ARGUMENT = 16
+SECOND_ARGUMENT = 24
 """Offsets in struct seccomp_data (linux/seccomp.h). Argument offsets select the low 32 bits on little-endian CPUs."""
 
 SOCK_FILTER = struct.Struct("=HBBI")
 
-ALLOW, ERROR = 0x7FFF0000, 0x00050000
-EPERM, EAFNOSUPPORT = 1, 97
+ALLOW = 0x7FFF0000
+ERROR = 0x00050000
+EPERM = 1
+EAFNOSUPPORT = 97
 
 
 def restrict_system_calls() -> None:

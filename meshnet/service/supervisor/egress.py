@@ -42,10 +42,14 @@ class EgressService(Service):
         inbox: Inbox | None = None,
     ) -> None:
         super().__init__(log, is_patient=True)
-        self._namespace, self._name, self._outlet = namespace, name, outlet
+        self._namespace = namespace
+        self._name = name
+        self._outlet = outlet
         self._inbox = inbox or Inbox(namespace)
         self._count = worker_count or default_worker_count()
-        self._plan, self._plan_fd, self._is_sent = _outline(plan), _plan_file(plan), False
+        self._plan = _outline(plan)
+        self._plan_fd = _plan_file(plan)
+        self._is_sent = False
         self._journal_fds: list[int] = []
         self._listeners: dict[Port, list[socket.socket]] = {}
         self._tables: dict[tuple[Cidr, Cidr], int] = {}

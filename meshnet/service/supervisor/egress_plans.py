@@ -37,7 +37,8 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
 
     An upstream whose password can't be read is unusable, and the others still work.
     """
-    spec, groups = policy.hosts[name], policy.proxies[name].groups()
+    spec = policy.hosts[name]
+    groups = policy.proxies[name].groups()
     upstreams: dict[str, ProxyAddress | str] = {}
     for key, (owner, upstream) in policy.upstreams(name).items():
         try:

@@ -23,8 +23,10 @@ from meshnet.proxy.events.terminal import Advise, Terminal
 from meshnet.proxy.limited_log import INTERVAL_SECONDS, print_line
 from meshnet.service.task import Task
 
-SO_SNDBUFFORCE, QUEUE_BYTES = 32, 8 << 20
-BATCH_SIZE, PAUSE_SECONDS = 2000, 0.1
+SO_SNDBUFFORCE = 32
+QUEUE_BYTES = 8 << 20
+BATCH_SIZE = 2000
+PAUSE_SECONDS = 0.1
 """Records are read in batches, because a turn of the supervisor's loop costs more than a record."""
 
 
@@ -58,18 +60,23 @@ class EventHub(Task):
         *,
         is_attended: bool = False,
     ) -> None:
-        self.writer, self._learned, self._terminal = writer, learned, Terminal(say, advise)
+        self.writer = writer
+        self._learned = learned
+        self._terminal = Terminal(say, advise)
         self.reads_refusals = bool(is_attended or writer or learned)
         self.has_failed = False
-        (self._records, records), (self._questions, questions) = _open_channel(), _open_channel()
+        self._records, records = _open_channel()
+        self._questions, questions = _open_channel()
         with contextlib.suppress(OSError):  # a user namespace can only raise it to net.core.wmem_max
             records.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, QUEUE_BYTES)
             records.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, QUEUE_BYTES)
         self.outlet = Outlet(writer, records, questions, bool(learned and not learned.collects_refusals))
-        self._stream, self._processes = self.outlet.open_stream(), ProcessSearch(None)
+        self._stream = self.outlet.open_stream()
+        self._processes = ProcessSearch(None)
         self._stream.refusals, self._stream.budget = self._read, None  # the reader of the kernel has its own limit
         self._paused_until: float | None = None
-        self._reported_losses, self._report_at = 0, 0.0
+        self._reported_losses = 0
+        self._report_at = 0.0
         self._loss_file: LossFile | None = None
 
     def show_losses_in(self, namespace: Namespace) -> None:

@@ -16,7 +16,8 @@ from pathlib import Path
 from meshnet.core.kernel.netns import Namespace
 from meshnet.host import store
 
-WAIT_SECONDS, POLL_SECONDS = 10.0, 0.02
+WAIT_SECONDS = 10.0
+POLL_SECONDS = 0.02
 TIME_BYTES = 8
 
 
@@ -33,7 +34,8 @@ class Follower:
 
     def __init__(self, namespace: Namespace) -> None:
         self._path = store.DIRECTORY.with_name(f"{_prefix(namespace)}{os.getpid()}")
-        self._fd, self._time = -1, -1
+        self._fd = -1
+        self._time = -1
 
     def report(self, followed: int) -> None:
         """Record the ``store_time`` from before the store was read."""
@@ -55,7 +57,8 @@ class Follower:
 
 def await_followers(namespace: Namespace) -> Iterator[str]:
     """Wait for the other supervisors, and yield a warning for each that takes too long. Don't hold the lock."""
-    changed, deadline = store_time(namespace), time.monotonic() + WAIT_SECONDS
+    changed = store_time(namespace)
+    deadline = time.monotonic() + WAIT_SECONDS
     prefix = _prefix(namespace)
     for path in store.DIRECTORY.parent.glob(f"{prefix}*") if changed and store.is_private() else ():
         pid = path.name.removeprefix(prefix)

@@ -42,7 +42,8 @@ def lacks_room(fd: int) -> bool:
 
 def move_to_memory(fd: int) -> int:
     """Return a copy of a table, and close its file."""
-    copy, empty = libc.memfd_create("names"), bytes(PAGE_BYTES)
+    copy = libc.memfd_create("names")
+    empty = bytes(PAGE_BYTES)
     with open(fd, "rb") as file:
         for offset in range(0, os.fstat(fd).st_size, PAGE_BYTES):
             if (page := file.read(PAGE_BYTES)) != empty:

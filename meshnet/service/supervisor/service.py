@@ -15,9 +15,11 @@ if TYPE_CHECKING:  # it imports asyncio, which a watcher without proxies has no 
 
     from meshnet.proxy.runtime.workers import Workers
 
-POLL_SECONDS, MAX_POLL_SECONDS = 0.5, 2.0
+POLL_SECONDS = 0.5
+MAX_POLL_SECONDS = 2.0
 DRAIN_SECONDS = 3.0
-HANDOVER_SECONDS, HANDOVER_POLL_SECONDS = 1.5, 0.02
+HANDOVER_SECONDS = 1.5
+HANDOVER_POLL_SECONDS = 0.02
 MAX_RETIRED = 16
 """So many earlier sets of workers may still be finishing their connections."""
 
@@ -35,8 +37,11 @@ class Service(abc.ABC):
         self.workers: Workers | None = None
         self.is_finished = False
         self._retired: list[Workers] = []
-        self._log, self._is_patient = log, is_patient
-        self._last_report, self._pause, self._start_at = "", POLL_SECONDS, 0.0
+        self._log = log
+        self._is_patient = is_patient
+        self._last_report = ""
+        self._pause = POLL_SECONDS
+        self._start_at = 0.0
         self._handover_until = time.monotonic() + HANDOVER_SECONDS
 
     @abc.abstractmethod
@@ -72,7 +77,8 @@ class Service(abc.ABC):
                 self.maintain()
             if self.workers is None and not self.is_finished and time.monotonic() >= self._start_at:
                 self.workers = self.start()
-                self._last_report, self._pause = "", POLL_SECONDS
+                self._last_report = ""
+                self._pause = POLL_SECONDS
             if self.workers is not None:
                 self._keep_workers(self.workers)
         except (MeshnetError, OSError) as error:
@@ -145,7 +151,8 @@ class Service(abc.ABC):
     def stop_workers(self) -> None:
         for workers in self.all_workers:
             workers.stop()
-        self.workers, self._retired = None, []
+        self.workers = None
+        self._retired = []
 
     def close(self) -> None:
         self.stop_workers()

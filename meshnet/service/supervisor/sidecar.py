@@ -29,7 +29,8 @@ from meshnet.service.supervisor.service import Service
 from meshnet.service.supervisor.services import Supervisor, prepare_process
 from meshnet.service.task import Task
 
-PRINT_STATS, RETIRE = b"p", b"r"
+PRINT_STATS = b"p"
+RETIRE = b"r"
 OPENERS = {"tcp": open_tcp_listener, "udp": open_udp_listener}
 
 
@@ -51,9 +52,12 @@ def supervise_sidecar(namespace: Namespace, settings: Settings, read_again: Call
 class SidecarService(Service):
     def __init__(self, namespace: Namespace, settings: Settings, writer: RecordWriter | None) -> None:
         super().__init__(_log, is_patient=False)
-        self._namespace, self._writer, self._holder = namespace, writer, holder_of(namespace.ref)
+        self._namespace = namespace
+        self._writer = writer
+        self._holder = holder_of(namespace.ref)
         self._resources = claim_resources()
-        self._settings, self.drain_seconds = fit_limits(settings, self._resources), settings.drain_seconds
+        self._settings = fit_limits(settings, self._resources)
+        self.drain_seconds = settings.drain_seconds
         self._sockets: dict[Binding, socket.socket] = {}
 
     def start(self) -> Workers:
@@ -75,7 +79,8 @@ class SidecarService(Service):
         settings = fit_limits(settings, self._resources)
         if settings == self._settings:
             return
-        bindings, own_ports = _bindings(settings), {binding.port_key for binding in self._sockets}
+        bindings = _bindings(settings)
+        own_ports = {binding.port_key for binding in self._sockets}
         require_files(len(bindings))
         added = _listen(settings, [binding for binding in bindings if binding.port_key not in own_ports])
         self.send(RETIRE)
@@ -95,7 +100,8 @@ class SidecarService(Service):
             own_pids = {os.getpid(), *(pid for workers in self.all_workers for pid in workers.pids)}
             self._holder = find_holder(self._holder, own_pids)
             if self._holder is None:
-                self.is_finished, self.drain_seconds = True, 0
+                self.is_finished = True
+                self.drain_seconds = 0
 
     def close_listeners(self) -> None:
         while self._sockets:
@@ -119,7 +125,8 @@ class _Answers(Task):
     """Answers SIGUSR1 with the counters, and SIGHUP by reading the spec again."""
 
     def __init__(self, service: SidecarService, read_again: Callable[[], Settings]) -> None:
-        self._service, self._read_again = service, read_again
+        self._service = service
+        self._read_again = read_again
 
     def report(self) -> None:
         self._service.send(PRINT_STATS)

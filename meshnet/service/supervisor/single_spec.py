@@ -31,7 +31,8 @@ def selected_units(spec: AnySpec) -> list[str]:
 
 def apply_with_cgroups(spec: AnySpec, backend: BackendOption, apply: Apply) -> Changes:
     """Create the spec's cgroups and apply it, even while a change is unconfirmed, because a service may be waiting."""
-    paths, units = spec.cgroup_paths, selected_units(spec)
+    paths = spec.cgroup_paths
+    units = selected_units(spec)
     systemd.require_matching_slices(paths)
     for _ in range(MAX_ATTEMPTS):
         ids = systemd.create_cgroups(paths)
@@ -69,7 +70,9 @@ def keep_applied(
 
 class _SpecFile(Task):
     def __init__(self, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
-        self._path, self._change, self._log = path, change, log
+        self._path = path
+        self._change = change
+        self._log = log
 
     def reload(self) -> None:
         try:

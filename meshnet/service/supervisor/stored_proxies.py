@@ -85,13 +85,17 @@ class StoredProxies(Task):
         log: Log,
         options: Options | None = None,
     ) -> None:
-        self._supervisor, self._namespace = supervisor, namespace
-        self._is_wanted, self._log, self._options = is_wanted, log, options or Options()
+        self._supervisor = supervisor
+        self._namespace = namespace
+        self._is_wanted = is_wanted
+        self._log = log
+        self._options = options or Options()
         self._outlet = supervisor.events.outlet
         self._store: object = None
         self._files: dict[Path, object] = {}
         self._retry_at = math.inf
-        self._follower, self._followed = Follower(namespace), 0
+        self._follower = Follower(namespace)
+        self._followed = 0
         self._inbox = Inbox(namespace)
         self._locks: dict[str, contextlib.ExitStack] = {}
         self._held: set[str] = set()
@@ -225,14 +229,16 @@ class StoredProxies(Task):
         if isinstance(running, EgressService):
             running.use(plan)
             return running
-        options, log = self._options, partial(self._say, name)
+        options = self._options
+        log = partial(self._say, name)
         return EgressService(self._namespace, name, plan, log, self._outlet, options.workers, self._inbox)
 
     def _unwrap(self, name: str, entry: UnwrapEntry, transport: Transport, running: Service | None) -> Service:
         from meshnet.proxy.unwrap.settings import Unwrap
         from meshnet.service.supervisor.unwrap import Place, UnwrapService
 
-        ref, settings = self._namespace.ref, Unwrap.from_entry(entry, transport, DRAIN_SECONDS)
+        ref = self._namespace.ref
+        settings = Unwrap.from_entry(entry, transport, DRAIN_SECONDS)
         if isinstance(running, UnwrapService):
             running.use(settings)
             return running

@@ -67,13 +67,18 @@ class UnwrapService(Service):
         is_patient: bool = False,
     ) -> None:
         super().__init__(log, is_patient=is_patient)
-        self._unwrap, self._place, self._backend, self._outlet = unwrap, place, backend, outlet
+        self._unwrap = unwrap
+        self._place = place
+        self._backend = backend
+        self._outlet = outlet
         self._application = place.application
-        self.drain_seconds, self.has_connections = unwrap.drain_seconds, unwrap.transport == "tcp"
+        self.drain_seconds = unwrap.drain_seconds
+        self.has_connections = unwrap.transport == "tcp"
         self._wanted = unwrap
         self._sockets: dict[Endpoint, socket.socket] = {}
         self._is_listening = self._has_other_ports = False
-        self._listening, self._serving = contextlib.ExitStack(), contextlib.ExitStack()
+        self._listening = contextlib.ExitStack()
+        self._serving = contextlib.ExitStack()
         self._repair_at = 0.0
 
     @property
@@ -91,7 +96,8 @@ class UnwrapService(Service):
                 send_trust(workers, unwrap.trusted)
             if self.workers is not None:
                 self._worker.trust(unwrap.trusted)
-            earlier, self._unwrap = self._unwrap, replace(self._unwrap, trusted=unwrap.trusted)
+            earlier = self._unwrap
+            self._unwrap = replace(self._unwrap, trusted=unwrap.trusted)
             self._has_other_ports |= not set(_implied_endpoints(self._unwrap)) <= set(_implied_endpoints(earlier))
 
     def start(self) -> Workers:
@@ -113,7 +119,9 @@ class UnwrapService(Service):
     def _switch(self) -> None:
         """Take the wanted settings, and close the listeners that they lack."""
         self._listening.close()
-        self._unwrap, self._has_other_ports, self._is_listening = self._wanted, False, False
+        self._unwrap = self._wanted
+        self._has_other_ports = False
+        self._is_listening = False
         for endpoint in self._sockets.keys() - {*self._unwrap.listen, *_implied_endpoints(self._unwrap)}:
             self._sockets.pop(endpoint).close()
 
@@ -157,7 +165,8 @@ class UnwrapService(Service):
     def close_listeners(self) -> None:
         for listener in self._listeners:
             listener.close()
-        self._sockets, self._is_listening = {}, False
+        self._sockets = {}
+        self._is_listening = False
 
     def release(self) -> None:
         self.close_listeners()
@@ -175,7 +184,8 @@ class UnwrapService(Service):
                     self.close_listeners()
                     raise
                 stack.enter_context(carried_over(self._unwrap, self._outer, self._listeners, self._sessions))
-            self._listening, self._is_listening = stack.pop_all(), True
+            self._listening = stack.pop_all()
+            self._is_listening = True
 
     def _listen(self) -> None:
         implied = _implied_endpoints(self._unwrap)
@@ -200,13 +210,15 @@ class UnwrapService(Service):
     def _serve(self, ref: NamespaceRef) -> Workers:
         with contextlib.ExitStack() as stack:
             namespace = self._namespace = stack.enter_context(open_namespace(ref))
-            unwrap, name = self._fit_to(namespace), spec_name(self._unwrap)
+            unwrap = self._fit_to(namespace)
+            name = spec_name(self._unwrap)
             self._set_accepting(accepts=True)
             self._rules = stack.enter_context(Rules(namespace, name, self._backend, self._log))
             for warning in run_apart(partial(guard_warnings, namespace), private_fd=-1):  # keeps workers small
                 self._log(f"warning: {warning}")
             # The earlier rules go only now, so that open connections never lack them.
-            earlier, self._serving = self._serving, stack.pop_all()
+            earlier = self._serving
+            self._serving = stack.pop_all()
         try:
             earlier.close()
         finally:

@@ -30,7 +30,9 @@ class Rules:
     """
 
     def __init__(self, namespace: Namespace, name: str, backend: BackendOption, log: Callable[[str], None]) -> None:
-        self._namespace, self._backend, self._log = namespace, backend, log
+        self._namespace = namespace
+        self._backend = backend
+        self._log = log
         self._ref = CURRENT_NAMESPACE if namespace.is_current else namespace.fd_ref
         self._spec = HostSpec(name, routing=RETURN_PATH)
         self._stack = contextlib.ExitStack()
@@ -80,7 +82,8 @@ class Rules:
         with Session(self._ref, self._backend) as session:
             if self._is_stored and not self._is_in_store():
                 self._log(f"warning: the spec {self._spec.name} was removed, so clients may get no replies; restart")
-                self._interest, self._readings = Interest(), {}
+                self._interest = Interest()
+                self._readings = {}
             elif self._apply(session):
                 self._log("restored the rules")
         self._is_damaged = False
@@ -88,7 +91,8 @@ class Rules:
     def _apply(self, session: Session) -> bool:
         """Apply the spec, and remove those of killed commands. Return whether the rules changed."""
         confirm.require_none(self._namespace)
-        update, running = applied_specs.add_specs(session, self._spec), running_names()
+        update = applied_specs.add_specs(session, self._spec)
+        running = running_names()
         kept = [entry for entry in update.kept if entry.name in running or not is_from_unwrap(entry)]
         if len(kept) < len(update.kept):
             update = applied_specs.Update(session, update.before, kept, update.new)

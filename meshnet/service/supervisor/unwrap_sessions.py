@@ -52,7 +52,8 @@ def fill_sessions(
     unwrap: Unwrap, namespace: Namespace, listeners: Sequence[socket.socket], sessions: BinaryIO, earlier: bytes = b""
 ) -> None:
     """Replace the content of ``sessions`` with the ``earlier`` ones, and the senders' sockets that are open now."""
-    framing, now = Framing(unwrap.udp_headers, 2 * MAX_LINKS), time.monotonic()
+    framing = Framing(unwrap.udp_headers, 2 * MAX_LINKS)
+    now = time.monotonic()
     with contextlib.suppress(ValueError, TypeError, LookupError):  # there are none, or they are damaged
         framing.load(earlier, now)
     if unwrap.udp_headers == "first":  # in the other modes, one socket may serve all clients for ever

@@ -38,7 +38,8 @@ def target_warnings(namespace: Namespace, transport: Transport, targets: Sequenc
 def _check(namespace: Namespace, target: Endpoint, sockets: Sequence[ListeningSocket]) -> Iterator[str]:
     address = int.from_bytes(target.packed)
     with namespace.entered():
-        route, interfaces = route_to(target.family, address), read_interfaces()
+        route = route_to(target.family, address)
+        interfaces = read_interfaces()
     if route is None:
         return
     program = _listening_program(target, sockets) if route.kind == "local" else ""

@@ -41,7 +41,8 @@ class SpecArguments:
     """The specs of the command line."""
 
     def __init__(self, files: Sequence[str], flags: flag_spec.Flags | None) -> None:
-        self._files, self._flags = files, flags
+        self._files = files
+        self._flags = flags
         self.passwords: Passwords = flags.passwords if flags else {}
         self.policy = flags.policy if flags else None
         self._policy_state: object = None
@@ -68,7 +69,8 @@ class SpecArguments:
         """Return the readers of the events, with advice in the words of the command line. Raises UsageError."""
         flags = self._flags
         for_ping = None if flags is None or flags.proxy else "" if flags.real_addresses else "--real-addresses"
-        advice, learned = FlagAdvice(lambda: self._access, self.policy, for_ping), None
+        advice = FlagAdvice(lambda: self._access, self.policy, for_ping)
+        learned = None
         if learn_path is not None:
             rules = [rule for spec in specs if isinstance(spec, HostSpec) for rule in spec.rules]
             has_allowlist = flags.is_confined if flags else any(map(_rejects_the_rest, rules))
@@ -159,7 +161,8 @@ class _Reloads(Task):
     """Applies the specs again on SIGHUP, and when the policy file changes."""
 
     def __init__(self, up: Up, names: Sequence[str]) -> None:
-        self._up, self._names = up, names
+        self._up = up
+        self._names = names
         self._is_reset_due = False
 
     def after_step(self) -> None:

@@ -30,13 +30,15 @@ class NftReader:
 
     def cause(self, event: Event, interest: Interest) -> tuple[str, Urgency] | None:
         if event is events.OVERRUN:
-            urgency, self._urgency = self._urgency or "doubt", None
+            urgency = self._urgency or "doubt"
+            self._urgency = None
             return "too many nftables events to read", urgency
         if (author := events.parse_nft_author(event)) is None:
             if self._urgency != "damage":
                 self._urgency = _nft_urgency(event, interest) or self._urgency
             return None
-        finished, self._urgency = self._urgency, None
+        finished = self._urgency
+        self._urgency = None
         return (f"{printable(author)} changed the rules", finished) if finished else None
 
 

@@ -33,8 +33,10 @@ from meshnet.service.watch.schedule import FOLLOW_UP_SECONDS, MAX_FIGHT_SECONDS,
 from meshnet.service.watch.spec_folder import Load
 
 Source = Literal["files", "network"]
-POLL_SECONDS, MAX_POLL_SECONDS = 2.0, 30.0
-IDLE_SHARE, BUSY_SHARE = 0.0005, 0.05
+POLL_SECONDS = 2.0
+MAX_POLL_SECONDS = 30.0
+IDLE_SHARE = 0.0005
+BUSY_SHARE = 0.05
 """The part of a core that readings may take without events, and during a flood of them."""
 
 ENGINE_SECONDS = 60.0
@@ -64,18 +66,26 @@ class Watcher(Task):
     """SIGHUP applies any ``folder`` again. If it ``waits``, it takes over when the namespace's watcher ends."""
 
     def __init__(self, namespace: Namespace, log: Log, folder: Folder | None, apply: Apply, *, waits: bool) -> None:
-        self._apply, self._waits = apply, waits
-        self._reload_due, self._reload_failures = math.inf, 0
-        self._namespace, self._log, self._folder = namespace, log, folder
-        self._state, self._pace, self._nft_reader = State(), Pace(), event_filter.NftReader()
+        self._apply = apply
+        self._waits = waits
+        self._reload_due = math.inf
+        self._reload_failures = 0
+        self._namespace = namespace
+        self._log = log
+        self._folder = folder
+        self._state = State()
+        self._pace = Pace()
+        self._nft_reader = event_filter.NftReader()
         self._survey_due: dict[Source, float] = {"files": math.inf, "network": math.inf}
         self._survey_not_before: dict[Source, float] = {"files": 0, "network": 0}
         self._pending: list[str] = []
-        self._load_due, self._load_retries = math.inf, 0
+        self._load_due = math.inf
+        self._load_retries = 0
         self._own_store: object = None
         self._lock_fd = -1
         self._is_start = self._has_events = False
-        self._follow_up_due, self._follow_ups = math.inf, iter(FOLLOW_UP_SECONDS)
+        self._follow_up_due = math.inf
+        self._follow_ups = iter(FOLLOW_UP_SECONDS)
         self._standby_due = math.inf
         self._news: Entry | None = None
         self._stack = contextlib.ExitStack()
@@ -159,14 +169,16 @@ class Watcher(Task):
         self._stack.close()
 
     def _watch(self) -> None:
-        has_events, self._has_events = self._has_events, False
+        has_events = self._has_events
+        self._has_events = False
         for source, source_due in self._survey_due.items():
             if source_due <= time.monotonic():
                 self._survey(source)
         if self.is_finished:
             return
         if self._follow_up_due <= time.monotonic():
-            self._follow_up_due, self._state.containers = math.inf, ()
+            self._follow_up_due = math.inf
+            self._state.containers = ()
             self._pace.request(time.monotonic(), "the container engine was asked again", "input")
         if self._reload_due <= time.monotonic():
             self._reload_due = math.inf
@@ -203,13 +215,15 @@ class Watcher(Task):
         self._survey_due[source] = min(self._survey_due[source], due)
 
     def _survey(self, source: Source) -> None:
-        started, last = time.process_time(), self._state.readings
+        started = time.process_time()
+        last = self._state.readings
         self.is_finished = self.is_finished or self._is_gone()
         if source == "files":
             gc.collect()  # cheap after gc.freeze, and it empties the interpreter's free lists
             self._inotify.follow(watched_paths(self._namespace, self._state.interest))
         readings = survey(self._namespace, self._state.interest, last, lambda subject: subject.source == source)
-        now, cost = time.monotonic(), time.process_time() - started
+        now = time.monotonic()
+        cost = time.process_time() - started
         self._survey_not_before[source] = now + cost / BUSY_SHARE
         pause = min(max(POLL_SECONDS, cost / IDLE_SHARE), MAX_POLL_SECONDS)
         self._survey_due[source] = now + pause if source == "files" else math.inf
@@ -220,7 +234,8 @@ class Watcher(Task):
                 self._pace.request(now, subject.cause, "damage" if subject.is_own else "input")
 
     def _check(self) -> None:
-        started, causes = time.monotonic(), self._pace.causes
+        started = time.monotonic()
+        causes = self._pace.causes
         check = Check(self._namespace, self._state, causes, self._log, self._nft_events, self._apply)
         try:
             outcome = run_apart(check.run, private_fd=self._lock_fd)
@@ -230,7 +245,8 @@ class Watcher(Task):
             self._survey_due["files"] = self._pace.due
             return
         self._plan_follow_up(outcome.state)
-        self._state, now = outcome.state, time.monotonic()
+        self._state = outcome.state
+        now = time.monotonic()
         # Unlike a failed check, a failed reload must not delay the repairs.
         self._reload_due = now + retry_pause(self._reload_failures) if outcome.has_unloaded_lists else math.inf
         self._reload_failures = self._reload_failures + 1 if outcome.has_unloaded_lists else 0

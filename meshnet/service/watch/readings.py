@@ -44,7 +44,8 @@ class Subject(NamedTuple):
 
 
 STORE = Subject("files", "the stored specs")
-CONTAINER_LINKS, DOCKER = Subject("network", "the containers' links"), Subject("files", "Docker")
+CONTAINER_LINKS = Subject("network", "the containers' links")
+DOCKER = Subject("files", "Docker")
 DOCKER_PID_FILE = "/run/docker.pid"
 """With live-restore, Docker can start without any change of a link."""
 

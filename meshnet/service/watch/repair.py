@@ -79,8 +79,11 @@ class Check:
         apply: Apply,
     ) -> None:
         self._apply = apply
-        self._namespace, self._last, self._causes = namespace, last, causes
-        self._log, self._nft_events = log, nft_events
+        self._namespace = namespace
+        self._last = last
+        self._causes = causes
+        self._log = log
+        self._nft_events = nft_events
         self._state = State(last.interest, dict(last.readings), list_states=dict(last.list_states))
         self._state.unchecked = last.unchecked
         self._outcome = RepairResult(self._state)
@@ -192,7 +195,8 @@ class Check:
 
     def _containers(self) -> tuple[NamedSender, ...]:
         """A repair of flushed rules shouldn't wait for the engines."""
-        last, now = self._last.readings, self._state.readings
+        last = self._last.readings
+        now = self._state.readings
         if self._last.containers and all(last.get(one) == now.get(one) for one in (STORE, CONTAINER_LINKS, DOCKER)):
             return self._last.containers
         with self._namespace.entered():

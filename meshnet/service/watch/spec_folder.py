@@ -73,8 +73,13 @@ class Load:
         *,
         is_start: bool = False,
     ) -> None:
-        self._apply_update, self._is_start = apply, is_start
-        self._namespace, self._folder, self._backend, self._log, self._only = namespace, folder, backend, log, only
+        self._apply_update = apply
+        self._is_start = is_start
+        self._namespace = namespace
+        self._folder = folder
+        self._backend = backend
+        self._log = log
+        self._only = only
         self._result = Loaded()
         self._paths: list[str] = []
 

@@ -53,7 +53,10 @@ class Commands:
         self.is_nft_file = False
         self.is_involved = False  # whether the latest error concerns a command
         self.quoted_dumps: list[Line] = []  # what a bare cat prints outside a script
-        self._lines, self._originals, self._firewall, self._run = lines, originals, firewall, run
+        self._lines = lines
+        self._originals = originals
+        self._firewall = firewall
+        self._run = run
         self._fetched: list[Line] = []
         self._indentation = ""  # of the #! line
         self._is_verbatim = False
@@ -70,7 +73,8 @@ class Commands:
         self.is_nft_file = "nft" in line
         self.is_involved = True
         if start_script(state, line):
-            self.shell.state, self._has_ended = state, False
+            self.shell.state = state
+            self._has_ended = False
             self._is_verbatim = self._originals.get(number, "").strip() == line
             self._indentation = _indentation(self._originals.get(number, ""))
         self.is_involved = False
@@ -83,7 +87,8 @@ class Commands:
         if is_outdented or line.startswith(("```", "~~~")) or CLEAR_PROMPT.match(line):
             self.is_involved = True
             self.shell.finish()
-            self.shell.state, self._indentation = State(), ""
+            self.shell.state = State()
+            self._indentation = ""
             self.is_involved = self.is_nft_file = self._is_verbatim = self._has_ended = False
 
     def is_script_line(self) -> bool:
@@ -106,7 +111,8 @@ class Commands:
         if self._is_after_script:
             return
         self._run.line, changes = number, self._firewall.change_count
-        self.is_involved, self.shell.is_at_prompt = True, False
+        self.is_involved = True
+        self.shell.is_at_prompt = False
         try:
             text, is_certain = self._command_text(line, default_tool)
             if text and (block := self._parse(text, is_certain)):
@@ -131,7 +137,8 @@ class Commands:
             line = self._original(self._fetched[0]).removeprefix(self._indentation).lstrip()
         is_script = bool(self.shell.state.shell)
         if not is_script and (prompt := PROMPT.match(line)):
-            text, self.shell.is_at_prompt = line[prompt.end() :], True
+            text = line[prompt.end() :]
+            self.shell.is_at_prompt = True
             if text.endswith("^C") and CHANGE.search(text):
                 raise RuleSyntaxError("this command was cancelled with ^C; remove the line")
             if (shown := SHOW_FILE.fullmatch(text)) and self._lines and self._lines[-1][1].startswith("#!"):
@@ -221,7 +228,8 @@ class Commands:
 
     def _quote(self, block: Block) -> None:
         output: list[Line] = []
-        outer, self.shell.streams = self.shell.streams, Streams(outputs={"1": output})
+        outer = self.shell.streams
+        self.shell.streams = Streams(outputs={"1": output})
         try:
             self._execute(block)
         finally:

@@ -52,7 +52,9 @@ class Dumps:
         self.legacy_warnings: set[Family] = set()
         self.unread: list[Unread] = []
         self.notes: list[str] = []
-        self._run, self._name, self._family = run, name, family
+        self._run = run
+        self._name = name
+        self._family = family
         self._loaded_count = 0
         self._loaded: dict[Key, RuleSet] = {}  # until a command changes them
         self._xtables: dict[Key, Xtables] = {}
@@ -76,7 +78,8 @@ class Dumps:
         return self._loaded | {key: xtables.build() for key, xtables in self._xtables.items() if xtables.tables}
 
     def load(self) -> None:
-        sections, self._loaded_count = self.sections[self._loaded_count :], len(self.sections)
+        sections = self.sections[self._loaded_count :]
+        self._loaded_count = len(self.sections)
         self.variants |= {section.source.variant for section in sections}
         legacy_variants = {"legacy"}
         if "nft" in self.variants:

@@ -72,7 +72,8 @@ def read_pasted(text: str, name: str, family: Family | None = None) -> PastedRul
 
             nft = to_rule_sets(nft_tables, name)
     rule_sets = merge_by_family(_combine(iptables, nft, sections)) or (RuleSet(family or 4),)
-    unread, notes = firewall.dumps.unread, [*firewall.dumps.notes, *sections.notes()]
+    unread = firewall.dumps.unread
+    notes = [*firewall.dumps.notes, *sections.notes()]
     legacy_families = {parsed_family for parsed_family, is_legacy in iptables if is_legacy}
     by_family = {rule_set.family: rule_set for rule_set in rule_sets}
     for hidden_family, names, entry in list(_missing_tables(sections, by_family, legacy_families, family or 4)):
@@ -100,7 +101,8 @@ def _read_sections(text: str, name: str, family: Family | None) -> Sections:
     """Raises RulesError if the text has no rules, which must not look like a host without any."""
     if not text.strip(" \t\r\n\ufeff"):
         raise RulesError(f"{name} is empty", EMPTY_HINT)
-    lines, originals = list(clean_lines(text)), original_lines(text)
+    lines = list(clean_lines(text))
+    originals = original_lines(text)
     sections = Sections(lines, originals, name, family)
     if not sections.has_rules and not sections.is_file:
         prompted = [(number, ROOT_PROMPT.sub("$ ", line)) for number, line in lines]

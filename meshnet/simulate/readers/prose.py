@@ -30,7 +30,8 @@ def first_word(line: str) -> str:
 
 def is_command(line: str, shell: Interpreter) -> bool:
     """A line that may affect the rules or later commands counts as a command, unless it reads like a sentence."""
-    word, state = first_word(line), shell.state
+    word = first_word(line)
+    state = shell.state
     name = program_name(word)
     if word in state.functions or word in OPENERS or word in ALWAYS_COMMANDS:
         return True

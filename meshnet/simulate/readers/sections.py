@@ -248,7 +248,8 @@ class Sections:
 
     def _saved_table(self, line: str) -> None:
         self._require_unfiltered()
-        self._listing, self._root_change_line = None, 0
+        self._listing = None
+        self._root_change_line = 0
         lines = [(self._number, line)]
         while self._lines and line != "COMMIT":
             line = self._next()
@@ -261,7 +262,8 @@ class Sections:
     def _add_to_listing(self, kind: str, line: str) -> None:
         self._require_unfiltered()
         if self._listing is None or self._listing.kind != kind:
-            self._listing, self._root_change_line = Section(kind, self._source, []), 0
+            self._listing = Section(kind, self._source, [])
+            self._root_change_line = 0
             self.firewall.dumps.sections.append(self._listing)
         self._listing.lines.append((self._number, line))
 
@@ -272,7 +274,8 @@ class Sections:
         return is_adjacent or (listing.kind == "-L" and bool(LISTING_ROW.search(line)))
 
     def _json(self, line: str) -> None:
-        parts, depth = [line], 0
+        parts = [line]
+        depth = 0
         while True:
             syntax = re.sub(r'"(?:[^"\\]|\\.)*+"?', "", parts[-1])
             depth += syntax.count("{") - syntax.count("}")
@@ -315,7 +318,9 @@ class Sections:
         is_prompted = not self.commands.shell.state.shell and PROMPT.match(line)
         if is_prompted:
             self._is_terminal = not is_prompted["trace"] and "cat" not in line.split()
-            self._source, self._listing, self._is_filtered = SectionHeader(), None, False
+            self._source = SectionHeader()
+            self._listing = None
+            self._is_filtered = False
             self._is_terse = self._is_partial = False
         elif RULE_FRAGMENT.match(line) and not self.commands.is_script_line() and not line.startswith("-t "):
             header = "table inet NAME {" if line[0].islower() else "*nat"
@@ -325,7 +330,9 @@ class Sections:
         self.firewall.listings = []
         self.commands.read("ip6tables" if self._source.family == 6 else "iptables")
         if self.firewall.change_count != changes:
-            self._listing, self._is_terse, self._is_partial = None, False, False
+            self._listing = None
+            self._is_terse = False
+            self._is_partial = False
         line = line[:MAX_COMMAND_CONTEXT]
         listings = self.firewall.listings or (
             [] if self.firewall.change_count != changes else [find_tool(line.split())]

@@ -74,7 +74,8 @@ def with_interfaces(network: NetworkConfig, rule_values: MatchedValues, egress_i
     )
     missing = [name for name in names if name != "lo" and network.link(name) is None]
     localnet = any(link.route_localnet for link in network.links)
-    ipv4, ipv6 = _spare_addresses(4, rule_values), _spare_addresses(6, rule_values)
+    ipv4 = _spare_addresses(4, rule_values)
+    ipv6 = _spare_addresses(6, rule_values)
     links = tuple(Link(name, (next(ipv4), next(ipv6)), route_localnet=localnet) for name in missing)
     routes = tuple(
         replace(route, device=egress_interface) if _is_default_route(route) else route for route in network.routes

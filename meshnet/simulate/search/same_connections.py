@@ -179,7 +179,8 @@ class _Search(Exploration):
         def select(**predicates: Callable[[Any], bool]) -> Region:
             return {name: self._dimensions[name].matching_mask(test, test) for name, test in predicates.items()}
 
-        is_host, is_localhost = self._scope.host_addresses.__contains__, LOCALHOST[self.family].network.__eq__
+        is_host = self._scope.host_addresses.__contains__
+        is_localhost = LOCALHOST[self.family].network.__eq__
         is_inbound = self.direction == "in"
         endpoints = [
             select(source=self._is_remote if is_inbound else is_host, destination=is_destination)

@@ -56,7 +56,8 @@ def compare_interception(reference: Side, actual: Side) -> InterceptionCompariso
 
 def _essentials(side: Side) -> tuple[object, ...]:
     """Return a side without comments, empty chains, the order of matches and the priorities of policy rules."""
-    network, family = side.network, side.rules.family
+    network = side.network
+    family = side.rules.family
     chains = {
         (table.name, chain.name, chain.base, chain.policy == "DROP"): [
             (frozenset(rule.matches), rule.target) for rule in chain.rules
@@ -100,7 +101,8 @@ def _delivery(result: PacketResult) -> tuple[object, ...]:
 
 def _keeps_marks(sample: dict[str, Any], expected: PacketResult, actual: PacketResult) -> bool:
     """Return whether the connection has the mark and zones that the reference sets. Replies depend on them."""
-    reference, connection = expected.packet.connection, actual.packet.connection
+    reference = expected.packet.connection
+    connection = actual.packet.connection
     if reference is None or expected.end in ("dropped", "rejected", "unsent"):
         return True
     is_marked = reference.mark not in (0, sample["connmark"])

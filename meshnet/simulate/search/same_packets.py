@@ -33,7 +33,8 @@ from meshnet.simulate.search.traced import SourceAddress, traced_marks
 from meshnet.simulate.search.watched import WatchedPod
 from meshnet.simulate.walk import PacketResult, SimulatedNamespace
 
-LEFT, RIGHT = 0, 1
+LEFT = 0
+RIGHT = 1
 REMOTE_ADDRESS: dict[Family, str] = {4: "203.0.113.9", 6: "2001:db8:1::9"}
 CLIENT_ADDRESS: dict[Family, str] = {4: "192.0.2.1", 6: "2001:db8::1"}
 SPARE_PROTOCOLS = (253, 254, 99)
@@ -236,7 +237,8 @@ class Exploration:
             if not self.undecided and (doubt := _doubt(results[LEFT], results[RIGHT])):
                 self.undecided = f"{self._to_flow(sample)} {doubt}"
             if outcomes[LEFT] != outcomes[RIGHT] and (score := self._complexity(sample)) < lowest_score:
-                simplest, lowest_score = dict(sample), score
+                simplest = dict(sample)
+                lowest_score = score
         return self._build_difference(simplest) if simplest else None
 
     def _simulate(self, pod: SimulatedNamespace, sample: dict[str, Any]) -> PacketResult:

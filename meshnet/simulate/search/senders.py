@@ -16,7 +16,8 @@ from meshnet.simulate.search.watched import WatchedKernel, WatchedPod
 from meshnet.simulate.stack.routing import Routing
 from meshnet.simulate.world import SimulatedKernel
 
-MAC_MATCH, CGROUP_MATCH = ("-m", "mac", "--mac-source"), ("cgroup",)
+MAC_MATCH = ("-m", "mac", "--mac-source")
+CGROUP_MATCH = ("cgroup",)
 EVALUATED_MATCHES = (MAC_MATCH, CGROUP_MATCH, ("meta", "iiftype", "ether"), ("pkttype",))
 """The first tokens of the matches that this search evaluates."""
 
@@ -29,7 +30,8 @@ def is_evaluated(tokens: Sequence[str]) -> bool:
 
 def sender_values(matches: Iterable[Sequence[str]]) -> tuple[list[str], list[str]]:
     """Return the MAC addresses and the cgroups to try for these matches, the most typical first."""
-    macs, cgroups = [UNMENTIONED_MAC], [""]
+    macs = [UNMENTIONED_MAC]
+    cgroups = [""]
     for *start, value in matches:
         if tuple(start) == MAC_MATCH:
             macs.append(value)

@@ -26,7 +26,9 @@ from meshnet.core.rules.parsing import MAX_OWNER_ID
 from meshnet.core.rules.ruleset import Rule, RuleSet
 from meshnet.simulate.choices import chance_tokens
 
-NO_SOCKET, PLAIN_SOCKET, TRANSPARENT_SOCKET = 0, 1, 2
+NO_SOCKET = 0
+PLAIN_SOCKET = 1
+TRANSPARENT_SOCKET = 2
 
 MAX_MARK_CLASSES = 256
 

@@ -28,15 +28,19 @@ class TracedMark(int):
         return _traced(self.tracker, int(self) & mask, self.mark_bits & mask, self.connmark_bits & mask)
 
     def __xor__(self, other: int) -> int:
-        mark_bits, connmark_bits = self.mark_bits, self.connmark_bits
+        mark_bits = self.mark_bits
+        connmark_bits = self.connmark_bits
         if isinstance(other, TracedMark):
-            mark_bits, connmark_bits = mark_bits ^ other.mark_bits, connmark_bits ^ other.connmark_bits
+            mark_bits = mark_bits ^ other.mark_bits
+            connmark_bits = connmark_bits ^ other.connmark_bits
         return _traced(self.tracker, int(self) ^ int(other), mark_bits, connmark_bits)
 
     def __or__(self, other: int) -> int:
         return self ^ other ^ (self & other)
 
-    __rand__, __rxor__, __ror__ = __and__, __xor__, __or__
+    __rand__ = __and__
+    __rxor__ = __xor__
+    __ror__ = __or__
 
     def __eq__(self, other: Any) -> bool:
         if isinstance(other, TracedMark):
@@ -81,7 +85,9 @@ def _traced(tracker: RegionTracker, number: int, mark_bits: int, connmark_bits: 
     if not (mark_bits or connmark_bits):
         return number
     mark = TracedMark(number)
-    mark.tracker, mark.mark_bits, mark.connmark_bits = tracker, mark_bits, connmark_bits
+    mark.tracker = tracker
+    mark.mark_bits = mark_bits
+    mark.connmark_bits = connmark_bits
     return mark
 
 

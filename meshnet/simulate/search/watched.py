@@ -118,7 +118,8 @@ class WatchedKernel(SimulatedKernel):
         return test_and_split
 
     def _all_of(self, matches: Sequence[Match]) -> PacketTest | None:
-        tracker, tests = self._tracker, tests_in_order(matches, self)
+        tracker = self._tracker
+        tests = tests_in_order(matches, self)
         if len(tests) < 2:
             return tests[0] if tests else None
 
@@ -153,7 +154,8 @@ class WatchedKernel(SimulatedKernel):
 
     def _field_splitter(self, field: Field, values: Values) -> Callable[[Packet], object]:
         """Return a function that splits the region when a packet's ``field`` is tested for ``values``."""
-        tracker, predicate = self._tracker, values.build_test()
+        tracker = self._tracker
+        predicate = values.build_test()
         match field:
             case "protocol":
                 return tracker.splitter("protocol", values, predicate)
@@ -200,7 +202,8 @@ class WatchedKernel(SimulatedKernel):
         self, protocol_numbers: Iterable[int], split_field: Callable[[Packet], object]
     ) -> Callable[[Packet], object]:
         """Wrap ``split_field`` so that it runs only for these protocols. The wrapper first splits on the protocol."""
-        tracker, protocols = self._tracker, frozenset(protocol_numbers)
+        tracker = self._tracker
+        protocols = frozenset(protocol_numbers)
         split_protocol = tracker.splitter("protocol", protocols, protocols.__contains__)
 
         def wrapper(packet: Packet) -> None:

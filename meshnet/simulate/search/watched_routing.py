@@ -65,7 +65,8 @@ class WatchedRouting(Routing):
         transport: TransportKey = NO_TRANSPORT,
     ) -> RouteResult | None:
         """Return the route for a packet, and split off the packets that would be routed differently."""
-        find_route, essence = super().find, self._route_essence
+        find_route = super().find
+        essence = self._route_essence
         fwmark_matches = tuple([fwmark.matches(mark) for fwmark in self._fwmarks])  # this splits a traced mark
         mark = int(mark)
         selected: tuple[object, ...] = ()

@@ -54,9 +54,11 @@ def rewrite_packet(packet: Packet, connections: Connections) -> bool:
     _, source, source_port, destination, port = invert_tuple(opposite_tuple)
     before = packet.five_tuple()
     if rewrites_source:
-        packet.source, packet.source_port = source, source_port
+        packet.source = source
+        packet.source_port = source_port
     else:
-        packet.destination, packet.port = destination, port
+        packet.destination = destination
+        packet.port = port
     return packet.five_tuple() != before
 
 

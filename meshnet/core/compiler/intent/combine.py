@@ -109,7 +109,8 @@ def _without_outbound(spec: Spec) -> Spec:
 def _return_path(spec: Spec, families: tuple[Family, ...]) -> ReturnPath | None:
     if not spec.has_return_path:
         return None
-    outbound, for_front_proxy = spec.outbound, spec.routing.return_path
+    outbound = spec.outbound
+    for_front_proxy = spec.routing.return_path
     # In a spec that intercepts, ``sidecar`` names that proxy and not the front proxy.
     names_front_proxy = spec.sidecar.has_identity and not spec.intercepts_anything
     return ReturnPath(

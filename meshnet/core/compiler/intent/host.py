@@ -49,7 +49,8 @@ def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), a
 
     ``others`` are the namespace's other specs, and ``avoid`` has the ports of their proxies.
     """
-    policy, written = spec_policy(spec, facts), _captures_by_rule(spec, facts)
+    policy = spec_policy(spec, facts)
+    written = _captures_by_rule(spec, facts)
     admitting = [rule for _, rule in policy.rules if rule.admits]
     for captures in filter(None, written):
         own = (rule for rule in admitting if rule.origin == captures[0].origin)
@@ -144,7 +145,8 @@ def _senders(senders: Senders, facts: Facts) -> Iterator[Selector]:
         arriving = Selector("in", senders.interfaces or None, sources, senders.macs or None)
         yield from _containers(arriving, senders.containers, facts) if senders.containers else (arriving,)
     if not senders.names_arriving:
-        users, groups = _ids(senders.users, facts.uids), _ids(senders.groups, facts.gids)
+        users = _ids(senders.users, facts.uids)
+        groups = _ids(senders.groups, facts.gids)
         yield Selector("out", users=users, groups=groups, cgroups=senders.cgroups or None)
 
 

@@ -23,7 +23,8 @@ from meshnet.core.model.value import replace
 TCP_AND_UDP: tuple[Transport, ...] = ("udp", "tcp")
 EVERYWHERE = Addresses.of((Cidr(4, 0, 0), Cidr(6, 0, 0)))
 GROUP_ADDRESSES = Destinations(Addresses.of(MULTICAST.values()), broadcast=True)
-LOCAL, ON_LOOPBACK = Selector("out"), Selector("out", ("lo",))
+LOCAL = Selector("out")
+ON_LOOPBACK = Selector("out", ("lo",))
 
 
 def outbound_captures(spec: Spec, families: tuple[Family, ...]) -> CaptureList:
@@ -46,7 +47,9 @@ def all_captures(spec: Spec, families: tuple[Family, ...]) -> CaptureList:
 
 
 def _sidecar(spec: Spec) -> Iterator[Capture]:
-    sidecar, inbound, marks = spec.sidecar, spec.inbound, spec.marks
+    sidecar = spec.sidecar
+    inbound = spec.inbound
+    marks = spec.marks
     if inbound.uses_passthrough:
         sources = Addresses.of((spec.passthrough.ipv4, spec.passthrough.ipv6))
         yield _direct(replace(ON_LOOPBACK, sources=sources), "passthrough")

@@ -23,7 +23,8 @@ from meshnet.core.model.ports import Transport, parse_port_range
 from meshnet.core.model.ranges import subtract_ranges
 from meshnet.core.model.value import replace
 
-DNS_ORIGIN, NAMES_ORIGIN = "proxy.dns", "proxy.names"
+DNS_ORIGIN = "proxy.dns"
+NAMES_ORIGIN = "proxy.names"
 TCP_AND_UDP: tuple[Transport, ...] = ("tcp", "udp")
 DNS_PORTS = ((DNS_PORT, DNS_PORT),)
 RESOLVERS = Destinations(Addresses.of(LINK_LOCAL.values()), FAMILIES, own=True)
@@ -35,7 +36,9 @@ class OwnProxy:
     def __init__(self, spec: HostSpec, written: Sequence[Sequence[Capture]], groups: SenderGroups) -> None:
         self._spec = spec
         self._rules = [(rule, captures) for rule, captures in zip(spec.rules, written, strict=True) if captures]
-        self._regions, self._groups, self._name_servers = groups.regions, groups.groups, groups.name_servers
+        self._regions = groups.regions
+        self._groups = groups.groups
+        self._name_servers = groups.name_servers
 
     def groups(self) -> tuple[SenderGroup, ...]:
         """Return the groups whose traffic can reach the proxy."""
@@ -59,7 +62,8 @@ class OwnProxy:
             yield from self._proxy_captures(rule, captures) if rule.action == "proxy" else captures
 
     def _name_captures(self, region: Region) -> Iterator[Capture]:
-        group, server = self._groups[region.senders], self._name_servers[region.senders]
+        group = self._groups[region.senders]
+        server = self._name_servers[region.senders]
         queries = replace(region.selector, transports=TCP_AND_UDP, destinations=RESOLVERS, ports=DNS_PORTS)
         names = replace(region.selector, transports=TCP_AND_UDP, destinations=_synthetic(server or self._spec))
         if group.uses_names:
@@ -79,14 +83,17 @@ class OwnProxy:
             if not applies(rule.senders, region.senders):
                 continue
             for capture in self._proxy_captures(rule, written) if rule.action == "proxy" else written:
-                selector, senders = capture.selector, common_senders(region.selector, capture.selector)
+                selector = capture.selector
+                senders = common_senders(region.selector, capture.selector)
                 if senders and not (selector.ports and subtract_ranges(DNS_PORTS, selector.ports)):
-                    transports, places = selector.transports or TCP_AND_UDP, selector.destinations
+                    transports = selector.transports or TCP_AND_UDP
+                    places = selector.destinations
                     queries = replace(senders, transports=transports, destinations=places, ports=DNS_PORTS)
                     yield replace(capture, selector=replace(queries, exits=selector.exits))
 
     def _proxy_captures(self, rule: HostRule, written: Sequence[Capture]) -> Iterator[Capture]:
-        first, upstreams = written[0], self._spec.upstreams_of(rule)
+        first = written[0]
+        upstreams = self._spec.upstreams_of(rule)
         carries_udp = not upstreams or any(upstream.carries_udp for upstream in upstreams)
         selected = first.selector.transports or TCP_AND_UDP
         carried = tuple(one for one in selected if one == "tcp" or carries_udp)
@@ -111,7 +118,8 @@ def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     for pattern, _, ports in (domain.partition(":") for one in lists for domain in with_ports(one)):
         by_ports.setdefault(ports, set()).add(pattern)
     domains: Domains = DomainUnion(tuple(lists)) if len(lists) > 1 else next(iter(lists), frozenset())
-    places, via = selector.destinations or Destinations(), next(iter(rule.upstreams), "")
+    places = selector.destinations or Destinations()
+    via = next(iter(rule.upstreams), "")
     whole = NameRule(
         capture.origin,
         rule.action,

@@ -26,7 +26,8 @@ class Policy:
     def __init__(self, hosts: Sequence[HostSpec], interception: CaptureList | None, facts: Facts) -> None:
         self.hosts = {host.name: host for host in sorted(hosts, key=lambda host: host.name)}
         self.proxies: dict[str, OwnProxy] = {}
-        self._interception, self._facts = interception, facts
+        self._interception = interception
+        self._facts = facts
         served = [host for host in self.hosts.values() if host.uses_own_proxy]
         specs = [spec_policy(host, facts) for host in self.hosts.values()] if served else []
         specs += [_interception_policy(interception)] if served and interception else []
@@ -38,7 +39,8 @@ class Policy:
 
     def upstreams(self, name: str) -> dict[str, tuple[HostSpec, Upstream]]:
         """Return the upstreams that one spec's proxy may use, each with its spec, by the ``via`` of its rules."""
-        own, groups = self.hosts[name], self.proxies[name].groups()
+        own = self.hosts[name]
+        groups = self.proxies[name].groups()
         foreign = {
             via
             for group in groups
@@ -75,7 +77,8 @@ def _with_names_exempt(spec: CaptureList, lists: Sequence[CaptureList]) -> Captu
 
 def _may_meet(selector: Selector, names: Selector) -> bool:
     assert names.destinations is not None
-    synthetic, places = names.destinations.listed, selector.destinations or Destinations(EVERYWHERE)
+    synthetic = names.destinations.listed
+    places = selector.destinations or Destinations(EVERYWHERE)
     return bool(common_senders(names, selector) and (places.remote or synthetic - places.listed != synthetic))
 
 
@@ -97,7 +100,8 @@ def _interception_policy(spec: CaptureList) -> SpecPolicy:
         if exits == ("lo",):
             if capture.action != "direct" or selector.destinations:
                 continue
-            exits, places = (), Destinations(own=True)
+            exits = ()
+            places = Destinations(own=True)
         arrivals = selector.interfaces if selector.direction == "in" else None
         senders = replace(selector, interfaces=arrivals, transports=None, destinations=None, ports=None)
         places = replace(places, listed=places.listed - other_families)

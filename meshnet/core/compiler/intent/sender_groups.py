@@ -55,7 +55,8 @@ class SenderGroups:
 
     def __init__(self, own: SpecPolicy, others: Iterable[SpecPolicy], avoid: Collection[int]) -> None:
         assert own.host is not None
-        self._spec, self._avoid = own.host, avoid
+        self._spec = own.host
+        self._avoid = avoid
         specs = [own, *map(_seen_from_outside, others)]
         self.regions: list[Region] = []
         self.groups: dict[frozenset[Key], SenderGroup] = {}
@@ -76,7 +77,8 @@ class SenderGroups:
         servers = [(spec.host, some) for spec, some in zip(specs, rules, strict=True) if spec.host and uses_names(some)]
         server = self.name_servers[senders] = min(servers, key=_rank)[0] if servers else None
         selectors = tuple(region.selector for region in self.regions if region.senders == senders)
-        is_local, is_elsewhere = selectors[0].direction == "out", server is not None and server is not self._spec
+        is_local = selectors[0].direction == "out"
+        is_elsewhere = server is not None and server is not self._spec
         others = tuple(filter(None, rules[1:]))
         self.groups[senders] = SenderGroup(port, is_local, rules[0], others, selectors, is_elsewhere)
 
@@ -102,7 +104,8 @@ class SenderGroups:
 
     def _free_port(self, keys: frozenset[Key]) -> int:
         ports = self._spec.proxy.ports or PROXY_PORTS
-        count, taken = ports.last - ports.first + 1, {group.port for group in self.groups.values()}
+        count = ports.last - ports.first + 1
+        taken = {group.port for group in self.groups.values()}
         start = zlib.crc32(" ".join((self._spec.name, *sorted(map(repr, keys)))).encode())
         for unwanted in (taken.union(self._avoid), taken):
             for step in range(count):

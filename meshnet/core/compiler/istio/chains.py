@@ -9,9 +9,14 @@ from meshnet.core.model.spec import Spec
 from meshnet.core.rules.extensions.addresses import Address, destination
 from meshnet.core.rules.extensions.owner import Owner, group, user
 
-INBOUND_CHAIN, OUTPUT_CHAIN, OUTPUT_DNS_CHAIN = "ISTIO_INBOUND", "ISTIO_OUTPUT", "ISTIO_OUTPUT_DNS"
-REDIRECT_CHAIN, IN_REDIRECT_CHAIN = "ISTIO_REDIRECT", "ISTIO_IN_REDIRECT"
-DIVERT, TPROXY, DROP_CHAIN = "ISTIO_DIVERT", "ISTIO_TPROXY", "ISTIO_DROP"
+INBOUND_CHAIN = "ISTIO_INBOUND"
+OUTPUT_CHAIN = "ISTIO_OUTPUT"
+OUTPUT_DNS_CHAIN = "ISTIO_OUTPUT_DNS"
+REDIRECT_CHAIN = "ISTIO_REDIRECT"
+IN_REDIRECT_CHAIN = "ISTIO_IN_REDIRECT"
+DIVERT = "ISTIO_DIVERT"
+TPROXY = "ISTIO_TPROXY"
+DROP_CHAIN = "ISTIO_DROP"
 
 
 def single_port(number: int) -> PortRange:

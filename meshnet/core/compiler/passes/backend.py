@@ -19,7 +19,9 @@ def route_replies(draft: Draft) -> None:
     backend = draft.intent.backend
     if backend is None:
         return
-    draft, routing, mark = draft.limited_to(backend.families), backend.routing, backend.mark
+    draft = draft.limited_to(backend.families)
+    routing = backend.routing
+    mark = backend.mark
     priority = draft.facts.rule_priority + 1  # replies to a proxy on this host take precedence
     devices = dict(draft.facts.reply_devices)
     for family, (proxy,) in draft.group_by_family(routing.reply_via):

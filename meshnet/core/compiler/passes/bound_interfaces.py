@@ -25,7 +25,8 @@ UNJUDGED_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BIND_OPEN")
 
 def binding_chain(draft: Draft, capture: Capture) -> str:
     """Return the mangle chain that binds a connection to the capture's interface, and add it if it is new."""
-    draft, origin = draft.limited_to(draft.intent.families), capture.origin
+    draft = draft.limited_to(draft.intent.families)
+    origin = capture.origin
     label = label_for(draft, capture)
     chain: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BIND{label}")
     if not draft.rules(chain):

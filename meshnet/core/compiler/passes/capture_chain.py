@@ -38,7 +38,10 @@ class CaptureChain:
         rule_id: Callable[[Capture, str], str],
         exemption: Callable[[Capture], Target] = lambda _: Return(),
     ) -> None:
-        self._draft, self._chain, self._target, self._rule_id = draft, chain, target, rule_id
+        self._draft = draft
+        self._chain = chain
+        self._target = target
+        self._rule_id = rule_id
         self._exemption = exemption
 
     def exempt_proxies(self, specs: Iterable[CaptureList]) -> None:
@@ -56,7 +59,8 @@ class CaptureChain:
 
     def _split_destinations(self, captures: Sequence[Capture], name: str, step: str) -> None:
         """Give the destinations that ``any`` leaves out a chain of their own, so that other rules needn't test them."""
-        draft, (table, chain) = self._draft, self._chain
+        draft = self._draft
+        table, chain = self._chain
         near = (table, f"{chain}_OWN")
         self._add(near, captures, name, "near")
         leave = Jump(near[1], goto=True) if draft.trim(near) else Return()

@@ -63,7 +63,10 @@ class _Chains:
     """One spec's chains for one table and direction."""
 
     def __init__(self, draft: Draft, spec: CaptureList, table: TableName, direction: Direction) -> None:
-        self._draft, self._spec, self._table, self._direction = draft, spec, table, direction
+        self._draft = draft
+        self._spec = spec
+        self._table = table
+        self._direction = direction
         self._captures = [capture for capture in spec.captures if capture.selector.direction == direction]
         self._is_judgement = spec.is_sealed and table == "mangle"
         self._actions = seal.SEALED_ACTIONS if self._is_judgement else ACTIONS[table]
@@ -121,7 +124,9 @@ class _Chains:
         """Return a way to ``reject`` that reports the refusal first, if something reads this spec's refusals."""
         from meshnet.core.compiler.passes import refusal_log
 
-        draft, name, origin = self._draft, self._spec.name, capture.origin
+        draft = self._draft
+        name = self._spec.name
+        origin = capture.origin
         if not refusal_log.is_read(draft, name):
             return reject
         chain: tuple[TableName, str] = ("mangle", self._log_chains[origin])
@@ -151,7 +156,9 @@ class _Chains:
 
     def _tproxy_chain(self, capture: Capture) -> str:
         """Return the chain that selects a connection for TPROXY, unless another spec has a say."""
-        direction, mark, origin = self._direction, self._spec.tproxy_mark, capture.origin
+        direction = self._direction
+        mark = self._spec.tproxy_mark
+        origin = capture.origin
         name = f"{CHAIN_PREFIX}{direction.upper()}_" + (f"{mark.number:X}" if mark else f"PORT_{capture.port}")
         chain: tuple[TableName, str] = ("mangle", name)
         draft = self._draft.limited_to(self._draft.intent.families)

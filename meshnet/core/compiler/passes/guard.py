@@ -33,7 +33,8 @@ def _protect_passthrough(draft: Draft) -> None:
     """
     if not draft.spec.inbound.uses_passthrough:
         return
-    arriving, leaving = Interface("in", ("lo",), negated=True), Interface("out", ("lo",), negated=True)
+    arriving = Interface("in", ("lo",), negated=True)
+    leaving = Interface("out", ("lo",), negated=True)
     for family in draft.families:
         address = draft.spec.passthrough.for_family(family)
         if not LocalAddress(address).is_routable:

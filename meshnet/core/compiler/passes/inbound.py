@@ -61,7 +61,8 @@ def redirect_own_pod(draft: Draft) -> None:
 
 def _own_pod_steps(draft: Draft) -> Iterator[tuple[str, list[Match], Target]]:
     """Yield (rule id prefix, port matches, target) for the own-pod rules of REDIRECT mode."""
-    spec, inbound = draft.spec, draft.spec.inbound
+    spec = draft.spec
+    inbound = draft.spec.inbound
     # Istio's DNS proxy may forward to a server in its own pod, and speaks no TLS.
     dns_ports = (53,) if inbound.redirects_own_pod_like_istio and captures_dns(spec) else ()
     if inbound.mode == "redirect" and _intercepts_own_pod(draft):

@@ -62,7 +62,9 @@ def assign_zones(draft: Draft) -> None:
     borrowed: list[Match] = [TO_LOOPBACK_INTERFACE, FROM_ELSEWHERE]
     field = INBOUND_FIELD
     if path:
-        draft, borrowed, field = draft.limited_to(path.families), [FROM_ELSEWHERE], path.origin
+        draft = draft.limited_to(path.families)
+        borrowed = [FROM_ELSEWHERE]
+        field = path.origin
     draft.add(("raw", OUTPUT_CHAIN), "out.clash.enter", borrowed, Jump(UPSTREAM_CHAIN), field)
     if path and path.is_gateway:
         _assign_reply_zone(draft, path, has_udp="udp" in transports and path.clients is not None)
@@ -89,7 +91,8 @@ def _assign_reply_zone(draft: Draft, path: ReturnPath, *, has_udp: bool) -> None
     A connection's first packet sets both zones. A later packet that names only one finds its connection in either
     direction, whether that is the client's or the proxy's.
     """
-    guests, field = path.clients or (), path.origin
+    guests = path.clients or ()
+    field = path.origin
     upstream: tuple[TableName, str] = ("raw", UPSTREAM_CHAIN)
     first_segment = [Interface("out", ("lo",), negated=True), TCP, INITIAL_SYN]
     draft.add(upstream, "out.clash.gateway-tcp", first_segment, zone(ZONE_UPSTREAM), field)

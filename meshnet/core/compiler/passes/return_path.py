@@ -31,10 +31,13 @@ from meshnet.core.rules.match import Match, Target
 
 def mark_replies(draft: Draft) -> None:
     """This comes before the interface exclusions, because a server may be behind any interface."""
-    spec, path = draft.spec, draft.intent.return_path
+    spec = draft.spec
+    path = draft.intent.return_path
     if path is None:
         return
-    draft, field, mark = draft.limited_to(path.families), path.origin, spec.marks.inbound_mark
+    draft = draft.limited_to(path.families)
+    field = path.origin
+    mark = spec.marks.inbound_mark
     proxies = {suffix: [match] for suffix, _, match in sidecar_identities(spec)}
     remember, remembered = _memory(path, mark)
     for suffix, from_proxy in ({"any": []} if path.for_anyone else proxies).items():
@@ -93,7 +96,8 @@ def _memory(path: ReturnPath, mark: Mark) -> tuple[list[Target], list[list[Match
 
 def mark_application_replies(draft: Draft) -> None:
     """Do the same for the sidecar's connections to the application in its pod (``inbound.originalSource``)."""
-    spec, field = draft.spec, "inbound.originalSource"
+    spec = draft.spec
+    field = "inbound.originalSource"
     mark = spec.marks.inbound_mark
     reply: list[Match] = [has_connection_mark(mark), in_direction("REPLY")]
     if preserves_source(spec):

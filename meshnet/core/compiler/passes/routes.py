@@ -14,7 +14,8 @@ LAST_ROUTABLE_PORT = ROUTABLE_PORTS[1]
 
 def add_policy_routing(draft: Draft) -> None:
     """Add the policy rule and local route for each family, if TPROXY or a return path needs them."""
-    spec, path = draft.spec, draft.intent.return_path
+    spec = draft.spec
+    path = draft.intent.return_path
     inbound = spec.inbound
     for_inbound = (inbound.active or inbound.udp_active) and (inbound.mode == "tproxy" or inbound.original_source)
     needed = {*(draft.families if for_inbound else ()), *(path.families if path else ())}

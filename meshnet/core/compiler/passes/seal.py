@@ -49,12 +49,17 @@ from meshnet.core.rules.packet import ICMP
 
 SEALED_ACTIONS = ("tproxy", "redirect", "reject")
 JUDGE_CHAINS: dict[Direction, str] = {"in": f"{CHAIN_PREFIX}JUDGE_IN", "out": f"{CHAIN_PREFIX}JUDGE_OUT"}
-SEAL_CHAIN, UNLESS_PROXY_CHAIN = f"{CHAIN_PREFIX}SEAL", f"{CHAIN_PREFIX}SEAL_OUT"
-CLOSED_CHAIN, EXIT_CHAIN = f"{CHAIN_PREFIX}CLOSED", f"{CHAIN_PREFIX}EXIT"
+SEAL_CHAIN = f"{CHAIN_PREFIX}SEAL"
+UNLESS_PROXY_CHAIN = f"{CHAIN_PREFIX}SEAL_OUT"
+CLOSED_CHAIN = f"{CHAIN_PREFIX}CLOSED"
+EXIT_CHAIN = f"{CHAIN_PREFIX}EXIT"
 
-ARRIVING, LEAVING = Interface("in", ("lo",), negated=True), Interface("out", ("lo",), negated=True)
-NEW, WITHOUT_ENTRY = in_state("NEW"), in_state("INVALID", "UNTRACKED")
-ORIGINAL, REPLY = in_direction("ORIGINAL"), in_direction("REPLY")
+ARRIVING = Interface("in", ("lo",), negated=True)
+LEAVING = Interface("out", ("lo",), negated=True)
+NEW = in_state("NEW")
+WITHOUT_ENTRY = in_state("INVALID", "UNTRACKED")
+ORIGINAL = in_direction("ORIGINAL")
+REPLY = in_direction("REPLY")
 NOT_JUDGED = (NEW, lacks_label(labels.SEEN))
 FROM_HERE = AddressType("source", ("LOCAL",))
 
@@ -82,7 +87,8 @@ def begin_judgement(draft: Draft, direction: Direction) -> None:
     if acting and any(one.destinations and one.destinations.admitted for one in selectors):
         # An unanswered flow is judged with each packet, and must outlast its address's entry. With a single label, one
         # spec's admission would take a first packet past the other specs.
-        rule_id, stay = f"{direction}.seal.stays-admitted", SetLabel(labels.STAYS_ADMITTED)
+        rule_id = f"{direction}.seal.stays-admitted"
+        stay = SetLabel(labels.STAYS_ADMITTED)
         _add(draft, JUDGE_CHAINS[direction], rule_id, [HasLabel(labels.ADMITTED)], stay, acting[0].origin)
 
 
@@ -101,7 +107,8 @@ def sealing_chain(draft: Draft, capture: Capture) -> str:
     specs = draft.intent.captures
     if capture.action == "reject" or capture.selector.direction == "in" or len(specs) < 2:
         return SEAL_CHAIN
-    draft, chain = draft.limited_to(draft.intent.families), UNLESS_PROXY_CHAIN
+    draft = draft.limited_to(draft.intent.families)
+    chain = UNLESS_PROXY_CHAIN
     if not draft.rules(("mangle", chain)):
         CaptureChain(draft, ("mangle", chain), lambda _: Return(), _check_id).exempt_proxies(specs)
         _add(draft, chain, "out.seal.proxied", [], Jump(SEAL_CHAIN, goto=True), capture.origin)
@@ -110,7 +117,8 @@ def sealing_chain(draft: Draft, capture: Capture) -> str:
 
 def add_seal(draft: Draft, specs: Sequence[CaptureList]) -> None:
     """Send packets to the judgement, and stop the sealed ones at the exit. Call this after the specs' own chains."""
-    arriving, local = _sealed_captures(specs, "in"), _sealed_captures(specs, "out")
+    arriving = _sealed_captures(specs, "in")
+    local = _sealed_captures(specs, "out")
     origin = next((capture.origin for capture in (*arriving, *local)), "rules")
     has_hosts = any(spec.is_host for spec in specs)
     # Unless the judgement has a chain, these two jumps are pruned.
@@ -157,7 +165,8 @@ def _judge_arriving_strays(draft: Draft, specs: Sequence[CaptureList], origin: s
 
 def _judge_skipped_local_packets(draft: Draft, specs: Sequence[CaptureList], origin: str) -> None:
     """In iptables, another program's ACCEPT at the top of OUTPUT hides packets from the judgement."""
-    rule_id, judge = "post.seal.judge-skipped", Jump(JUDGE_CHAINS["out"])
+    rule_id = "post.seal.judge-skipped"
+    judge = Jump(JUDGE_CHAINS["out"])
     # A pod's backends must also agree on a forwarded packet that forges the pod's address.
     add = _add_for_iptables if any(spec.is_host for spec in specs) else _add
     if _sealed_captures(specs, "out"):
@@ -173,7 +182,8 @@ def _late_judge(draft: Draft, specs: Sequence[CaptureList], direction: Direction
 
     DNAT hides the destination that the specs refer to. Such a connection is sealed if any of its sender's would be.
     """
-    name, step = f"{CHAIN_PREFIX}MISSED_{direction.upper()}", f"{direction}.seal"
+    name = f"{CHAIN_PREFIX}MISSED_{direction.upper()}"
+    step = f"{direction}.seal"
     origin = _sealed_captures(specs, direction)[0].origin
     judge = Jump(JUDGE_CHAINS[direction], goto=True)
     _add(draft, name, f"{step}.untranslated", [in_state("DNAT", negated=True)], judge, origin)
@@ -214,7 +224,8 @@ def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList], judge: str
         captures = [_for_closed_sockets(one) for one in spec.captures if _can_select_closed_sockets(one)]
         if not by_owner or all(capture.action == "direct" for capture in captures):
             continue
-        origin, name = by_owner[0].origin, f"{closed}{number}"
+        origin = by_owner[0].origin
+        name = f"{closed}{number}"
         if not draft.rules(("mangle", closed)):
             _add(draft, judge, "out.seal.closed", [TCP, TcpFlags(SYN, 0)], Jump(closed), origin)
             _add(draft, closed, "out.seal.owned", [Owner("uid", ALL_IDS)], Return(), origin)
@@ -247,7 +258,8 @@ def _judge_reversed_connections(draft: Draft, origin: str, *, arriving: bool, lo
     _add(draft, JUDGE_CHAINS["out"], "out.seal.borrowed", borrowed, SetLabel(labels.BORROWED), origin)
     # A return path delivers such replies locally, and they may really be a server's.
     from_client = [HasLabel(labels.BORROWED), REPLY, lacks_label(labels.TPROXY)]
-    path, sidecar = draft.intent.return_path, draft.spec
+    path = draft.intent.return_path
+    sidecar = draft.spec
     if path and path.uses_label:
         from_client.append(lacks_label(labels.RETURN_PATH))
     if (path and path.uses_mark) or preserves_source(sidecar) or sidecar.inbound.udp_active:

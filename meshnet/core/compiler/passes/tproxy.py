@@ -47,7 +47,8 @@ SELECTED_BY_MARK = without_labels(ANY_PORT_MARK)
 CHAIN: tuple[TableName, str] = ("mangle", DELIVER_CHAIN)
 LABELLED_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BY_LABEL")
 MARKED_CHAIN: tuple[TableName, str] = ("mangle", f"{CHAIN_PREFIX}BY_MARK")
-ORIGINAL, REPLY = in_direction("ORIGINAL"), in_direction("REPLY")
+ORIGINAL = in_direction("ORIGINAL")
+REPLY = in_direction("REPLY")
 ARRIVING = Interface("in", ("lo",), negated=True)
 FROM_CLIENT: tuple[list[Match], ...] = (
     [HasLabel(labels.TPROXY), lacks_label(labels.BORROWED), ORIGINAL],
@@ -89,8 +90,10 @@ def deliver(draft: Draft) -> None:
 
 def _deliver_by_label(draft: Draft, listeners: Listeners, origin: str) -> None:
     """Serve both directions, so that open connections outlast the rule that selected them."""
-    mark, chain = draft.intent.marks.inbound_mark, LABELLED_CHAIN
-    selected, route_locally = HasLabel(labels.TPROXY), set_mark(mark)
+    mark = draft.intent.marks.inbound_mark
+    chain = LABELLED_CHAIN
+    selected = HasLabel(labels.TPROXY)
+    route_locally = set_mark(mark)
     draft.add(CHAIN, "in.gateway.labelled", [selected], Jump(chain[1], goto=True), origin)
     _add_exceptions(draft, chain, [], origin)
     for from_proxy in ([lacks_label(labels.BORROWED), REPLY], [HasLabel(labels.BORROWED), ORIGINAL]):
@@ -117,7 +120,8 @@ def _deliver_by_label(draft: Draft, listeners: Listeners, origin: str) -> None:
 
 
 def _deliver_earlier_connections(draft: Draft, listeners: Listeners, origin: str) -> None:
-    chain, marks = MARKED_CHAIN, connection_marks(draft.intent)
+    chain = MARKED_CHAIN
+    marks = connection_marks(draft.intent)
     draft.add(CHAIN, "in.gateway.marked", SELECTED_BY_MARK, Jump(chain[1], goto=True), origin)
     _add_exceptions(draft, chain, [], origin)
     for (transport, port), (spec, capture) in listeners.items():

@@ -44,7 +44,8 @@ def forwarding_chain(draft: Draft, capture: Capture) -> str:
     key = (*map(str, capture.addresses), capture.port, *(() if capture.hairpin is None else ("hairpin",)))
     label = f"{crc32(repr(key).encode()):08x}"
     name = f"{CHAIN_PREFIX}TO_{label.upper()}"
-    draft, origin = draft.limited_to(draft.intent.families), capture.origin
+    draft = draft.limited_to(draft.intent.families)
+    origin = capture.origin
     if draft.rules(("nat", name)):
         return name
     rejected = [HasLabel(labels.REJECTED)]
@@ -70,9 +71,11 @@ def _add_hairpin(draft: Draft, capture: Capture, chain: str, label: str) -> None
         return
     for family in draft.families:
         if ranges := capture.hairpin.ranges(family):
-            clients, select = [Address("source", ranges)], SetLabel(labels.HAIRPIN)
+            clients = [Address("source", ranges)]
+            select = SetLabel(labels.HAIRPIN)
             draft.add(("nat", chain), f"in.forward.hairpin-{label}", clients, select, capture.origin, family)
-    rules, selected = draft.rules(("nat", POSTROUTING_CHAIN)), (HasLabel(labels.HAIRPIN),)
+    rules = draft.rules(("nat", POSTROUTING_CHAIN))
+    selected = (HasLabel(labels.HAIRPIN),)
     if not rules or rules[0].matches != selected:
         draft.add(("nat", POSTROUTING_CHAIN), "post.forward.hairpin", selected, MASQUERADE, capture.origin)
         rules.insert(0, rules.pop())  # before the rules that keep the source
@@ -96,7 +99,9 @@ def _lead_to_source(draft: Draft, name: str, slot: Slot, source: UdpSource) -> N
     Otherwise, its reply would match no conntrack entry, and leave by the default route. This follows other programs'
     DNAT, because a container engine also listens on the ports that it publishes.
     """
-    step, family, number = f"reply-link.{slot.number}.udp", source.family, source.address.network
+    step = f"reply-link.{slot.number}.udp"
+    family = source.family
+    number = source.address.network
     arriving: list[Match] = [Interface("in", (name,)), UDP]
     request = [*arriving, destination(source.link_addresses)]
     exempt: dict[str, Match] = {"captured": HasLabel(labels.SEALED), "bound": HasSocket(is_full=True)}
@@ -104,7 +109,8 @@ def _lead_to_source(draft: Draft, name: str, slot: Slot, source: UdpSource) -> N
         exempt["peer"] = Address("source", Addresses.of(source.peers).ranges(family))
     for reason, match in exempt.items():
         draft.add(("nat", LAST_NAT_CHAIN), f"in.{step}-{reason}", [*arriving, match], Return(), FIELD, family)
-    to_server, translate = [*request, HasSocket(wildcard=True)], Translate("DNAT", (number, number))
+    to_server = [*request, HasSocket(wildcard=True)]
+    translate = Translate("DNAT", (number, number))
     draft.add(("nat", LAST_NAT_CHAIN), f"in.{step}-source", to_server, translate, FIELD, family)
     # After a new lease, and until the rules follow it, the address may be another host's.
     stale = [*arriving, destination((source.address,)), in_state("DNAT")]
@@ -112,13 +118,15 @@ def _lead_to_source(draft: Draft, name: str, slot: Slot, source: UdpSource) -> N
 
 
 def _mark(draft: Draft, link: ReplyLink, slot: Slot) -> None:
-    step, mark = f"reply-link.{slot.number}", slot.connection_mark
+    step = f"reply-link.{slot.number}"
+    mark = slot.connection_mark
     label = labels.REPLY_LINKS[slot.number]
     from_link = HasLabel(label)
     # Not only the first packet, so that a connection that is older than these rules is answered too.
     arriving = [Interface("in", (link.name,)), in_direction("ORIGINAL")]
     draft.add(("mangle", PREROUTING_CHAIN), f"in.{step}.remember", arriving, SetLabel(label), FIELD)
-    has_no_room, by_mark = [*arriving, lacks_label(label)], SetConnectionMark(mark.number, mark.mask)
+    has_no_room = [*arriving, lacks_label(label)]
+    by_mark = SetConnectionMark(mark.number, mark.mask)
     draft.add(("mangle", PREROUTING_CHAIN), f"in.{step}.earlier", has_no_room, by_mark, FIELD)
     late_marks.mark_replies(draft, step, label, Mark(mark.number, mark.mask | UNUSED_BITS), slot.packet_mark, FIELD)
     for direction, chain in late_marks.EARLY_CHAINS.items():
@@ -127,7 +135,8 @@ def _mark(draft: Draft, link: ReplyLink, slot: Slot) -> None:
             clamp = clamp_mss(min(link.mtu, 0xFFFF) - HEADER_BYTES[family])
             draft.add(("mangle", chain), f"{direction}.{step}.mss", [*HANDSHAKE, from_link], clamp, FIELD, family)
     # VXLAN and Geneve route the outer packet by the same mark, which would lead back into the tunnel.
-    routed, unmark = [has_mark(slot.packet_mark)], set_mark(Mark(0, MARK_MASK))
+    routed = [has_mark(slot.packet_mark)]
+    unmark = set_mark(Mark(0, MARK_MASK))
     draft.add(("mangle", POSTROUTING_CHAIN), f"post.{step}.unmark", routed, unmark, FIELD)
     # Connections that only pass through, as from a VPN's clients to the internet, still need MASQUERADE.
     _keep_source(draft, f"post.{step}.keep", [from_link, in_state("DNAT")], FIELD)

@@ -20,7 +20,8 @@ OFFSETS_AND_COUNTERS = {4: struct.Struct("=IHHIQQ"), 6: struct.Struct("=IHHI4xQQ
 
 HEADER_SIZE = {family: IP_FIELDS[family].size + OFFSETS_AND_COUNTERS[family].size for family in (4, 6)}
 PROTOCOL_FLAG = 0x01
-FRAGMENT_FLAG, INVERT_FRAGMENT = 0x01, 0x20
+FRAGMENT_FLAG = 0x01
+INVERT_FRAGMENT = 0x20
 GOTO_FLAG = {4: 0x02, 6: 0x04}
 INVERT_FLAGS = {"-i": 0x01, "-o": 0x02, "-s": 0x08, "-d": 0x10, "-p": 0x40}
 """IPT_F_*, IP6T_F_* and IPT_INV_* from linux/netfilter_ipv4/ip_tables.h and linux/netfilter_ipv6/ip6_tables.h."""

@@ -23,7 +23,9 @@ from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError
 LOCK_PATH = "/run/xtables.lock"
 """The lock file that the iptables tools use unless XTABLES_LOCKFILE is set."""
 
-EXIT_REJECTED, EXIT_BUSY, EXIT_CRASHED = 101, 102, 103
+EXIT_REJECTED = 101
+EXIT_BUSY = 102
+EXIT_CRASHED = 103
 """Exit statuses of the child, chosen not to clash with those of libxtables (1 to 4, enum xtables_exittype)."""
 
 
@@ -109,7 +111,8 @@ def _child_main(operation: Callable[[], str], result_fd: int, stderr_fd: int) ->
 
     Stdout and stderr are redirected, because libxtables prints rules and errors to them.
     """
-    code, output = EXIT_CRASHED, ""
+    code = EXIT_CRASHED
+    output = ""
     try:
         os.dup2(libc.memfd_create("meshnet-printed"), 1)
         os.dup2(stderr_fd, 2)

@@ -30,14 +30,20 @@ from meshnet.core.model.names import NFT_TABLE_COMMENT, admitted_family
 
 # From linux/netfilter/nf_tables.h.
 GET_SET, NEW_ELEMENTS, GET_ELEMENTS, DELETE_ELEMENTS = (nft_table.SUBSYSTEM << 8 | one for one in (10, 12, 13, 14))
-TABLE, SET, ELEMENTS = 1, 2, 3
-ITEM, KEY, VALUE, ELEMENT_TIMEOUT = 1, 1, 1, 4
+TABLE = 1
+SET = 2
+ELEMENTS = 3
+ITEM = 1
+KEY = 1
+VALUE = 1
+ELEMENT_TIMEOUT = 4
 CREATE = 0x400
 BATCH_ELEMENTS = 256
 
 # From linux/netfilter/ipset/ip_set.h.
 IPSET_ADD, IPSET_DELETE, IPSET_TEST = (ipsets.SUBSYSTEM << 8 | one for one in (9, 10, 11))
-IPSET_TIMEOUT, IPSET_FULL = 6, 4352
+IPSET_TIMEOUT = 6
+IPSET_FULL = 4352
 
 
 class AdmittedSet(Protocol):

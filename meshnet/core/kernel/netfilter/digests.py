@@ -15,7 +15,8 @@ from meshnet.core.kernel.netlink.client import parse_attributes
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, LAST_NAT_CHAIN, PROXY_ZONE_CHAIN, admitted_family
 
-GET_INFO, GET_ENTRIES = 64, 65
+GET_INFO = 64
+GET_ENTRIES = 65
 INFO = struct.Struct("=32sI5I5III")
 """struct ipt_getinfo: the name, a mask of hooks, where their chains start and end, the number of rules, their size."""
 
@@ -67,7 +68,9 @@ def _own_rules(family: Family, table: bytes) -> Iterator[bytes]:
     if PROXY_ZONE_CHAIN.encode() in entries or LAST_NAT_CHAIN.encode() in entries:
         yield size.to_bytes(4)  # a new rule anywhere in this table may be a NOTRACK or DNAT that must come first
     built_in = [range(offsets[hook], offsets[hook + 5]) for hook in range(5) if hooks >> hook & 1]
-    offset, last_tag, in_own_chain = 0, entries.rfind(TAG), False
+    offset = 0
+    last_tag = entries.rfind(TAG)
+    in_own_chain = False
     while offset <= last_tag or (in_own_chain and offset < size):
         target, length = struct.unpack_from("=HH", entries, offset + TARGET_OFFSET[family])
         rule = entries[offset : offset + length]

@@ -11,7 +11,8 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import ToolError
 from meshnet.core.model.hooks import TABLES
 
-GET_INFO, INFO_SIZE = 64, 84
+GET_INFO = 64
+INFO_SIZE = 84
 """IPT_SO_GET_INFO, and the size of struct ipt_getinfo, which starts with the table's name. IPv6 has the same."""
 
 
@@ -29,7 +30,8 @@ def supported_tables(family: Family) -> tuple[str, ...]:
 
 
 def _has_table(sock: socket.socket, level: int, table: str) -> bool:
-    info, size = ctypes.create_string_buffer(table.encode(), INFO_SIZE), ctypes.c_uint(INFO_SIZE)
+    info = ctypes.create_string_buffer(table.encode(), INFO_SIZE)
+    size = ctypes.c_uint(INFO_SIZE)
     try:
         libc.call("getsockopt", sock.fileno(), level, GET_INFO, info, ctypes.byref(size))
     except OSError as error:

@@ -45,7 +45,8 @@ def _obstacle(source: UdpSource) -> str:
 
 def _read_rules(source: UdpSource) -> Iterator[RuleSet]:
     (state,) = detect.inspect_iptables((source.family,), find_default=False)
-    family, listed = NFT_FAMILIES[source.family], set[tuple[str, str]]()
+    family = NFT_FAMILIES[source.family]
+    listed = set[tuple[str, str]]()
     for dump in state.variants:
         if dump.variant == "legacy" and dump.has_unreadable_tables:
             raise ToolError(dump.problem)

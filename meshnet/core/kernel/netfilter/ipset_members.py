@@ -9,7 +9,10 @@ from meshnet.core.model.observed.network import IpSet, SetMember
 from meshnet.core.model.ranges import merge_ranges
 
 # From linux/netfilter/ipset/ip_set.h.
-TRANSPORT, MEMBER_FLAGS, BITMASK, NETMASK = 7, 8, 12, 20
+TRANSPORT = 7
+MEMBER_FLAGS = 8
+BITMASK = 12
+NETMASK = 20
 NOMATCH = 1 << 2
 PORT_PROTOCOLS = (6, 17, 132, 136)
 DIMENSIONS = (("ip",), ("net",), ("port",), ("ip", "port"), ("net", "port"))

@@ -34,17 +34,30 @@ MODULE_PATH = "/sys/module/ip_set"
 """Exists if ip_set is built in or loaded."""
 
 SUBSYSTEM = 6
-DESTROY, LIST = SUBSYSTEM << 8 | 3, SUBSYSTEM << 8 | 7
-PROTOCOL, NAME, TYPE, FAMILY, FLAGS, DATA, MEMBERS = 1, 2, 3, 5, 6, 7, 8
-IP, CIDR, PORT, PORT_TO = 1, 3, 4, 5
-IPV4, IPV6 = 1, 2
-NAMES_ONLY, HEADER_ONLY = 1 << 2, 1 << 3
+DESTROY = SUBSYSTEM << 8 | 3
+LIST = SUBSYSTEM << 8 | 7
+PROTOCOL = 1
+NAME = 2
+TYPE = 3
+FAMILY = 5
+FLAGS = 6
+DATA = 7
+MEMBERS = 8
+IP = 1
+CIDR = 3
+PORT = 4
+PORT_TO = 5
+IPV4 = 1
+IPV6 = 2
+NAMES_ONLY = 1 << 2
+HEADER_ONLY = 1 << 3
 VERSION = 6
 """From linux/netfilter/ipset/ip_set.h. Every kernel since Linux 2.6.39 supports protocol version 6."""
 
 NLA_F_NET_BYTEORDER = 0x4000
 
-INET, INET6 = 2, 10
+INET = 2
+INET6 = 10
 DESTROY_TIMEOUT_SECONDS = 1.5
 """Deleted rules release their sets asynchronously (nf_tables_trans_destroy_work), so deletion is retried this long."""
 

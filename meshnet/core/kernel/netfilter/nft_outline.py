@@ -21,9 +21,16 @@ from meshnet.core.kernel.netlink.client import (
 FAMILIES = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING", "INGRESS")
 FAMILY_HOOKS = {"netdev": ("INGRESS", "EGRESS"), "arp": ("INPUT", "OUTPUT", "FORWARD")}
-TABLE_FLAGS, TABLE_HANDLE, DORMANT = 2, 4, 1
-CHAIN_HOOK, CHAIN_USE, CHAIN_TYPE = 4, 6, 7
-HOOK_NUMBER, HOOK_PRIORITY, HOOK_DEVICE, HOOK_DEVICES = 1, 2, 3, 4
+TABLE_FLAGS = 2
+TABLE_HANDLE = 4
+DORMANT = 1
+CHAIN_HOOK = 4
+CHAIN_USE = 6
+CHAIN_TYPE = 7
+HOOK_NUMBER = 1
+HOOK_PRIORITY = 2
+HOOK_DEVICE = 3
+HOOK_DEVICES = 4
 
 
 @dataclass(frozen=True, slots=True)

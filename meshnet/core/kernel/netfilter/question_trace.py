@@ -28,13 +28,27 @@ from meshnet.core.model.cidr import ADDRESS_BITS
 from meshnet.core.model.observed.recording import SYN, Point, RuleHit, Sighting
 from meshnet.core.model.observed.symptom import Symptom
 
-PACKETS_PER_SECOND, BURST = 10, 20
-MAX_PACKETS, MAX_RULES_PER_PACKET, EVENTS_PER_READ = 2000, 300, 2000
+PACKETS_PER_SECOND = 10
+BURST = 20
+MAX_PACKETS = 2000
+MAX_RULES_PER_PACKET = 300
+EVENTS_PER_READ = 2000
 NEW_TABLE, NEW_CHAIN, NEW_RULE = (tracing.NFT << 8 | number for number in (0, 3, 6))
-CREATE_AND_APPEND, OWNED, TUN_TYPE = 0xC00, 2, 0xFFFE
+CREATE_AND_APPEND = 0xC00
+OWNED = 2
+TUN_TYPE = 0xFFFE
 HOOKS: dict[Point, int] = {"user": 3, "output": 3, "prerouting": 0}
-NETWORK_HEADER, TRANSPORT_HEADER, VERDICT_REGISTER, REGISTER, EQUAL, ACCEPT = 1, 2, 0, 1, 0, 1
-META_INTERFACE_TYPE, META_UID, META_TRACE, META_PROTOCOL, TRACE_OUT_INTERFACE = 8, 10, 12, 16, 12
+NETWORK_HEADER = 1
+TRANSPORT_HEADER = 2
+VERDICT_REGISTER = 0
+REGISTER = 1
+EQUAL = 0
+ACCEPT = 1
+META_INTERFACE_TYPE = 8
+META_UID = 10
+META_TRACE = 12
+META_PROTOCOL = 16
+TRACE_OUT_INTERFACE = 12
 """From linux/netfilter/nf_tables.h. The attributes of each message and expression are numbered in the same file."""
 
 
@@ -42,7 +56,8 @@ class QuestionTrace:
     """Traces in the network namespace in which it was created, until it is closed. Raises OSError if it can't."""
 
     def __init__(self, symptom: Symptom) -> None:
-        self._family, self._port = symptom.family, symptom.port
+        self._family = symptom.family
+        self._port = symptom.port
         self._table = f"{tracing.TABLE_NAME}_{os.getpid()}"
         self._links = dict(socket.if_nameindex())
         self._packets: list[tuple[Sighting, list[bytes]]] = []
@@ -87,7 +102,8 @@ class QuestionTrace:
 
     def _add(self, body: bytes, milliseconds: int) -> Sighting | None:
         attributes = client.parse_attributes(body, client.NFGENMSG_SIZE)
-        key, table = attributes.get(tracing.TRACE_ID, b""), attributes.get(tracing.TRACE_TABLE, b"")
+        key = attributes.get(tracing.TRACE_ID, b"")
+        table = attributes.get(tracing.TRACE_TABLE, b"")
         if client.decode_string(table) != self._table:
             if len(events := self._events_of(key, attributes)) < MAX_RULES_PER_PACKET:
                 events.append(body)

@@ -17,8 +17,10 @@ from meshnet.core.model.refusal_log import parse_prefix
 BUFFER_BYTES = 8 << 20
 """Room for about 100,000 packets in batches."""
 
-PER_SECOND, BURST = 200, 2000
-MAX_READS, DATAGRAM_BYTES = 32768, 1 << 16
+PER_SECOND = 200
+BURST = 2000
+MAX_READS = 32768
+DATAGRAM_BYTES = 1 << 16
 FLOOD_PAUSE_SECONDS = 0.2
 COUNTER_RANGE = 1 << 32
 
@@ -48,7 +50,8 @@ class RefusalReader:
         sock.setblocking(False)
         self.socket = sock
         self.resumes_at = 0.0
-        self._allowance, self._last_read = float(BURST), time.monotonic()
+        self._allowance = float(BURST)
+        self._last_read = time.monotonic()
         self._counted = self._known_drops = 0
 
     def read(self) -> tuple[list[RefusedPacket], int]:
@@ -56,7 +59,9 @@ class RefusalReader:
         now = time.monotonic()
         self._allowance = min(self._allowance + (now - self._last_read) * PER_SECOND, BURST)
         self._last_read = now
-        allowed, received, last = int(self._allowance), 0, b""
+        allowed = int(self._allowance)
+        received = 0
+        last = b""
         messages: list[bytes] = []
         for last in self._receive():
             received += 1
@@ -72,7 +77,8 @@ class RefusalReader:
     def _count(self, received: int, last_datagram: bytes) -> int:
         """Return the number of new packets. A dropped batch counts as one, until a later packet's number tells more."""
         drops = packet_log.count_drops(self.socket)
-        count, self._known_drops = received + (drops - self._known_drops) % COUNTER_RANGE, drops
+        count = received + (drops - self._known_drops) % COUNTER_RANGE
+        self._known_drops = drops
         for message in _split(last_datagram)[-1:]:
             number = client.parse_attributes(message, client.NFGENMSG_SIZE).get(packet_log.LOG_SEQUENCE, b"")
             if (ahead := (int.from_bytes(number) + 1 - self._counted) % COUNTER_RANGE) < COUNTER_RANGE // 2:

@@ -51,8 +51,11 @@ SAVED_LOGGER_PREFIX = "logger_was_"
 NFT = 10
 """NFNL_SUBSYS_NFTABLES (linux/netfilter/nfnetlink.h)."""
 
-GET_RULE, TRACE = NFT << 8 | 7, NFT << 8 | 17
-SOL_NETLINK, ADD_MEMBERSHIP, SO_RCVBUFFORCE = 270, 1, 33
+GET_RULE = NFT << 8 | 7
+TRACE = NFT << 8 | 17
+SOL_NETLINK = 270
+ADD_MEMBERSHIP = 1
+SO_RCVBUFFORCE = 33
 INET = 1  # NFPROTO_INET
 TRACE_GROUP = 9
 """NFNLGRP_NFTRACE."""
@@ -60,20 +63,36 @@ TRACE_GROUP = 9
 TRACE_PRIORITY = -450
 """The priority of the trace table's chains, which run before raw (-300) and defragmentation (-400)."""
 
-POLICY, RETURN, RULE = 1, 2, 3
+POLICY = 1
+RETURN = 2
+RULE = 3
 """Trace event types (enum nft_trace_types)."""
 
-RULE_TABLE, RULE_CHAIN, RULE_HANDLE = 1, 2, 3
-TRACE_TABLE, TRACE_CHAIN, TRACE_RULE_HANDLE, TRACE_TYPE, TRACE_VERDICT, TRACE_ID = 1, 2, 3, 4, 5, 6
-TRACE_NETWORK_HEADER, TRACE_TRANSPORT_HEADER, TRACE_MARK, TRACE_POLICY = 8, 9, 14, 16
-VERDICT_CODE, VERDICT_CHAIN = 1, 2
+RULE_TABLE = 1
+RULE_CHAIN = 2
+RULE_HANDLE = 3
+TRACE_TABLE = 1
+TRACE_CHAIN = 2
+TRACE_RULE_HANDLE = 3
+TRACE_TYPE = 4
+TRACE_VERDICT = 5
+TRACE_ID = 6
+TRACE_NETWORK_HEADER = 8
+TRACE_TRANSPORT_HEADER = 9
+TRACE_MARK = 14
+TRACE_POLICY = 16
+VERDICT_CODE = 1
+VERDICT_CHAIN = 2
 """NFTA_* attribute types from linux/netfilter/nf_tables.h."""
 
-POLICY_NUMBER, UNKNOWN_NUMBER = 0, -1
+POLICY_NUMBER = 0
+UNKNOWN_NUMBER = -1
 """Special values of ``Event.number``."""
 
-TCP, UDP = 6, 17
-IPV4_HEADER, IPV6_HEADER = struct.Struct("!9xB2x4s4s"), struct.Struct("!6xBx16s16s")
+TCP = 6
+UDP = 17
+IPV4_HEADER = struct.Struct("!9xB2x4s4s")
+IPV6_HEADER = struct.Struct("!6xBx16s16s")
 """The protocol, source address and destination address in an IP header."""
 
 VERDICTS = {
@@ -340,7 +359,8 @@ def read_rule_positions(family: Family) -> RuleNumbers:
             return {}  # a kernel without nf_tables, or a namespace without any table
     for body in replies:
         attrs = parse_attributes(body, NFGENMSG_SIZE)
-        table, chain = decode_string(attrs[RULE_TABLE]), decode_string(attrs[RULE_CHAIN])
+        table = decode_string(attrs[RULE_TABLE])
+        chain = decode_string(attrs[RULE_CHAIN])
         counts[table, chain] = counts.get((table, chain), 0) + 1
         positions[table, chain, _int_attribute(attrs, RULE_HANDLE)] = counts[table, chain]
     return positions
@@ -360,7 +380,8 @@ def parse_trace_event(family: Family, numbers: RuleNumbers, body: bytes) -> Even
     if table.startswith(TABLE_NAME) or not (event_type in (RULE, POLICY) or is_return_rule):
         return None
     if event_type == POLICY:
-        rule_number, verdict = POLICY_NUMBER, VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
+        rule_number = POLICY_NUMBER
+        verdict = VERDICTS.get(_int_attribute(attrs, TRACE_POLICY), "")
     else:
         handle = _int_attribute(attrs, TRACE_RULE_HANDLE)
         native_name = f"{'ip6' if family == 6 else 'ip'} {table}"
@@ -400,5 +421,6 @@ def parse_endpoints(ip_header: bytes, transport_header: bytes) -> tuple[str, str
         return source, destination
     source_port, destination_port = struct.unpack_from("!HH", transport_header)
     if is_ipv6:
-        source, destination = f"[{source}]", f"[{destination}]"
+        source = f"[{source}]"
+        destination = f"[{destination}]"
     return f"{source}:{source_port}", f"{destination}:{destination_port}"

@@ -35,7 +35,9 @@ EXTENSIONS = {"owner": (1, 0), "REDIRECT": (0, 1)}
 """(revision, 0 for a match or 1 for a target) of the two extensions that every mesh needs."""
 
 GET_EXTENSION = 11 << 8
-EXTENSION_NAME, EXTENSION_REVISION, EXTENSION_KIND = 1, 2, 3
+EXTENSION_NAME = 1
+EXTENSION_REVISION = 2
+EXTENSION_KIND = 3
 """The NFNL_SUBSYS_NFT_COMPAT request and its attributes (linux/netfilter/nf_tables_compat.h)."""
 
 HINTS = {

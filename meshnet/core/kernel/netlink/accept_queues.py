@@ -9,8 +9,11 @@ from meshnet.core.kernel.netlink.sockets import BY_FAMILY, SOCK_DIAG
 from meshnet.core.kernel.packet_headers import TCP
 from meshnet.core.model.observed.recording import Backlog
 
-ESTABLISHED, CLOSE_WAIT, LISTEN = 1, 8, 10
-PORTS, COUNTS = struct.Struct("!4xHH"), struct.Struct("=56x II 4x I")
+ESTABLISHED = 1
+CLOSE_WAIT = 8
+LISTEN = 10
+PORTS = struct.Struct("!4xHH")
+COUNTS = struct.Struct("=56x II 4x I")
 """Parts of an inet_diag_msg. For a listener, the counts are its queue's length and limit, and then the inode."""
 
 

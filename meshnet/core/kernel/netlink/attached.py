@@ -70,6 +70,7 @@ def _advertised_prefixes(netlink: Netlink) -> Iterator[tuple[int, Cidr]]:
         for body in netlink.dump(rtnetlink.GET_ROUTE, struct.pack("=B4xB6x", PROTOCOL_FAMILY[6], protocol)):
             if (body[0], body[rtnetlink.RTM_PROTOCOL_OFFSET]) != (PROTOCOL_FAMILY[6], protocol):
                 continue  # a kernel without IPv6 answers with its other routes
-            route, attrs = rtnetlink.parse_route(6, body), parse_attributes(body, rtnetlink.RTMSG_SIZE)
+            route = rtnetlink.parse_route(6, body)
+            attrs = parse_attributes(body, rtnetlink.RTMSG_SIZE)
             if (route.kind, route.table, route.gateway) == ("unicast", MAIN_TABLE, "") and rtnetlink.RTA_OIF in attrs:
                 yield struct.unpack("=i", attrs[rtnetlink.RTA_OIF])[0], route.destination

@@ -10,14 +10,19 @@ from socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket
 
 from meshnet.core.model.errors import MeshnetError, PermissionMissing, ToolError
 
-ROUTE, NETFILTER = 0, 12
+ROUTE = 0
+NETFILTER = 12
 """NETLINK_ROUTE and NETLINK_NETFILTER from linux/netlink.h."""
 
-REQUEST, ACK, ECHO, DUMP = 0x1, 0x4, 0x8, 0x300
+REQUEST = 0x1
+ACK = 0x4
+ECHO = 0x8
+DUMP = 0x300
 INTERRUPTED = 0x10
 """NLM_F_DUMP_INTR: the data changed during the dump, so entries may be missing or duplicated."""
 
-ERROR, DONE = 2, 3
+ERROR = 2
+DONE = 3
 HEADER_SIZE = 16
 """The size of struct nlmsghdr."""
 
@@ -26,7 +31,8 @@ ATTRIBUTE_HEADER_SIZE = 4
 TYPE_MASK = 0x3FFF
 """Removes the NLA_F_NESTED and NLA_F_NET_BYTEORDER flags from an attribute's type."""
 
-SOL_NETLINK, GET_STRICT_CHECK = 270, 12
+SOL_NETLINK = 270
+GET_STRICT_CHECK = 12
 BUFFER_SIZE = 1 << 16
 """Large enough for any dump datagram. The kernel sends at most 32 KiB at a time, and less than 4 KiB until it has seen
 the size of the receive buffer (netlink_dump in net/netlink/af_netlink.c)."""
@@ -171,7 +177,8 @@ def parse_messages(data: bytes, subject: str) -> list[tuple[int, int, int, bytes
     Raises ToolError if a message is truncated. ``subject`` names the data in that error, such as "ipsets".
     """
     messages = []
-    offset, end = 0, len(data)
+    offset = 0
+    end = len(data)
     while offset < end:
         if end - offset < HEADER_SIZE:
             raise ToolError(f"{subject}: truncated netlink reply")

@@ -26,15 +26,30 @@ from meshnet.core.model.cidr import ADDRESS_BITS, Family
 from meshnet.core.model.value import value
 
 SUBSYSTEM = 1
-GET, DELETE = SUBSYSTEM << 8 | 1, SUBSYSTEM << 8 | 2
-TUPLE_ORIG, TUPLE_REPLY, STATUS, PROTOINFO, MARK, ID, ZONE, LABELS = 1, 2, 3, 4, 8, 12, 18, 22
-TUPLE_IP, TUPLE_PROTO, PROTO_NUMBER, PROTO_SOURCE, PROTO_DESTINATION = 1, 2, 1, 2, 3
-PROTOINFO_TCP, TCP_STATE = 1, 1
+GET = SUBSYSTEM << 8 | 1
+DELETE = SUBSYSTEM << 8 | 2
+TUPLE_ORIG = 1
+TUPLE_REPLY = 2
+STATUS = 3
+PROTOINFO = 4
+MARK = 8
+ID = 12
+ZONE = 18
+LABELS = 22
+TUPLE_IP = 1
+TUPLE_PROTO = 2
+PROTO_NUMBER = 1
+PROTO_SOURCE = 2
+PROTO_DESTINATION = 3
+PROTOINFO_TCP = 1
+TCP_STATE = 1
 PROTO_ICMP_ID = {4: 4, 6: 7}
-IP_SOURCE, IP_DESTINATION = {4: 1, 6: 3}, {4: 2, 6: 4}
+IP_SOURCE = {4: 1, 6: 3}
+IP_DESTINATION = {4: 2, 6: 4}
 """Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
-TCP, UDP = 6, 17
+TCP = 6
+UDP = 17
 DESTINATION_TRANSLATED = 0x20
 """The IPS_DST_NAT status bit from linux/netfilter/nf_conntrack_common.h."""
 
@@ -198,7 +213,8 @@ def encode_tuple(family: Family, protocol: int, ends: Ends) -> bytes:
 def decode_tuple(family: Family, body: bytes) -> tuple[int, Ends]:
     """Return the protocol and the ends of one direction. A ping's id is its source port, and what is missing is 0."""
     parts = parse_attributes(body)
-    addresses, ports = _parse_nested(parts, TUPLE_IP), _parse_nested(parts, TUPLE_PROTO)
+    addresses = _parse_nested(parts, TUPLE_IP)
+    ports = _parse_nested(parts, TUPLE_PROTO)
     source_port = ports.get(PROTO_SOURCE) or ports.get(PROTO_ICMP_ID[family])
     source = _decode_int(addresses.get(IP_SOURCE[family])), _decode_int(source_port)
     destination = _decode_int(addresses.get(IP_DESTINATION[family])), _decode_int(ports.get(PROTO_DESTINATION))

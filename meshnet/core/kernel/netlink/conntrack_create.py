@@ -20,12 +20,18 @@ from meshnet.core.kernel.netlink.routes import CREATE
 from meshnet.core.model.cidr import ADDRESS_BITS, Family
 
 NEW = ct.SUBSYSTEM << 8
-NAT_SOURCE, TIMEOUT, NAT_DESTINATION = 6, 7, 13
-NAT_FIRST_ADDRESS, NAT_PORTS, NAT_FIRST_PORT = {4: 1, 6: 4}, 3, 1
-TCP_FLAGS_ORIGINAL, TCP_FLAGS_REPLY = 4, 5
+NAT_SOURCE = 6
+TIMEOUT = 7
+NAT_DESTINATION = 13
+NAT_FIRST_ADDRESS = {4: 1, 6: 4}
+NAT_PORTS = 3
+NAT_FIRST_PORT = 1
+TCP_FLAGS_ORIGINAL = 4
+TCP_FLAGS_REPLY = 5
 """Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
-ANSWERED, FIXED_TIMEOUT = 0x2 | 0x4 | 0x8, 0x400
+ANSWERED = 0x2 | 0x4 | 0x8
+FIXED_TIMEOUT = 0x400
 """IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED, and IPS_FIXED_TIMEOUT."""
 
 BE_LIBERAL = bytes((0x8, 0x8))

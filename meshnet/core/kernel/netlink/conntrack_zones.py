@@ -25,7 +25,8 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.value import value
 
-MARK_MASK, TUPLE_ZONE = 21, 3
+MARK_MASK = 21
+TUPLE_ZONE = 3
 """Attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
 Zones = tuple[int, int]
@@ -66,7 +67,8 @@ class _Entry:
     def __init__(self, family: Family, body: bytes) -> None:
         self._family = family
         self._attrs = attrs = parse_attributes(body, NFGENMSG_SIZE)
-        original, reply = parse_attributes(attrs[ct.TUPLE_ORIG]), parse_attributes(attrs[ct.TUPLE_REPLY])
+        original = parse_attributes(attrs[ct.TUPLE_ORIG])
+        reply = parse_attributes(attrs[ct.TUPLE_REPLY])
         self._protocol, (self._source, self._destination) = ct.decode_tuple(family, attrs[ct.TUPLE_ORIG])
         _, (self._translated_destination, self._translated_source) = ct.decode_tuple(family, attrs[ct.TUPLE_REPLY])
         tcp = parse_attributes(parse_attributes(attrs.get(ct.PROTOINFO, b"")).get(ct.PROTOINFO_TCP, b""))

@@ -23,13 +23,22 @@ NFTABLES_GROUP = 1 << 6
 ROUTING_GROUPS = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 1 << 18
 """Links, and the addresses, routes and policy rules of both families (RTNLGRP_* in linux/rtnetlink.h)."""
 
-NEW_ROUTE, DELETE_ROUTE = 24, 25
-NEW_TABLE, DELETE_TABLE, NEW_RULE, DELETE_RULE, NEW_GENERATION = 0, 2, 6, 8, 15
-TABLE, RULE_CHAIN, GENERATION_PID, GENERATION_PROGRAM = 1, 2, 2, 3
+NEW_ROUTE = 24
+DELETE_ROUTE = 25
+NEW_TABLE = 0
+DELETE_TABLE = 2
+NEW_RULE = 6
+DELETE_RULE = 8
+NEW_GENERATION = 15
+TABLE = 1
+RULE_CHAIN = 2
+GENERATION_PID = 2
+GENERATION_PROGRAM = 3
 """From linux/netfilter/nf_tables.h. Every kind of object has its table in the same attribute."""
 
 APPEND = 0x800
-SO_RCVBUFFORCE, QUEUE_BYTES = 33, 2 << 20
+SO_RCVBUFFORCE = 33
+QUEUE_BYTES = 2 << 20
 MAX_DATAGRAMS = 4096
 """For one read, so that a flood can't keep the reader from acting."""
 

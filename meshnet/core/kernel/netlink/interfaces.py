@@ -10,11 +10,22 @@ from meshnet.core.kernel.netlink.client import ROUTE, Netlink, attribute, decode
 from meshnet.core.model.cidr import Family
 
 # From linux/rtnetlink.h and linux/if_link.h.
-GET_LINK, IFINFOMSG_SIZE, IFF_UP = 18, 16, 1
-NAME, LINK, MASTER, LINK_INFO, LINK_NAMESPACE = 3, 5, 10, 18, 37
-INFO_KIND, INFO_DATA, INFO_PORT_DATA = 1, 2, 5
-PROMISCUITY, PORT_HAIRPIN = 30, 4
-GET_NAMESPACE_ID, NAMESPACE_ID, NAMESPACE_FD = 90, 1, 3
+GET_LINK = 18
+IFINFOMSG_SIZE = 16
+IFF_UP = 1
+NAME = 3
+LINK = 5
+MASTER = 10
+LINK_INFO = 18
+LINK_NAMESPACE = 37
+INFO_KIND = 1
+INFO_DATA = 2
+INFO_PORT_DATA = 5
+PROMISCUITY = 30
+PORT_HAIRPIN = 4
+GET_NAMESPACE_ID = 90
+NAMESPACE_ID = 1
+NAMESPACE_FD = 3
 BRIDGE_CALLS_IPTABLES: dict[Family, int] = {4: 36, 6: 37}
 
 

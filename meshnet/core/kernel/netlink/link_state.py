@@ -14,8 +14,13 @@ from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink, kernel_error, parse_attributes, text_attribute
 from meshnet.core.model.errors import ToolError
 
-GET_LINK, IFINFOMSG_SIZE, IFLA_IFNAME, IFF_RUNNING = 18, 16, 3, 0x40
-IFLA_OPERSTATE, IFLA_CARRIER_CHANGES, OPER_UNKNOWN = 16, 35, 0
+GET_LINK = 18
+IFINFOMSG_SIZE = 16
+IFLA_IFNAME = 3
+IFF_RUNNING = 0x40
+IFLA_OPERSTATE = 16
+IFLA_CARRIER_CHANGES = 35
+OPER_UNKNOWN = 0
 """From linux/rtnetlink.h, linux/if_link.h and linux/if.h."""
 
 TIMEOUT_SECONDS = 10.0

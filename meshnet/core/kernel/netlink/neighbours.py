@@ -13,9 +13,11 @@ from meshnet.core.model.observed.recording import Neighbour
 
 GET_NEIGHBOUR = 30
 NDMSG = struct.Struct("=B3xi4x")  # the family and the interface's index
-NDA_DST, NDA_LLADDR = 1, 2
+NDA_DST = 1
+NDA_LLADDR = 2
 MAC_BYTES = 6
-STATE, INCOMPLETE_OR_FAILED = struct.Struct("=8xH"), 0x01 | 0x20
+STATE = struct.Struct("=8xH")
+INCOMPLETE_OR_FAILED = 0x01 | 0x20
 
 
 def sender_mac(family: Family, address: int) -> str | None:
@@ -41,7 +43,8 @@ def other_addresses(family: Family, address: int, other: Family) -> list[int]:
         entries = netlink.dump(GET_NEIGHBOUR, NDMSG.pack(socket.AF_UNSPEC, 0), repeat_until_stable=False)
     hosts = {}
     for body in entries:
-        (kind, link), attributes = NDMSG.unpack_from(body), parse_attributes(body, NDMSG.size)
+        kind, link = NDMSG.unpack_from(body)
+        attributes = parse_attributes(body, NDMSG.size)
         if len(mac := attributes.get(NDA_LLADDR, b"")) == MAC_BYTES:
             hosts[kind, int.from_bytes(attributes.get(NDA_DST, b""))] = link, mac
     host = hosts.get((PROTOCOL_FAMILY[family], address))

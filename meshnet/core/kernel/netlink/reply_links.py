@@ -31,7 +31,9 @@ from meshnet.core.model.reply_links import GUESS_METRIC, ReplyLink, UdpSource
 from meshnet.core.model.routing import MAIN_TABLE, Route, unicast_route
 from meshnet.core.model.value import replace
 
-IFF_POINTOPOINT, IFF_NOARP, IFLA_MTU = 0x10, 0x80, 4
+IFF_POINTOPOINT = 0x10
+IFF_NOARP = 0x80
+IFLA_MTU = 4
 NEXT_HOP = struct.Struct("=H2xi")  # struct rtnexthop: length, interface
 MAX_COPIED_ROUTES = 64
 

@@ -43,13 +43,22 @@ from meshnet.core.model.routing import LocalAddress, PolicyRule, Route, RoutingC
 
 Entry = PolicyRule | Route | LocalAddress
 
-REPLACE, EXCLUSIVE, CREATE, APPEND = 0x100, 0x200, 0x400, 0x800
+REPLACE = 0x100
+EXCLUSIVE = 0x200
+CREATE = 0x400
+APPEND = 0x800
 """NLM_F_* flags from linux/netlink.h."""
 
-SET_LINK, NEW_ADDRESS, NEW_ROUTE, NEW_RULE = 19, 20, 24, 32
+SET_LINK = 19
+NEW_ADDRESS = 20
+NEW_ROUTE = 24
+NEW_RULE = 32
 """Message types from linux/rtnetlink.h. Each RTM_DEL* type is the RTM_NEW* type plus one."""
 
-NEW_NEXT_HOP, NHA_ID, NHA_OIF, NHA_GATEWAY = 104, 1, 5, 6
+NEW_NEXT_HOP = 104
+NHA_ID = 1
+NHA_OIF = 5
+NHA_GATEWAY = 6
 """From linux/nexthop.h."""
 
 IFF_UP = 1
@@ -57,7 +66,8 @@ IFF_UP = 1
 IFA_F_NODAD = 0x2
 """Skips duplicate address detection, during which a new IPv6 address cannot be bound for about a second."""
 
-IFA_CACHEINFO, DEPRECATED_FOREVER = 6, struct.pack("=II8x", 0, 0xFFFFFFFF)
+IFA_CACHEINFO = 6
+DEPRECATED_FOREVER = struct.pack("=II8x", 0, 0xFFFFFFFF)
 """The preferred and the valid lifetime. A deprecated address can be bound, but is the kernel's last choice."""
 
 NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL)
@@ -220,9 +230,11 @@ def _encode_entry(entry: Entry) -> tuple[int, bytes]:
         if entry.message:
             return NEW_ROUTE, entry.message
         cidr = entry.destination
-        scope, kind = SCOPE[entry.family], LOCAL
+        scope = SCOPE[entry.family]
+        kind = LOCAL
         if entry.gateway or entry.kind == "unicast":
-            scope, kind = GLOBAL if entry.gateway else LINK, UNICAST
+            scope = GLOBAL if entry.gateway else LINK
+            kind = UNICAST
         header = struct.pack("=BB3xBBB4x", family, cidr.prefix, entry.protocol, scope, kind)
         if entry.gateway and not entry.next_hop:
             header += attribute(RTA_GATEWAY, _pack_address(*parse_address(entry.gateway)))

@@ -26,7 +26,11 @@ PROTOCOL = ROUTE_PROTOCOL + 2
 """With the specs' own number, these rules would be drift."""
 
 MARKS = range(0x5C0, 0x600)
-RTA_IIF, RTA_MARK, RTA_UID, RTA_IP_PROTO, RTA_DPORT = 3, 16, 25, 27, 29
+RTA_IIF = 3
+RTA_MARK = 16
+RTA_UID = 25
+RTA_IP_PROTO = 27
+RTA_DPORT = 29
 RTM_F_LOOKUP_TABLE = 0x1000
 
 
@@ -42,7 +46,8 @@ class Origin(NamedTuple):
 
 def find_route(netlink: Netlink, origin: Origin, family: Family, address: int, protocol: int, port: int) -> Route:
     """Return the route of a TCP or UDP packet, with the table that has it. Raises OSError if there is none."""
-    bits, flags = ADDRESS_BITS[family], RTM_F_LOOKUP_TABLE if family == 4 else 0
+    bits = ADDRESS_BITS[family]
+    flags = RTM_F_LOOKUP_TABLE if family == 4 else 0
     body = struct.pack("=BBB5xI", PROTOCOL_FAMILY[family], bits, 0 if origin.source is None else bits, flags)
     body += attribute(rt.RTA_DST, address.to_bytes(bits // 8)) + _number(RTA_MARK, origin.mark)
     body += attribute(RTA_IP_PROTO, bytes((protocol,))) + attribute(RTA_DPORT, port.to_bytes(2))

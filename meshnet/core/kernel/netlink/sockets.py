@@ -22,7 +22,9 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
 
-SOCK_DIAG, BY_FAMILY, DESTROY = 4, 20, 21
+SOCK_DIAG = 4
+BY_FAMILY = 20
+DESTROY = 21
 """NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and SOCK_DESTROY (linux/sock_diag.h)."""
 
 MESSAGE = struct.Struct("=4x 2s2x 16s16x 24x II")
@@ -37,13 +39,16 @@ QUEUE = struct.Struct("=56x I 8x I")
 REQUEST = struct.Struct("=BB2xI 2s2s 16s16s I8s")
 """inet_diag_req_v2: family, protocol, states, both ports, both addresses, interface and cookie."""
 
-V6_ONLY, MARK, OPTIONS = 11, 15, 22
+V6_ONLY = 11
+MARK = 15
+OPTIONS = 22
 """Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN."""
 
 TRANSPARENT = 1 << 5
 """The IP_TRANSPARENT bit in the first byte of ``inet_diag_sockopt``."""
 
-ALL_STATES, NO_COOKIE = 0xFFFFFFFF, b"\xff" * 8
+ALL_STATES = 0xFFFFFFFF
+NO_COOKIE = b"\xff" * 8
 
 TRANSPORTS: dict[Transport, tuple[int, int]] = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
 """(protocol number, state mask) of listening sockets: TCP_LISTEN for TCP, and TCP_CLOSE for unconnected UDP."""
@@ -54,10 +59,12 @@ PEER = struct.Struct("!xB4x H 16x16s")
 CONNECTION_STATES = {1: "established", 2: "syn-sent", 4: "closing", 5: "closing", 8: "closing"}
 """The states in which a connection can have an owner (net/tcp_states.h)."""
 
-SYN_SENT, SYN_RECEIVED = 2, 3
+SYN_SENT = 2
+SYN_RECEIVED = 3
 MAX_HANDSHAKES = 2_000
 
-NET_ADMIN, NET_RAW = 1 << 12, 1 << 13
+NET_ADMIN = 1 << 12
+NET_RAW = 1 << 13
 SEARCH_TIMEOUT_SECONDS = 1.0
 """Time limit for finding the owners of listeners. A pod can have any number of processes and open files."""
 
@@ -69,7 +76,8 @@ SEARCH_TIME_FRACTION = 0.1
 
 SEARCH_BURST_SECONDS = 1.0
 MAX_RECENT_PIDS = 8
-MAX_STATUS_CHARS, MAX_GROUPS = 1 << 16, 100
+MAX_STATUS_CHARS = 1 << 16
+MAX_GROUPS = 100
 SIOCGSKNS = 0x894C
 """The ioctl that opens a socket's network namespace (linux/sockios.h)."""
 
@@ -169,7 +177,8 @@ def read_handshakes(namespace: Namespace) -> list[Attempt]:
     for transport, family, body in _dump(namespace, 1 << SYN_SENT | 1 << SYN_RECEIVED, once=True)[:MAX_HANDSHAKES]:
         _, local = _parse_socket(transport, family, body)
         state, peer_port, padded_peer = PEER.unpack_from(body)
-        own, peer = (local.address or 0, local.port), (_parse_address(family, padded_peer)[1], peer_port)
+        own = (local.address or 0, local.port)
+        peer = (_parse_address(family, padded_peer)[1], peer_port)
         failure: Progress = "unanswered" if state == SYN_SENT else "half-open"
         client, server = (own, peer) if state == SYN_SENT else (peer, own)
         retransmissions = body[3]
@@ -292,7 +301,8 @@ def find_socket(
 ) -> tuple[int, ListeningSocket | None]:
     """Return the inode and the socket with these two ends. The inode is 0 if no process has it open."""
     ends = (peer, local) if transport == "udp" else (local, peer)  # for UDP, the kernel takes the sender first
-    ports, addresses = (port.to_bytes(2, "big") for _, port in ends), (address for address, _ in ends)
+    ports = (port.to_bytes(2, "big") for _, port in ends)
+    addresses = (address for address, _ in ends)
     protocol, _ = TRANSPORTS[transport]
     request = REQUEST.pack(PROTOCOL_FAMILY[family], protocol, ALL_STATES, *ports, *addresses, 0, NO_COOKIE)
     code, body = netlink.request(BY_FAMILY, flags=0, body=request)
@@ -392,5 +402,6 @@ def _read_process(pid: int) -> Process:
     groups = tuple(int(group) for group in fields["Groups"].split()[:MAX_GROUPS])
     # A long list of groups can push this line past the limit.
     capabilities = int(fields.get("CapEff", "").strip() or "0", 16)
-    net_admin, net_raw = bool(capabilities & NET_ADMIN), bool(capabilities & NET_RAW)
+    net_admin = bool(capabilities & NET_ADMIN)
+    net_raw = bool(capabilities & NET_RAW)
     return Process(pid, printable(fields["Name"].strip()), uid, gid, groups, net_admin, net_raw)

@@ -25,8 +25,10 @@ from meshnet.core.model.features import CONNECTION_LISTS
 from meshnet.core.model.observed.traffic import Attempt, Progress
 from meshnet.core.model.ports import Transport
 
-TIMEOUT, STATUS_MASK = 7, 26
-SEEN_REPLY, ASSURED = 2, 4
+TIMEOUT = 7
+STATUS_MASK = 26
+SEEN_REPLY = 2
+ASSURED = 4
 TRANSPORTS: dict[int, Transport] = {ct.TCP: "tcp", ct.UDP: "udp"}
 TCP_STATES = ("", "syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "last_ack", "time_wait", "close")
 TIMERS = (*(f"tcp_timeout_{state}" for state in TCP_STATES[1:]), "udp_timeout", "udp_timeout_stream")
@@ -38,7 +40,8 @@ def sample_tracked(*, replied: bool, limit: int, seconds: float) -> tuple[list[A
 
     The kernel lists them in the order of a keyed hash, so the first ones are a random sample.
     """
-    deadline, timers = time.monotonic() + seconds, _read_timers()
+    deadline = time.monotonic() + seconds
+    timers = _read_timers()
     status = attribute(ct.STATUS, struct.pack("!I", SEEN_REPLY if replied else 0))
     request = nfgenmsg(0) + status + attribute(STATUS_MASK, struct.pack("!I", SEEN_REPLY))
     attempts: list[Attempt] = []
@@ -88,7 +91,8 @@ def _parse(family: Family, attrs: dict[int, bytes], timers: dict[str, int]) -> A
     if transport is None:
         return None
     _, ((server, server_port), (seen_as, _)) = ct.decode_tuple(family, attrs.get(ct.TUPLE_REPLY, b""))
-    status, state = _number(attrs, ct.STATUS), ""
+    status = _number(attrs, ct.STATUS)
+    state = ""
     timer = "udp_timeout_stream" if status & ASSURED else "udp_timeout"
     if transport == "tcp":
         tcp = parse_attributes(parse_attributes(attrs.get(ct.PROTOINFO, b"")).get(ct.PROTOINFO_TCP, b""))

@@ -8,7 +8,11 @@ import os
 from meshnet.core.kernel import libc
 
 CLONE_NEWNS = 0x00020000
-MS_NOSUID, MS_NODEV, MS_BIND, MS_REC, MS_PRIVATE = 0x2, 0x4, 0x1000, 0x4000, 0x40000
+MS_NOSUID = 0x2
+MS_NODEV = 0x4
+MS_BIND = 0x1000
+MS_REC = 0x4000
+MS_PRIVATE = 0x40000
 """From linux/sched.h and linux/mount.h."""
 
 SHARED_MEMORY = "/dev/shm"  # noqa: S108  replaced by a private mount before use

@@ -81,7 +81,8 @@ class _Task:
     __slots__ = ("_finish", "_process")
 
     def __init__(self, finish: Callable[..., Any], process: ChildProcess | None = None) -> None:
-        self._finish, self._process = finish, process
+        self._finish = finish
+        self._process = process
 
     def finish(self) -> Any:
         return self._finish() if self._process is None else self._finish(self._process.wait())

@@ -34,7 +34,8 @@ def open_owner(namespace: Namespace) -> int | None:
         ) from error
     except OSError as error:
         raise NamespaceError(f"cannot determine which user namespace owns {namespace.ref}: {error.strerror}") from error
-    owner, current = os.fstat(fd), os.stat(CURRENT_USERNS_PATH)
+    owner = os.fstat(fd)
+    current = os.stat(CURRENT_USERNS_PATH)
     if (owner.st_dev, owner.st_ino) == (current.st_dev, current.st_ino):
         os.close(fd)
         return None
@@ -69,7 +70,8 @@ def unshare_as_root() -> None:
 
     This cannot be undone. Raises PermissionMissing if the system forbids it.
     """
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     lacks_setfcap = uid == 0 and missing_capabilities(("CAP_SETFCAP",))
     try:
         unshare(CLONE_NEWUSER | CLONE_NEWNET)

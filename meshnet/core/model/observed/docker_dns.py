@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from meshnet.core.model.cidr import LOOPBACK, Cidr, Family
 from meshnet.core.model.observed.containers import Container, Engine
 
-SPARES_INTERNAL_NETWORKS, ASKS_ALL_FROM_HOST = 26, 28
+SPARES_INTERNAL_NETWORKS = 26
+ASKS_ALL_FROM_HOST = 28
 """Major versions. Before 28, only a server on loopback is asked from the host."""
 
 REMEDY = (

@@ -20,7 +20,10 @@ FaultKind = Literal[
     "names-full",
 ]
 FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
-MAX_PROXIES, MAX_FAULTS, MAX_PORTS, MAX_MISSING_SENDERS = 256, 8, 1024, 256
+MAX_PROXIES = 256
+MAX_FAULTS = 8
+MAX_PORTS = 1024
+MAX_MISSING_SENDERS = 256
 
 
 @dataclass(frozen=True, slots=True)

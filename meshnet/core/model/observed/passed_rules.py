@@ -8,7 +8,8 @@ from typing import Literal
 from meshnet.core.model.text import printable
 
 Effect = Literal["stops", "reroutes", "unknown"]
-MAX_PASSED_RULES, MAX_TEXT = 10, 1500
+MAX_PASSED_RULES = 10
+MAX_TEXT = 1500
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,14 @@ from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Pro
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.model.ports import Transport
 
-FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
+FIN = 0x01
+SYN = 0x02
+RST = 0x04
+ACK = 0x10
 SEQUENCE_MASK = 0xFFFFFFFF
-MAX_SIGHTINGS, MAX_CONTENTS, MAX_SPANS = 6000, 8, 1000
+MAX_SIGHTINGS = 6000
+MAX_CONTENTS = 8
+MAX_SPANS = 1000
 CLASSIFIED_BYTES = 900
 """At least this much of each packet's data is classified."""
 

@@ -178,7 +178,8 @@ def abandoned_udp_marks(old_plan: Plan, new_plan: Plan) -> ConnectionMatcher:
 
 def stale_forwarded_flows(old_plan: Plan, new_plan: Plan, entries: list[Entry]) -> list[Entry]:
     """Return the UDP flows to judge again because ``action: forward`` changed. A game's client never pauses."""
-    old, new = _forwarding_rules(old_plan), _forwarding_rules(new_plan)
+    old = _forwarding_rules(old_plan)
+    new = _forwarding_rules(new_plan)
     if {(rule.matches, rule.target) for rule in old} == {(rule.matches, rule.target) for rule in new}:
         return []
     port_lists = ([match.ranges for match in rule.matches if isinstance(match, Port)] for rule in new)
@@ -302,7 +303,8 @@ def _redirect_ports(rule: Rule) -> range:
             return range(first, last + 1)
         case Return() if rule.id.table == DRAINED:
             low, _, high = rule.id.step.partition("-")
-            start, end = parse_decimal(low), parse_decimal(high or low)
+            start = parse_decimal(low)
+            end = parse_decimal(high or low)
             if start is not None and end is not None and end <= 65535:
                 return range(start, end + 1)
     return range(0)

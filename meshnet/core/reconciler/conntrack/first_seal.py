@@ -56,7 +56,8 @@ def _local_connections() -> Iterator[tuple[Family, Ends]]:
     served = {one.port for one in listeners if one.transport == "tcp"}
     peers = {(one.peer_address, one.peer_port) for one in connections}
     for one in connections:
-        own, peer = (one.address, one.port), (one.peer_address, one.peer_port)
+        own = (one.address, one.port)
+        peer = (one.peer_address, one.peer_port)
         is_remote_tcp = one.transport == "tcp" and not LOOPBACK[one.family].contains(one.family, one.address)
         is_outgoing = one.port not in served
         may_be_proxied = one.transparent or (is_outgoing and (own in peers or one.state != "established"))

@@ -47,7 +47,8 @@ ZONE_RULES = ("raw.out.clash", "raw.out.upstream", "raw.upstream.to-clients", "r
 REPLY_RULES = ("mangle.out.original-source.restore", "mangle.out.return-path.reply", "mangle.out.udp.reply")
 """These rules test the connection mark of the proxy's connections."""
 
-PROXY_ZONE_RULES, OWN_PROXY_LABEL = "raw.out.capture.zone", "proxy-own"
+PROXY_ZONE_RULES = "raw.out.capture.zone"
+OWN_PROXY_LABEL = "proxy-own"
 ANY_MARK = Mark(0, 0)
 HOLD_RULE = "mangle.moving"
 FAMILIES: tuple[Family, ...] = (4, 6)

@@ -30,7 +30,11 @@ class Failure:
     def __init__(
         self, error: ToolError, kernel: KernelAccess, program: Program, backend: str, states: tuple[FamilyState, ...]
     ) -> None:
-        self._error, self._kernel, self._program, self._backend, self._states = error, kernel, program, backend, states
+        self._error = error
+        self._kernel = kernel
+        self._program = program
+        self._backend = backend
+        self._states = states
         self._refusals = find_refusals(kernel, program, backend)
         tool_output = printable(" ".join((error.detail or error.message).split()), MAX_DISPLAY_LENGTH)
         self.reason = "; ".join(map(str, self._refusals)) or tool_output

@@ -32,7 +32,8 @@ from meshnet.core.rules.extensions.verdicts import Jump, Return
 from meshnet.core.rules.match import Match, Target
 from meshnet.core.rules.program import Entry, Program, SpecChain, SpecRule
 
-TRIAL_CHAIN, TRIAL_TABLE = f"{CHAIN_PREFIX}TRIAL", f"{NFT_TABLE}_trial"
+TRIAL_CHAIN = f"{CHAIN_PREFIX}TRIAL"
+TRIAL_TABLE = f"{NFT_TABLE}_trial"
 MAX_TRIAL_RULES = 50
 FEATURE_BY_PART = {part: feature for feature in RULE_FEATURES for part in feature.parts.split()}
 
@@ -120,7 +121,9 @@ def _isolated_parts(table: TableName, rule: SpecRule) -> Iterator[tuple[Match | 
 
 class _Trials:
     def __init__(self, kernel: KernelAccess, program: Program, backend: str) -> None:
-        self._kernel, self._families, self._backend = kernel, program.families, backend
+        self._kernel = kernel
+        self._families = program.families
+        self._backend = backend
         self._nft_version = nft.parse_version(f"v{run_task(nft.begin_version_check)}") if backend == "nftables" else ()
         self._count = 0
 
@@ -140,7 +143,8 @@ class _Trials:
         return self._loads((SpecChain(table, name, ()),), (entry,))
 
     def loads_rules(self, rules: Sequence[tuple[TableName, SpecRule]], *, sets: bool) -> bool:
-        name, tables = self._next_chain(), dict.fromkeys(table for table, _ in rules)
+        name = self._next_chain()
+        tables = dict.fromkeys(table for table, _ in rules)
         chains = (SpecChain(one, name, tuple(rule for table, rule in rules if table == one)) for one in tables)
         return self._loads(tuple(chains), sets=sets)
 

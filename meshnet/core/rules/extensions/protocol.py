@@ -73,7 +73,8 @@ class Protocol(Match):
         )
 
 
-TCP, UDP = Protocol((6,)), Protocol((17,))
+TCP = Protocol((6,))
+UDP = Protocol((17,))
 TRANSPORTS = {"tcp": TCP, "udp": UDP}
 
 

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from meshnet.core.rules.nft_tokens import NftTokens
     from meshnet.core.rules.packet import Packet
 
-RESET, PORT_UNREACHABLE, PROHIBITED = "tcp reset", "port-unreachable", "admin-prohibited"
+RESET = "tcp reset"
+PORT_UNREACHABLE = "port-unreachable"
+PROHIBITED = "admin-prohibited"
 
 IPTABLES_REPLIES: dict[str, dict[Family, str]] = {
     RESET: {4: "tcp-reset", 6: "tcp-reset"},

@@ -35,10 +35,12 @@ def from_iptables(options: list[Option], family: Family) -> Iterable[Match]:
     settings = {option.name: option.value for option in options}
     mode = settings.pop("--mode", "")
     if mode == "nth" and settings.keys() - {"--packet"} == {"--every"}:
-        count, total = 1, parse_number(settings["--every"])
+        count = 1
+        total = parse_number(settings["--every"])
     elif mode == "random" and settings.keys() == {"--probability"}:
         try:
-            count, total = round(float(settings["--probability"]) * PROBABILITY_SCALE), PROBABILITY_SCALE
+            count = round(float(settings["--probability"]) * PROBABILITY_SCALE)
+            total = PROBABILITY_SCALE
         except (ValueError, OverflowError):
             raise UnknownSyntax from None
     else:

@@ -100,7 +100,8 @@ def from_iptables(options: dict[str, str], family: Family) -> Target:
     del family
     check_options(options, "--zone", "--zone-orig", "--zone-reply", "--notrack", *HELPER_OPTIONS)
     default_zone = options.get("--zone")
-    original, reply = options.get("--zone-orig", default_zone), options.get("--zone-reply", default_zone)
+    original = options.get("--zone-orig", default_zone)
+    reply = options.get("--zone-reply", default_zone)
     return Track(
         notrack="--notrack" in options,
         original_zone=parse_number(original, MAX_ZONE) if original is not None else None,

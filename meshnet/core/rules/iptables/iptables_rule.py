@@ -33,7 +33,8 @@ from meshnet.core.rules.ruleset import Rule
 from meshnet.core.rules.ruleset import quote as quote
 from meshnet.core.rules.unread import Unread, UnreadTarget
 
-MAX_WORDS, MAX_EXPANDED_RULES = 1000, 10_000
+MAX_WORDS = 1000
+MAX_EXPANDED_RULES = 10_000
 
 UNUSUAL_MATCHES = ("comment", "connlabel")
 """One is no condition, and the other can stand for a target."""
@@ -79,7 +80,8 @@ def _parse_saved_rule(text: str, family: Family, line: int) -> Rule | None:
     if len(text) > MAX_WORDS or "\\" in text or text.count('"') != (2 if has_comment else 0):
         return None
     matches: tuple[Match, ...] = ()
-    target, has_extension = None, False
+    target = None
+    has_extension = False
     for clause in CLAUSE_START.split(head + tail):
         parsed = _parse_saved_clause(clause, family)
         if parsed is None or target is not None or (has_extension and clause[1] not in "mjg"):

@@ -56,7 +56,9 @@ def to_save_format(text: str | list[Line], input_name: str = "rules", table: str
             or (rule_lines and not is_columnar)  # iptables -S prints all policies before the first rule
         ):
             output += _format_table(policies, rule_lines, number, table)
-            policies, rule_lines, table = {}, [], ""
+            policies = {}
+            rule_lines = []
+            table = ""
         if kind == "rule":
             rule_lines.append((number, f"-A {chain} {rule_or_policy}"))
         elif kind == "other":

@@ -142,7 +142,8 @@ class IptablesParser:
 
     def feed(self, lines: Iterable[tuple[int, str]], *, flush: bool = False, is_listing: bool = False) -> None:
         """Parse numbered lines. With ``flush``, a table replaces an earlier one of the same name."""
-        self._flush, self._is_listing = flush, is_listing
+        self._flush = flush
+        self._is_listing = is_listing
         for number, line in lines:
             self._line_number = number
             stripped = line.strip()

@@ -220,7 +220,8 @@ def convert_prose(text: str, target: str) -> tuple[list[str], list[str]]:
     while (word := WORD.match(text, position)) and not target_start.match(text, position):
         if converted := _convert_at(text, position, MATCH_PATTERNS):
             options += _unknown_match(unknown_words), converted[0]
-            unknown_words, position = [], converted[1]
+            unknown_words = []
+            position = converted[1]
         else:
             unknown_words.append(word[0])
             position = word.end() + 1

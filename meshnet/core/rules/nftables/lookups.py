@@ -100,7 +100,9 @@ class Operand:
     """The left side of a comparison or lookup. The constructor reads it, and the methods read the right side."""
 
     def __init__(self, tokens: NftTokens, sets: NamedSets, family: Family) -> None:
-        self._tokens, self._sets, self._family = tokens, sets, family
+        self._tokens = tokens
+        self._sets = sets
+        self._family = family
         self._generator = _parse_generator(tokens)
         self._selectors: tuple[Selector, ...] = () if self._generator else parse_selectors(tokens)
         for selector in self._selectors:
@@ -160,7 +162,8 @@ class Operand:
         maximum = FULL_MASK if self._generator else MAXIMUMS.get(self._selectors[0].words[-1])
         if maximum is None:
             raise UnknownSyntax
-        relation, bound = RELATIONS[self._tokens.next()], parse_number(self._tokens.next(), maximum)
+        relation = RELATIONS[self._tokens.next()]
+        bound = parse_number(self._tokens.next(), maximum)
         low, high = {"<": (0, bound - 1), "<=": (0, bound), ">": (bound + 1, maximum), ">=": (bound, maximum)}[relation]
         return [Element((f"{low}-{high}",), ())] if low <= high else []
 

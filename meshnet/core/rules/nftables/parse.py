@@ -75,7 +75,8 @@ def extract_nft_section(text: str) -> str:
     """
     if "\n# nft -f" not in f"\n{text}":
         return text
-    lines, in_nft_section = [], False
+    lines = []
+    in_nft_section = False
     for line in text.split("\n"):
         if line.startswith("# "):
             in_nft_section = line.startswith("# nft -f")
@@ -106,7 +107,8 @@ def _reveal_extensions(text: str) -> str:
         if "counter packets " in comment and (before.strip() or name.isupper() or comment.startswith(XT_PREFIXES)):
             rest, _, comment = comment[comment.index("counter packets ") :].partition("# ")
             before = f"{before}xt match {name} {rest}"
-            line, name = f"{before}# {comment}", comment.partition(" ")[0]
+            line = f"{before}# {comment}"
+            name = comment.partition(" ")[0]
         is_target = name.isupper() and re.search(r" bytes \d+ +$", before)
         return f"{before}xt target {name}" if is_target else line
 
@@ -189,7 +191,8 @@ class _Parser:
 
     def _rest_of_statement(self) -> str:
         """Consume the rest of the current statement, including nested braces, and return it as one line."""
-        begin, depth = self._position, 0
+        begin = self._position
+        depth = 0
         while True:
             end = self._scan(NESTED_WORDS if depth else WORDS).end()
             delimiter = self._text[end : end + 1]
@@ -227,7 +230,8 @@ class _Parser:
             raise RuleSyntaxError(f"expected {EXPECTED_TABLE}")
         family_or_name = self._next("a family or a table name")
         if family_or_name in FAMILIES:
-            family, name = family_or_name, self._next("a table name")
+            family = family_or_name
+            name = self._next("a table name")
         else:
             family, name = "ip", family_or_name  # nft's default family
         if (family, name) in tables:

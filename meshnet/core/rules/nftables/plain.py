@@ -54,7 +54,8 @@ def _target(ending: re.Match[str], family: Family) -> Target | None:
         return Jump(chain, verb == "goto")
     if endpoint:
         return plain_dnat(endpoint, family)
-    keys, jumps = [], []
+    keys = []
+    jumps = []
     for element in elements.split(", "):
         if not (choice := CHOICE.fullmatch(element)):
             return None

@@ -133,7 +133,9 @@ class _Parser:
     """Each reader returns None or raises UnknownSyntax if the next expression is not of its kind."""
 
     def __init__(self, tokens: NftTokens, sets: NamedSets, family: Family) -> None:
-        self.tokens, self._sets, self._family = tokens, sets, family
+        self.tokens = tokens
+        self._sets = sets
+        self._family = family
 
     def items(self) -> Iterator[Match | Target]:
         tokens = self.tokens
@@ -166,7 +168,8 @@ class _Parser:
         tokens = self.tokens
         word = tokens.next()
         if word in VERDICTS or word in JUMPS:
-            words, tokens.position = tokens.items[tokens.position - 1 :], len(tokens.items)
+            words = tokens.items[tokens.position - 1 :]
+            tokens.position = len(tokens.items)
             return [_parse_verdict(words)]
         if word == "counter" and tokens.peek() != "name":
             for _ in range(4 if tokens.peek() == "packets" else 0):
@@ -266,7 +269,8 @@ class _Parser:
         return None
 
     def _phrase_items(self, pattern: re.Pattern[str], words: tuple[str, ...]) -> Items | None:
-        tokens, text = self.tokens, " ".join(words)
+        tokens = self.tokens
+        text = " ".join(words)
         may_end_rule = [UnknownMatch(words)] if tokens.remaining and text.startswith(MAY_FAIL) else []
         if pattern is PASSIVE:
             return [*may_end_rule, PassiveTarget(text)]
@@ -304,7 +308,8 @@ class _Parser:
 
     def _unknown_target(self) -> Target:
         tokens = self.tokens
-        rest, tokens.position = tokens.items[tokens.position :], len(tokens.items)
+        rest = tokens.items[tokens.position :]
+        tokens.position = len(tokens.items)
         return UnknownTarget(self._sets.identify(rest)) if rest else Continue()
 
 

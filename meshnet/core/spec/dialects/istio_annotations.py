@@ -59,7 +59,8 @@ MAX_TOTAL_LENGTH = 256 * 1024
 MAX_SUGGESTIONS = 10
 """Limit on the unknown annotations that get a spelling suggestion. A pod may have thousands."""
 
-MAX_UNKNOWN_ANNOTATIONS, MAX_WARNINGS = 100, 20
+MAX_UNKNOWN_ANNOTATIONS = 100
+MAX_WARNINGS = 20
 
 DEFAULTS = {"istio-inbound-ports": "*", "istio-service-cidr": "*", "istio-local-outbound-ports-exclude": "15020"}
 """Option values used when an annotation is absent. Even an empty annotation overrides its default."""
@@ -323,7 +324,8 @@ class _Manifest(SettingsReader):
         """Raise SpecError if an annotation has too many entries, or the annotations are too long in total."""
         settings = {key: setting for key in FIELD_BY_ANNOTATION if (setting := self.annotation(key))}
         for key, setting in settings.items():
-            entry_count, limit = setting.text.count(",") + 1, max_entries(key)
+            entry_count = setting.text.count(",") + 1
+            limit = max_entries(key)
             if entry_count > limit:
                 self.report(setting.label, f"too many entries ({entry_count})", f"the limit is {limit}")
         total_length = sum(len(setting.text) for setting in settings.values())
@@ -380,7 +382,8 @@ class _Manifest(SettingsReader):
                 self.container_names.append(str(container.get("name")))
                 keeps_running = key == "containers" or container.get("restartPolicy") == "Always"
                 if container.get("name") == PROXY_CONTAINER and keeps_running and not self.proxy:
-                    self.proxy, self.proxy_path = container, path
+                    self.proxy = container
+                    self.proxy_path = path
 
     def _read_environment(self) -> dict[str, OptionValue]:
         """Return the proxy container's environment variables that affect interception."""

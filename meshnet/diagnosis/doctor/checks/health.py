@@ -12,7 +12,8 @@ from meshnet.diagnosis.cgroups import StaleCgroup
 from meshnet.diagnosis.doctor.report import CheckedPath, Diagnosis, Finding
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 
-PROXY_UNHEALTHY, UNWRAP_STOPPED = "proxy-unhealthy", "unwrap-stopped"
+PROXY_UNHEALTHY = "proxy-unhealthy"
+UNWRAP_STOPPED = "unwrap-stopped"
 SENDER_KINDS = {"cgroup": "stale-cgroup", "container": "missing-container"}
 
 

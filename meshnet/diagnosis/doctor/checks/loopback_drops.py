@@ -20,7 +20,8 @@ from meshnet.diagnosis.subject import LoadedRules
 
 Variants = Mapping[tuple[Family, str], str]
 IPTABLES = {4: "iptables", 6: "ip6tables"}
-RETURN_PATH_RULE, EXEMPTION = "mangle.out.return-path.any", "raw.in.return-path.looped"
+RETURN_PATH_RULE = "mangle.out.return-path.any"
+EXEMPTION = "raw.in.return-path.looped"
 
 
 def loopback_drop_warnings(loaded: LoadedRules, variants: Variants) -> list[str]:
@@ -34,7 +35,8 @@ def check_loopback_drops(loaded: LoadedRules, variants: Variants) -> Iterator[Fi
         if not (drops and any(_has_rule(table, RETURN_PATH_RULE) for table in rules.tables)):
             continue
         table, chain, rule, number = drops[0]
-        address, fix = format_address(rules.family, number), "accept that address from lo earlier in that chain"
+        address = format_address(rules.family, number)
+        fix = "accept that address from lo earlier in that chain"
         if variant := variants.get((rules.family, table)):
             command = f"{IPTABLES[rules.family]}-{variant} -t raw -I PREROUTING -i lo -d {address} -j ACCEPT"
             fix = f"use --backend iptables-{variant}, which serves every container, or run `{command}`"

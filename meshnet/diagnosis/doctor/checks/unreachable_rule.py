@@ -18,7 +18,8 @@ from meshnet.simulate.search.unreachable import find_unreachable_rules
 
 def check_unreachable_rules(system: System) -> tuple[list[Finding], list[str]]:
     """Return a finding for each unreachable rule, and a note for each rule that could not be checked."""
-    findings, notes = [], []
+    findings = []
+    notes = []
     networks = [system.network]
     if not system.is_live:
         # The pod's real address is unknown, and could be any address that the rules mention. Try those too.
@@ -48,7 +49,8 @@ def _disable_clash_rule(rule: Rule) -> Rule:
 
 def _finding(location: RuleLocation, earlier: tuple[RuleLocation, ...], is_chain_unused: bool) -> Finding:
     """Build the finding for a rule that is in an unused chain, is shadowed by earlier rules, or never matches."""
-    kind, summary = "unreachable", f"no packet matches {location}"
+    kind = "unreachable"
+    summary = f"no packet matches {location}"
     evidence = "no packet that enters the chain meets all of the rule's conditions"
     fix = "delete the rule, or loosen its conditions"
     if is_chain_unused:
@@ -57,7 +59,8 @@ def _finding(location: RuleLocation, earlier: tuple[RuleLocation, ...], is_chain
         jump = "jump" if is_nft(location.table) else "-j"
         fix = f"delete the chain, or add the missing rule with {jump} {location.chain}"
     elif earlier:
-        kind, summary = "shadowed", f"no packet reaches {location}"
+        kind = "shadowed"
+        summary = f"no packet reaches {location}"
         others = "earlier rules" if len(earlier) > 1 else "an earlier rule"
         evidence = f"every matching packet is already handled by {others}"
         fix = "optionally, delete the rule; it has no effect"

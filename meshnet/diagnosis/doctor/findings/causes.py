@@ -67,7 +67,8 @@ def find_cause(system: System, failure: Answer) -> Cause:
         return _misrouted_replies(system, failure)
     if failure.lacks_capability:
         assert failure.owner
-        process, advice = failure.owner, "add NET_ADMIN to the capabilities of the proxy"
+        process = failure.owner
+        advice = "add NET_ADMIN to the capabilities of the proxy"
         summary = f"{process} lacks CAP_NET_ADMIN, which it needs to preserve client IP addresses"
         details = ("the rules expect the proxy to connect from the client's address",)
         return _curable("no-net-admin", summary, details, commands.restart(system, process, advice, net_admin=True))
@@ -76,7 +77,8 @@ def find_cause(system: System, failure: Answer) -> Cause:
 
 def _before_proxy(system: System, failure: Answer) -> Cause | None:
     """Find why a captured packet gets no socket."""
-    question, miss = failure.question, failure.first.tproxy_miss
+    question = failure.question
+    miss = failure.first.tproxy_miss
     if question.hop is None:
         return None
     if miss and miss.stop is Stop.BRIDGE_NETFILTER:
@@ -85,7 +87,8 @@ def _before_proxy(system: System, failure: Answer) -> Cause | None:
             return Cause("dropped", summary, (miss.text,), "turn off bridge-nf-call-iptables", question.hop)
     elif miss or failure.first.stop is Stop.NO_LISTENER:
         return _proxy_socket(system, failure, question.hop)
-    miss, process = failure.last_request.tproxy_miss, failure.owner
+    miss = failure.last_request.tproxy_miss
+    process = failure.owner
     if miss and miss.stop is not Stop.BRIDGE_NETFILTER and traits_of(process).is_resolver:
         summary = f"the queries of {process} are captured, but no proxy takes them"
         return Cause("no-listener", summary, (miss.text,), "start the proxy; check its log for errors")
@@ -104,11 +107,13 @@ def _wrong_mode(system: System, failure: Answer) -> Cause:
     socket = failure.proxy
     assert socket is not None
     summary = f"{socket.process} can't learn the original destination on {socket.transport} port {socket.port}"
-    evidence, advice = "that port expects TPROXY, but the rule uses REDIRECT", traits_of(socket.process).remedy
+    evidence = "that port expects TPROXY, but the rule uses REDIRECT"
+    advice = traits_of(socket.process).remedy
     if listener_mode(system, socket) == "explicit":
         evidence = "that port is for clients that are configured to use a forward proxy, not for intercepted traffic"
     elif socket.transport == "udp":
-        evidence, advice = "REDIRECT erases a datagram's destination", "capture UDP with TPROXY and a policy rule"
+        evidence = "REDIRECT erases a datagram's destination"
+        advice = "capture UDP with TPROXY and a policy rule"
     return Cause("listener-mode", summary, (evidence,), advice, failure.question.hop)
 
 
@@ -126,13 +131,15 @@ def _misrouted_replies(system: System, failure: Answer) -> Cause:
 
 
 def _proxy_socket(system: System, failure: Answer, hop: Hop) -> Cause:
-    target, flow = proxy_target(hop.rule, system.family), failure.flow
+    target = proxy_target(hop.rule, system.family)
+    flow = failure.flow
     is_tproxy = isinstance(target, Tproxy)
     port = next(iter(target_ports(target)), flow.port) if is_tproxy else failure.first.port
     uid = next((number for field, number in system.owner_ids if field == "uid"), 0)
     needed = ListeningSocket("udp" if flow.transport == "udp" else "tcp", system.family, None, port, uid, 0, is_tproxy)
     if found := system.socket_for(flow.transport, port, failure.first.destination):
-        cause, owner = _unsuitable_socket(system, failure.question.direction, hop, found), found.process
+        cause = _unsuitable_socket(system, failure.question.direction, hop, found)
+        owner = found.process
     else:
         suits_resolver = flow.port == 53 and not is_tproxy
         proxies = [one for one in running_proxies(system) if suits_resolver or not traits_of(one).is_resolver]
@@ -155,7 +162,9 @@ def _port_name(socket: ListeningSocket) -> str:
 
 
 def _unsuitable_socket(system: System, direction: str, hop: Hop, socket: ListeningSocket) -> Cause:
-    target, port, name = proxy_target(hop.rule, system.family), socket.port, _port_name(socket)
+    target = proxy_target(hop.rule, system.family)
+    port = socket.port
+    name = _port_name(socket)
     if system.family not in socket.families:
         summary = f"{direction} traffic is redirected to {name}, where nothing listens"
         evidence = f"{socket.process or 'a process'} listens on that port for IPv{socket.family} only"
@@ -177,15 +186,18 @@ def _unsuitable_socket(system: System, direction: str, hop: Hop, socket: Listeni
 
 def _absent_socket(system: System, direction: str, needed: ListeningSocket, proxies: list[Process]) -> Cause:
     name = _port_name(needed)
-    summary, advice = f"{direction} traffic is redirected to {name}, where nothing listens", f"listen on {name}"
+    summary = f"{direction} traffic is redirected to {name}, where nothing listens"
+    advice = f"listen on {name}"
     if not proxies:
         advice = f"start the proxy and make it {advice}; check its log for errors"
         return Cause("no-proxy", summary, ("no proxy is running in this namespace",), advice)
-    kind, evidence = "no-listener", f"{proxies[0]} is running but does not listen on that port"
+    kind = "no-listener"
+    evidence = f"{proxies[0]} is running but does not listen on that port"
     own = (one for one in system.snapshot.sockets if one.transport == needed.transport and one.process in proxies)
     idle = (one for one in own if one.port not in (*system.proxy_ports, *ADMIN_PORTS))
     if unused := min(idle, key=lambda one: listener_mode(system, one) == "explicit", default=None):
-        kind, evidence = "wrong-port", f"{unused.process} listens on {unused}"
+        kind = "wrong-port"
+        evidence = f"{unused.process} listens on {unused}"
     return Cause(kind, summary, (evidence,), f"make the proxy {advice}")
 
 
@@ -201,7 +213,8 @@ def _is_other_host(system: System, address: int) -> bool:
 
 
 def _application_socket(system: System, failure: Answer) -> Cause:
-    listener, last = failure.question.listener, failure.last
+    listener = failure.question.listener
+    last = failure.last
     dialled = system.endpoint(last.destination, last.port)
     if _is_other_host(system, last.destination):
         summary = f"{failure.question.direction} traffic for {dialled} is routed to this host instead"
@@ -248,7 +261,8 @@ def _envoy_mark(system: System, failure: Answer) -> Cause | None:
 
 def _other_listener(system: System, failure: Answer) -> Cause | None:
     """A sidecar's outbound listener dials the pod in a way that the rules capture again."""
-    question, port = failure.question, INBOUND_PORT_FOR.get(failure.first.port)
+    question = failure.question
+    port = INBOUND_PORT_FOR.get(failure.first.port)
     if not question.is_for_host or port in system.proxy_ports or port not in [one.port for one in system.sockets]:
         return None
     summary = f"inbound traffic loops through the proxy's outbound listener, while port {port} gets none"
@@ -276,9 +290,11 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
     if severity != "error":
         details.append("only if the proxy makes such a connection, which was not observed")
     hop = _hop_to_blame(system, trace)
-    kind, summary = "loop", f"redirect loop: {name} is redirected back to itself"
+    kind = "loop"
+    summary = f"redirect loop: {name} is redirected back to itself"
     if failure.is_reply_lost:
-        kind, summary = "lost-reply", f"a reply is lost, because {name} is redirected back to itself"
+        kind = "lost-reply"
+        summary = f"a reply is lost, because {name} is redirected back to itself"
     advice = "exempt the proxy's own connections from this rule, by user or by mark"
     return Cause(kind, summary, tuple(details), advice, hop, propose.for_loop(system, failure, hop), severity)
 
@@ -286,7 +302,8 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
 def _loop_severity(system: System, failure: Answer, trace: Trace) -> Severity:
     """A proxy that only dials a fixed upstream server doesn't loop, so an error needs a reason to think otherwise."""
     assert failure.proxy and failure.way
-    envoy, behaviour = envoy_listener(system, failure.proxy), failure.way
+    envoy = envoy_listener(system, failure.proxy)
+    behaviour = failure.way
     if system.is_pod or (envoy and envoy.original_destination):
         return "error"
     if failure.question.is_for_host:
@@ -323,12 +340,15 @@ def _hop_to_blame(system: System, trace: Trace) -> Hop:
 
 
 def _blocked(system: System, failure: Answer, blocker: Hop) -> Cause:
-    question, verb = failure.question, "rejected" if failure.last.end == "rejected" else "dropped"
+    question = failure.question
+    verb = "rejected" if failure.last.end == "rejected" else "dropped"
     place = f"{blocker.table} {blocker.chain}"
     place = f"{place}:{blocker.number}" if blocker.number else f"the policy of {place}"
-    kind, traffic = "dropped", f"{question.direction} traffic is"
+    kind = "dropped"
+    traffic = f"{question.direction} traffic is"
     if failure.is_reply_lost:
-        kind, traffic = "lost-reply", "replies are"
+        kind = "lost-reply"
+        traffic = "replies are"
     elif question.purpose and not question.hop and blocker.hook == question.capture.last.hook:
         kind = "earlier-rule"
     details: tuple[str, ...] = (failure.conversation.summary,)
@@ -411,7 +431,8 @@ def _unknown_to_return_path(system: System, failure: Answer, details: tuple[str,
 def late_mark(system: System, trace: Trace) -> Cause | None:
     """Find a local packet that left although its mark leads to a local route."""
     route = system.routing.find(trace.destination, trace.source, trace.mark, "lo")
-    hops, is_leaving = hops_with(trace.hops, SetMark), trace.end == "left" or trace.stop is Stop.SEAL
+    hops = hops_with(trace.hops, SetMark)
+    is_leaving = trace.end == "left" or trace.stop is Stop.SEAL
     if not (hops and is_leaving and route and route.kind == "local"):
         return None
     summary = f"packets for the proxy get mark {trace.mark:#x} where it doesn't change their route"

@@ -33,7 +33,8 @@ def find_caveat(system: System, answer: Answer, answers: Sequence[Answer]) -> Ca
 
 def _unanswered(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
     """Find a real connection that failed although the rules pass it. One dead server among many is no finding."""
-    question, attempt = answer.question, answer.question.attempt
+    question = answer.question
+    attempt = answer.question.attempt
     if not (attempt and attempt.has_failed and (attempt.transport == "tcp" or attempt.port == 53)):
         return None
     if _has_working_peer(answer, answers) and not question.is_symptom:
@@ -63,7 +64,8 @@ def _has_working_peer(answer: Answer, answers: Sequence[Answer]) -> bool:
 
 def _route_of(answer: Answer) -> object:
     """Return a key shared by connections that fail together. A server that this host chooses is part of it."""
-    question, request = answer.question, answer.last_request if answer.question.upstream else answer.first
+    question = answer.question
+    request = answer.last_request if answer.question.upstream else answer.first
     is_chosen = question.upstream or (request.redirected and request.link)
     server = (request.destination, request.port) if is_chosen else None
     return question.direction, question.flow.transport, question.flow.interface, request.link, server
@@ -83,7 +85,8 @@ def _captured_relay(system: System, answer: Answer) -> Cause | None:
 
 def _client_address(system: System, answer: Answer) -> Cause | None:
     """Find source NAT that undoes, or is undone by, an effort to keep the client's address."""
-    flow, hop = answer.flow, source_nat(answer.last_request)
+    flow = answer.flow
+    hop = source_nat(answer.last_request)
     details: tuple[str, ...] = ()
     if answer.hides_client and hop and not answer.rests_on_guess:
         summary = "the proxy connects from its client's address, but source NAT replaces it"
@@ -136,7 +139,9 @@ def _relayed_service(system: System, answer: Answer) -> Cause | None:
 
 def _lost_destination(system: System, answer: Answer) -> Cause | None:
     """Find UDP for any port that is redirected to a program which doctor knows nothing about."""
-    question, hop, proxy = answer.question, answer.question.hop, answer.proxy
+    question = answer.question
+    hop = answer.question.hop
+    proxy = answer.proxy
     if not (system.is_live and proxy and hop and question.purpose and proxy.transport == "udp"):
         return None
     is_general = not question.capture.requires(Port)

@@ -57,7 +57,8 @@ class FindingCollector:
                 self._problems.setdefault(_root(cause, entry), []).append((cause, entry))
 
     def _judge(self, entry: Answer) -> Cause | None:
-        system, question = self.system, entry.question
+        system = self.system
+        question = entry.question
         may_escape = not question.hop and not entry.is_refused
         if may_escape and (escape := escapes.find_escape(system, entry, self._weights.is_never_captured(question))):
             return escapes.as_sealed(escape) if entry.is_stopped_by_seal else escape
@@ -66,10 +67,13 @@ class FindingCollector:
         return find_caveat(system, entry, self.answers) if entry.result == "works" else self._weigh(entry)
 
     def _weigh(self, failure: Answer) -> Cause | None:
-        question, cause, limit = failure.question, find_cause(self.system, failure), self._weights.limit(failure)
+        question = failure.question
+        cause = find_cause(self.system, failure)
+        limit = self._weights.limit(failure)
         is_unexplained = "unknown" in (cause.severity, limit) and question.has_failed
         if is_unexplained and (reply := wrong_reply_address(self.system, replace(failure, way=None))):
-            cause, limit = reply, "error"
+            cause = reply
+            limit = "error"
         if limit is None or "unknown" in (limit, cause.severity):
             return limit and replace(cause, severity="unknown")
         severity = "error" if question.is_symptom else cause.severity
@@ -101,11 +105,14 @@ class FindingCollector:
         return omissions.stranded_rules(self.system, other.system)
 
     def _finding(self, problem: Problem) -> Finding:
-        system, cause, edit = self.system, problem.cause, problem.edit
+        system = self.system
+        cause = problem.cause
+        edit = problem.edit
         text = (cause.summary, cause.details, cause.advice)
         finding = Finding(cause.kind, system.family, *text, system.locate(cause.hop), severity=cause.severity)
         for example in problem.failures[:1]:
-            steps, details = example.conversation.steps, cause.details
+            steps = example.conversation.steps
+            details = cause.details
             shown = example.first if cause.must_capture else example.recaptured or example.last
             if cause.kind in ("loop", "lost-reply", "dropped", "earlier-rule"):
                 details += (f"example connection: {example.flow}",)

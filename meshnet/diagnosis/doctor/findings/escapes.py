@@ -147,7 +147,8 @@ def _selected_in_vain(answer: Answer, is_total: bool) -> Cause | None:
     if answer.blocker or not (is_total or question.flow.port in (80, 443)):
         return None
     summary = f"{question.direction} {question.flow.transport} traffic is selected for the proxy, but isn't sent to it"
-    advice, hop = "load the complete rules again", question.capture.last
+    advice = "load the complete rules again"
+    hop = question.capture.last
     return Cause("half-rules", summary, BYPASSES, advice, hop, (), "error" if is_total else "warning", True)
 
 
@@ -169,7 +170,8 @@ def diverting_hop(answer: Answer) -> Hop | None:
 
 
 def _exclusion_severity(system: System, answer: Answer, hop: Hop, is_total: bool) -> Severity | None:
-    question, selectors = answer.question, _selectors(hop)
+    question = answer.question
+    selectors = _selectors(hop)
     assert hop.rule
     if not selectors and isinstance(hop.rule.target, Accept | Return):
         return "error" if is_total else None
@@ -187,7 +189,9 @@ def _exclusion_severity(system: System, answer: Answer, hop: Hop, is_total: bool
 
 def _foreign_exclusion(system: System, question: Question, hop: Hop) -> Severity | None:
     """A mesh keeps its exclusions in its own chains."""
-    mesh, capture, kinds = system.mesh, question.capture, {type(match) for match in _selectors(hop)}
+    mesh = system.mesh
+    capture = question.capture
+    kinds = {type(match) for match in _selectors(hop)}
     if not (mesh and (mesh.is_in_pod or mesh.on_host)) or kinds <= {Interface}:
         return None
     is_outside = len(capture.hops) > 1 and hop.chain == capture.hops[0].chain
@@ -218,7 +222,8 @@ def _exempt_application(system: System, process: Process) -> Cause | None:
 
 def half_excluded(system: System, answer: Answer) -> Cause | None:
     """Find an interface that a mesh excludes in one table and captures in another."""
-    hop, interface = answer.question.hop, answer.flow.interface
+    hop = answer.question.hop
+    interface = answer.flow.interface
     if not hop or not system.mesh or answer.question.direction != "inbound":
         return None
     for other in answer.first.hops:

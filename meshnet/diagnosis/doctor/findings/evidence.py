@@ -54,7 +54,8 @@ def with_evidence(system: System, failure: Answer, cause: Cause) -> Cause:
 
 def misrouted_server(system: System, entry: Answer) -> Cause | None:
     """Find a request for an attached network that is routed to another interface. Opening a firewall won't help."""
-    choice, server = request_choice(system, entry), entry.first.destination
+    choice = request_choice(system, entry)
+    server = entry.first.destination
     link = choice.result.link if choice.result and choice.result.kind == "unicast" else ""
     if not (home := system.bypassed_link(server, link)):
         return None
@@ -70,7 +71,8 @@ def misrouted_server(system: System, entry: Answer) -> Cause | None:
 
 def _correction(system: System, failure: Answer, miss: near_miss.NearMiss) -> str:
     """Return advice for a near miss that one more exception would only hide, or ""."""
-    place, last = f"{miss.hop.table} {miss.hop.chain}:{miss.hop.number}", failure.last
+    place = f"{miss.hop.table} {miss.hop.chain}:{miss.hop.number}"
+    last = failure.last
     if chain_owner(miss.hop.table, miss.hop.chain):
         return ""
     if miss.is_slip and isinstance(miss.condition, Conntrack) and miss.condition.negated:
@@ -108,7 +110,8 @@ def _missed_forward(system: System, failure: Answer, cause: Cause) -> Cause | No
 
 
 def _unserved_port(system: System, failure: Answer, cause: Cause) -> Cause:
-    flow, is_router = failure.flow, system.is_forwarding and len(system.addresses) > 1
+    flow = failure.flow
+    is_router = system.is_forwarding and len(system.addresses) > 1
     if not (is_router or failure.blocker):
         return cause
     details = [f"nothing listens on {flow.transport} port {flow.port}, and no DNAT rule forwards it"]

@@ -45,7 +45,10 @@ from meshnet.simulate.classes import contains
 SPECIFICITY: dict[type[Match], int] = {Port: 4, Address: 2, InSet: 2, FromMac: 2, Conntrack: 2, Interface: 1}
 """How strongly a condition that a packet meets suggests that the rule was written for that packet."""
 
-SLIP_WEIGHT, ORDER_WEIGHT, MIN_LIKENESS, MAX_SHOWN = 3, 8, 2, 2
+SLIP_WEIGHT = 3
+ORDER_WEIGHT = 8
+MIN_LIKENESS = 2
+MAX_SHOWN = 2
 OTHER_CONDITIONS: dict[type[Match], str] = {
     AddressType: "is for another type of address",
     Conntrack: "is for another conntrack state",
@@ -202,7 +205,8 @@ def _on_path(capture: Capture, is_met: Callable[[Match], object]) -> list[tuple[
 def _near_misses(
     system: System, captures: Iterable[Capture], packet: Packet, flow: Flow, trace: Trace
 ) -> Iterator[NearMiss]:
-    is_met, matched = _tester(system, packet), {(hop.table, hop.chain, hop.number) for hop in trace.hops}
+    is_met = _tester(system, packet)
+    matched = {(hop.table, hop.chain, hop.number) for hop in trace.hops}
     for capture in captures:
         last = capture.last
         if (last.hook, packet.hook) == ("OUTPUT", "PREROUTING") or (last.table, last.chain, last.number) in matched:

@@ -151,7 +151,9 @@ def _unrouted_clients(system: System, answers: Sequence[Answer]) -> Iterator[Cau
 
 
 def _unused_parts(system: System, answers: Sequence[Answer], directions: set[str]) -> Iterator[Cause]:
-    idle, orphan, is_pod = _idle_listeners(system, answers), _orphan_chain(system), system.is_pod
+    idle = _idle_listeners(system, answers)
+    orphan = _orphan_chain(system)
+    is_pod = system.is_pod
     advice = "load the complete rules again" + (", for example by recreating the pod" if is_pod else "")
     evidence = tuple(f"{s.process or 'a proxy'} listens on port {s.port}, but gets no traffic" for s in idle[:1])
     evidence += (f"nothing jumps to {orphan}",) if orphan else ()
@@ -168,7 +170,8 @@ def _nothing_captured(
 ) -> Cause:
     is_certain = any(socket.port in (*MESH_PORTS, *system.proxy_ports) for socket in idle)
     is_certain &= not (may_be_meant and system.proxy_ports)  # a mesh can be told to capture nothing
-    summary, details = "no traffic is redirected to the proxy", (*evidence, "all traffic bypasses the proxy")
+    summary = "no traffic is redirected to the proxy"
+    details = (*evidence, "all traffic bypasses the proxy")
     return Cause("not-redirected", summary, details, advice, severity="error" if is_certain else "warning")
 
 

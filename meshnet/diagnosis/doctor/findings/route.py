@@ -46,7 +46,9 @@ def describe_route(system: System, entry: Answer) -> Iterator[str]:
 
 
 def _way_out(system: System, entry: Answer) -> Iterator[str]:
-    trace, flow, choice = entry.first, entry.flow, request_choice(system, entry)
+    trace = entry.first
+    flow = entry.flow
+    choice = request_choice(system, entry)
     if (hop := destination_nat(trace)) and not _is_in_timeline(system, hop):
         yield f"its destination becomes {system.endpoint(trace.destination, trace.port)} in {describe_hop(hop)}"
     yield from choice.unusual_decision()

@@ -25,7 +25,10 @@ class RouteChoice:
     """The route lookup for one packet. ``flow`` has its addresses before NAT. For a reply, ``request`` is given."""
 
     def __init__(self, system: System, flow: Flow, trace: Trace, request: RouteChoice | None = None) -> None:
-        self._system, self._flow, self._trace, self._request = system, flow, trace, request
+        self._system = system
+        self._flow = flow
+        self._trace = trace
+        self._request = request
         self._subject = "the reply" if request else "it"
         hook, incoming = ("PREROUTING", flow.interface) if flow.direction == "in" else ("OUTPUT", "lo")
         self._hops = [hop for hop in trace.hops if hop.hook == hook]
@@ -41,7 +44,8 @@ class RouteChoice:
         return self.result is not None and self.result.table not in (LOCAL_TABLE, MAIN_TABLE)
 
     def _route_in(self, table: int) -> Route | None:
-        system, destination = self._system, self._trace.destination
+        system = self._system
+        destination = self._trace.destination
         routes = (
             one for one in system.routes if one.table == table and one.destination.contains(one.family, destination)
         )
@@ -49,7 +53,8 @@ class RouteChoice:
 
     def decision(self) -> Iterator[str]:
         """Yield the mark, the policy rule and the route."""
-        result, subject = self.result, self._subject
+        result = self.result
+        subject = self._subject
         if result is None:
             yield f"neither table main nor a policy rule has a route to {self._system.format(self._trace.destination)}"
             return
@@ -75,7 +80,8 @@ class RouteChoice:
         return self.decision() if self.is_by_policy or self.result is None or not is_plain else iter(())
 
     def _is_attached(self) -> bool:
-        system, link = self._system, self.result.link if self.result else ""
+        system = self._system
+        link = self.result.link if self.result else ""
         return link in system.addresses and system.subnet(link).contains(system.family, self._trace.destination)
 
     def _marking(self) -> Iterator[str]:
@@ -93,7 +99,8 @@ class RouteChoice:
 
     def alternatives(self, link: str = "") -> list[str]:
         """Say why the packet doesn't use the tables that lead to another interface, or to ``link``."""
-        lines, used = list(self.empty_tables()), self.result.link if self.result else ""
+        lines = list(self.empty_tables())
+        used = self.result.link if self.result else ""
         tables = dict.fromkeys(one.table for one in self._system.routes if one.table not in STANDARD_TABLES)
         routes = [one for one in map(self._route_in, tables) if one and one.protocol not in OWN_PROTOCOLS]
         others = [one for one in routes if one.kind == "unicast" and one.device != used and link in ("", one.device)]
@@ -106,7 +113,8 @@ class RouteChoice:
         return list(dict.fromkeys(lines))
 
     def _missing_mark(self, rules: list[PolicyRule]) -> Iterator[str]:
-        system, marks = self._system, [one.mark for one in rules if one.mark and not one.inverted]
+        system = self._system
+        marks = [one.mark for one in rules if one.mark and not one.inverted]
 
         def sets_mark(hop: Hop, kind: type[SetMark] | type[SetConnectionMark]) -> bool:
             numbers = [one.number for one in targets(hop.rule) if isinstance(one, kind)]

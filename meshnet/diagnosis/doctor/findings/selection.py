@@ -44,8 +44,12 @@ from meshnet.diagnosis.doctor.map.survey import ALL_PORTS, MAX_INTERFACES, Surve
 from meshnet.simulate.classes import FlowClass, contains, divide
 from meshnet.simulate.stack.routing import BLOCKING_ROUTE_TYPES
 
-MAX_LISTENERS, MAX_PUBLISHED, MAX_MARKS, MAX_PROGRAMS = 100, 32, 24, 24
-MAX_JUDGED, MAX_SEARCHED = 48, 400
+MAX_LISTENERS = 100
+MAX_PUBLISHED = 32
+MAX_MARKS = 24
+MAX_PROGRAMS = 24
+MAX_JUDGED = 48
+MAX_SEARCHED = 400
 """Classes for each capture rule and client. The search for one that the rule captures may go on longer."""
 
 
@@ -138,7 +142,8 @@ def _served_ports(system: System, flow: Flow) -> list[int]:
 
 def _variants(survey: Survey, capture: Capture, question: Question) -> Iterator[Answer]:
     """Vary a captured connection in what the rules don't tell apart: its listener, or the program that opens it."""
-    system, flow = survey.system, question.flow
+    system = survey.system
+    flow = question.flow
     served = _served_ports(system, flow) if question.direction == "inbound" else []
     variants: dict[Flow, Process | None] = {replace(flow, port=port): None for port in served or [443]}
     if question.direction == "outbound":
@@ -173,7 +178,8 @@ def _owner(system: System, capture: Capture, field: str) -> int:
 
 
 def _arriving(survey: Survey, capture: Capture) -> Iterator[FlowClass]:
-    system, tests = survey.system, [match for match in of_kind(capture.matches, Interface) if match.direction == "in"]
+    system = survey.system
+    tests = [match for match in of_kind(capture.matches, Interface) if match.direction == "in"]
     links = [
         link
         for link in survey.links
@@ -251,7 +257,8 @@ def _ordinary(survey: Survey) -> Iterator[Answer]:
 
 def _for_source_nat(survey: Survey) -> Iterator[Answer]:
     """Source NAT shows that the clients that it selects are meant to be routed."""
-    system, uplink = survey.system, survey.system.uplink
+    system = survey.system
+    uplink = survey.system.uplink
     hops = (Hop("POSTROUTING", "", "", 0, rule, "", 0) for rule in system.general_rules)
     for hop in islice(filter(changes_source, hops), MAX_INTERFACES if system.is_live and uplink else 0):
         if not (system.is_forwarding or any(match.side == "source" for match in of_kind(conditions(hop), Address))):

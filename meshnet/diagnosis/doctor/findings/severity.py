@@ -67,7 +67,8 @@ class Weights:
         self._fronts = {entry.question.listener for entry in passing if entry.question.upstream}
         working = (entry.question for entry in passing if entry.first.redirected or entry.first.link)
         self._working = group_by((_purpose(question), question) for question in working)
-        self._questions, self._proxied = questions, [entry for entry in passing if entry.proxy]
+        self._questions = questions
+        self._proxied = [entry for entry in passing if entry.proxy]
         self._is_gateway = not self._is_pod and any(q.hop and q.direction == "forwarded" for q in questions)
 
     @property
@@ -113,7 +114,8 @@ class Weights:
         return self._captured_source(failure) if question.hop else self._uncaptured_source(failure)
 
     def _traffic_source(self, failure: Answer) -> ExpectedBy | None:
-        question, attempt = failure.question, failure.question.attempt
+        question = failure.question
+        attempt = failure.question.attempt
         if attempt and attempt.is_answered and attempt.transport == "tcp" and not failure.proxy:
             return None  # the kernel has seen it work
         if question.is_for_host and not question.listener and not failure.proxy:
@@ -123,7 +125,8 @@ class Weights:
         return ExpectedBy.RULE if question.hop and _purpose(question) not in self._working else ExpectedBy.TRAFFIC
 
     def _captured_source(self, failure: Answer) -> ExpectedBy | None:
-        question, is_live = failure.question, self._system.is_live
+        question = failure.question
+        is_live = self._system.is_live
         is_unserved = question.direction == "inbound" and not question.listener
         if question.direction == "forwarded" and self._is_for_own_programs(question):
             return None
@@ -141,7 +144,8 @@ class Weights:
 
     def _works_for_others(self, failure: Answer) -> bool:
         """A rule that fails for the whole internet, or for the whole web, is broken even if the rest works."""
-        question, others = failure.question, self._working.get(_purpose(failure.question), [])
+        question = failure.question
+        others = self._working.get(_purpose(failure.question), [])
         if not self._uses_uplink(question):
             return bool(others)
         is_web = question.flow.transport == "tcp" and question.flow.port in WEB_PORTS and failure.is_blocked_by(Port)
@@ -161,7 +165,9 @@ class Weights:
         return ExpectedBy.HINT if failure.last.end == "unsent" else ExpectedBy.VARIANT
 
     def _uncaptured_source(self, failure: Answer) -> ExpectedBy | None:
-        question, blocker, listener = failure.question, failure.blocker, failure.question.listener
+        question = failure.question
+        blocker = failure.blocker
+        listener = failure.question.listener
         is_for_proxy = question.purpose == "proxy"
         if is_for_proxy and blocker and failure.is_refused and blocker.hook == question.capture.last.hook:
             if self.is_never_captured(question):
@@ -204,7 +210,8 @@ class Weights:
 
     def _is_for_own_programs(self, question: Question) -> bool:
         """Return whether a host that routes for nobody shares a rule between PREROUTING and OUTPUT."""
-        system, rule = self._system, question.rule
+        system = self._system
+        rule = question.rule
         is_shared = any(path.last.hook == "OUTPUT" and path.last.rule is rule for path in system.captures)
         return is_shared and system.is_live and not system.mesh and not system.network.forwarding_families
 

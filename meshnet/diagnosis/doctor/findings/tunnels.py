@@ -37,8 +37,12 @@ REPLY_SLOTS = {f"mangle.in.reply-link.{number}.remember": number for number in r
 FORWARD_RULE = "nat.in.forward"
 INTERNET = {4: parse_cidr("0.0.0.0/0"), 6: parse_cidr("2000::/3")}
 TRANSPORTS: tuple[FlowTransport, ...] = ("tcp", "udp")
-MAX_LINKS, MAX_PORTS, MAX_CLIENTS = 8, 12, 3
-ALLOWED_IPS, REPLY_VIA, REPLY_INTERFACE = "allowed-ips", "reply-via-tunnel", "reply-interface"
+MAX_LINKS = 8
+MAX_PORTS = 12
+MAX_CLIENTS = 3
+ALLOWED_IPS = "allowed-ips"
+REPLY_VIA = "reply-via-tunnel"
+REPLY_INTERFACE = "reply-interface"
 Results = Iterator[Finding | Unseen]
 
 
@@ -61,7 +65,8 @@ def check_tunnels(system: System) -> Results:
 
 def check_client(system: System, flow: Flow) -> Results:
     """Check what the simulator can't for the user's connection: that the interface lets this client's packets pass."""
-    name, client = flow.interface, system.format(flow.source)
+    name = flow.interface
+    client = system.format(flow.source)
     allowed = _allowed(system, name)
     if is_tailscale(name):
         yield from tailscale.check_sender(system, name, flow.source)
@@ -118,14 +123,17 @@ def correct_paths(
 
 
 def _reply_link(system: System, name: str, slot: Slot) -> Results:
-    link, family, again = system.network.link(name), system.family, "apply the spec again, or run meshnet watch"
+    link = system.network.link(name)
+    family = system.family
+    again = "apply the spec again, or run meshnet watch"
     if link is None:
         summary = f"the reply interface {name} is missing or down"
         yield Finding(REPLY_INTERFACE, family, summary, (), f"bring it up, and {again}", severity="warning")
     if link is None or name not in system.addresses:
         return
     yield from _missing_gateway(system, name, "note")  # its clients may all be on the link
-    own, mark = system.addresses[name].number, slot.packet_mark.number
+    own = system.addresses[name].number
+    mark = slot.packet_mark.number
     route = system.routing.find(system.remote, own, mark, "lo")
     if route is None or (route.link != name and route.kind != "undecided"):
         summary = f"replies to connections from {name} don't leave through it"
@@ -172,7 +180,8 @@ def _visitors_allowed(system: System, name: str, *, is_stated: bool) -> Results:
     if is_tailscale(name):
         yield from tailscale.check_reply_interface(system, name) if is_stated else ()
         return
-    allowed, family = _allowed(system, name), system.family
+    allowed = _allowed(system, name)
+    family = system.family
     if not isinstance(allowed, Addresses):
         yield from [allowed] if allowed and is_stated else ()
         return
@@ -237,7 +246,8 @@ def _forwarded(system: System, flow: Flow, *, is_reply_link: bool) -> Results:
 
 
 def _obstacle(system: System, flow: Flow, first: Trace, *, is_stated: bool) -> Finding | None:
-    server, family = system.format(first.destination), system.family
+    server = system.format(first.destination)
+    family = system.family
     last = simulate_connection(system.pod, flow, None).steps[-1].trace
     if last.stop is Stop.NOT_FORWARDED:
         summary = f"IPv{family} forwarding is off, so connections to {server} are dropped"
@@ -258,7 +268,8 @@ def _obstacle(system: System, flow: Flow, first: Trace, *, is_stated: bool) -> F
 
 
 def _server_allowed(system: System, flow: Flow, first: Trace) -> Results:
-    allowed, server = _allowed(system, first.link), system.format(first.destination)
+    allowed = _allowed(system, first.link)
+    server = system.format(first.destination)
     if is_tailscale(first.link):
         yield from [tailscale.unseen_server(server)] if first.source == flow.source else ()
     elif isinstance(allowed, Unseen):

@@ -16,7 +16,8 @@ from meshnet.diagnosis.doctor.fixes.bans import lifted_ban
 from meshnet.diagnosis.doctor.fixes.commands import Edit
 from meshnet.diagnosis.doctor.fixes.side_effects import Review, Reviewer
 
-MAX_CANDIDATES, REVIEW_COST = 24, 3
+MAX_CANDIDATES = 24
+REVIEW_COST = 3
 RULE_BUDGET = 200_000
 """Every trial compiles the rules again. This limits the rules of all trials together."""
 
@@ -33,7 +34,8 @@ class Problem:
 
     def refuse(self, edit: Edit, objection: str) -> None:
         if self.refused is None:
-            self.refused, self.objection = edit, objection
+            self.refused = edit
+            self.objection = objection
 
     def is_cured_by(self, edit: Edit) -> bool:
         return all(self._works(edit.system, failure) for failure in self.failures)
@@ -55,7 +57,8 @@ class Problem:
     @property
     def is_fixable(self) -> bool:
         # Whether a firewall should open a port that nothing is redirected to is for its owner to say.
-        example, question = self.failures[0], self.failures[0].question
+        example = self.failures[0]
+        question = self.failures[0].question
         is_firewall = example.is_refused and not example.is_blocked_by(Port)
         is_wanted = any((question.purpose, question.hop, question.upstream, question.reply_table, question.is_symptom))
         needs_decision = self.cause.kind in ("half-excluded", "bypass", "client-address", "reply-address")
@@ -70,8 +73,10 @@ class Remedies:
     """``sibling`` reviews the other family, which shares the rules of nft's inet tables."""
 
     def __init__(self, reviewer: Reviewer, answers: Sequence[Answer], sibling: Reviewer | None) -> None:
-        self._system, self._answers = reviewer.survey.system, answers
-        self._reviewer, self._sibling = reviewer, sibling
+        self._system = reviewer.survey.system
+        self._answers = answers
+        self._reviewer = reviewer
+        self._sibling = sibling
         self._remaining = max(RULE_BUDGET // (self._system.rule_count + 1000), 3)
 
     def prescribe(self, problems: list[Problem], of_sibling: Iterable[Edit] = ()) -> Iterator[Problem]:
@@ -122,7 +127,8 @@ class Remedies:
 
     def _gap(self, problem: Problem) -> str:
         """Return what doctor couldn't see on the paths that fail."""
-        snapshot, failures = self._system.snapshot, problem.failures
+        snapshot = self._system.snapshot
+        failures = problem.failures
         gaps = [entry.what for entry in snapshot.loaded_rules.unread]
         is_guess = all(one.rests_on_guess for one in failures)
         is_guess &= problem.cause.kind != "no-policy-rule"  # the rules show that, whatever the proxy does

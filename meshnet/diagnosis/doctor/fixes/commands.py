@@ -32,7 +32,8 @@ class Clause(NamedTuple):
     words: str = ""
 
 
-ACCEPT, RETURN = Clause("-j ACCEPT", "accept"), Clause("-j RETURN", "return")
+ACCEPT = Clause("-j ACCEPT", "accept")
+RETURN = Clause("-j RETURN", "return")
 REDIRECTED = Clause("-m conntrack --ctstate DNAT", "ct status dnat", "what is redirected to")
 
 
@@ -77,8 +78,10 @@ class Edit:
 
     def then(self, other: Edit) -> Edit:
         commands = self.commands + other.commands if self.commands and other.commands else ()
-        description, chains = f"{self.description}, and {other.description}", self.chains | other.chains
-        deletes, deleted = self.deletes or other.deletes, self.deleted + other.deleted
+        description = f"{self.description}, and {other.description}"
+        chains = self.chains | other.chains
+        deletes = self.deletes or other.deletes
+        deleted = self.deleted + other.deleted
         return Edit(description, other.system, commands, chains, deletes, deleted, self.reconnects)
 
 
@@ -126,7 +129,8 @@ def start_of(table: str, chain: str) -> Hop:
 
 def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: str) -> Edit:
     """Insert a rule before ``place``. Rule number 0 is the chain's policy, so the rule is appended."""
-    number, (text, nft, _) = place.number, joined(clauses)
+    number = place.number
+    text, nft, _ = joined(clauses)
     words: list[object]
     if is_nft(place.table):
         text = f"meta nfproto ipv{system.family} {nft}" if place.table.startswith("inet ") else nft
@@ -196,7 +200,9 @@ def _selects_alike(rule: PolicyRule, other: PolicyRule) -> bool:
 
 def _deliver(system: System, new_rule: PolicyRule, selector: str, description: str) -> Edit:
     """Add whichever is missing of a policy rule and its local route."""
-    family, routes, rules = system.family, list(system.routes), list(system.policy_rules)
+    family = system.family
+    routes = list(system.routes)
+    rules = list(system.policy_rules)
     filled = {route.table for route in routes} | {0, MAIN_TABLE, LOCAL_TABLE}
     empty = [rule.table for rule in rules if _selects_alike(rule, new_rule) and rule.table not in filled]
     local = [route.table for route in routes if route.kind == "local" and route.destination.covers_all]
@@ -277,7 +283,8 @@ def add_listener(system: System, socket: ListeningSocket, description: str) -> E
 
 def restart(system: System, process: Process, description: str, **changes: Any) -> Edit:
     """Run a process with another identity or capability. Its connections go with the old one."""
-    snapshot, new = system.snapshot, replace(process, **changes)
+    snapshot = system.snapshot
+    new = replace(process, **changes)
     sockets = tuple(replace(entry, process=new) if entry.process == process else entry for entry in snapshot.sockets)
     connections = tuple(entry for entry in snapshot.connections if entry.process != process)
     return Edit(description, _with_snapshot(system, sockets=sockets, connections=connections))

@@ -67,7 +67,8 @@ def allow_in_ufw(system: System, failure: Answer, blocker: Hop) -> Edit | None:
 
 def owner_advice(system: System, trace: Trace, transport: str, client: int | None = None) -> str:
     """Say how the tool whose chain stops a request lets it pass, or return "" if no tool regenerates the chain."""
-    blocker, port = trace.hops[-1], trace.port
+    blocker = trace.hops[-1]
+    port = trace.port
     owner = chain_owner(blocker.table, blocker.chain)
     if owner is None:
         return ""

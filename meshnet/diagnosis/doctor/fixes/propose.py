@@ -95,7 +95,8 @@ def in_sequence(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
         step = next((edit for edit in islice(additions, MAX_STEPS) if _gets_further(edit, remaining[0])), None)
         if step is None:
             return
-        combined, system = combined.then(step) if combined else step, step.system
+        combined = combined.then(step) if combined else step
+        system = step.system
 
 
 def _gets_further(edit: Edit, before: Answer) -> bool:
@@ -137,7 +138,8 @@ def is_stray(system: System, failure: Answer) -> bool:
 
 def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[Clause]]:
     """Yield matches for the blocked packet, the narrowest first."""
-    flow, is_first = failure.flow, failure.last is failure.first
+    flow = failure.flow
+    is_first = failure.last is failure.first
     if failure.last is not failure.last_request:
         states = ("-m conntrack --ctstate ESTABLISHED,RELATED", "ct state established,related")
         established = Clause(*states, "established connections")
@@ -195,7 +197,8 @@ def _owned_by(uid: int) -> Clause:
 
 
 def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
-    stop, links = failures[0].last.stop, system.network.links
+    stop = failures[0].last.stop
+    links = system.network.links
     used = {failure.flow.interface for failure in failures} | {one.link for entry in failures for one in entry.traces}
     used &= set(system.addresses)
     if stop is Stop.SOURCE_CHECK:
@@ -248,7 +251,8 @@ def _reattach(system: System) -> Iterator[Edit]:
     output = _mangle_chain(system, "OUTPUT")
     table = system.rules.table(output.table) or Table(output.table, ())
     for chain, rules in unused_chains(table):
-        name, parts = chain.name, {type(part) for rule in rules for part in (*rule.matches, *targets(rule))}
+        name = chain.name
+        parts = {type(part) for rule in rules for part in (*rule.matches, *targets(rule))}
         is_accepted = parts.isdisjoint((Tproxy, HasSocket))  # OUTPUT refuses those two
         if SetConnectionMark in parts and is_accepted and commands.PLAIN_NAME.fullmatch(name):
             yield insert_rule(system, output, [Clause(f"-j {name}", f"jump {name}")], f"jump to {name} again")
@@ -257,7 +261,8 @@ def _reattach(system: System) -> Iterator[Edit]:
 def _return_path(system: System, mark: int) -> Iterator[Edit]:
     """Yield ways to hand replies to a proxy that connects from its client's address."""
     yield from _reattach(system)
-    output, prerouting = _mangle_chain(system, "OUTPUT"), _mangle_chain(system, "PREROUTING")
+    output = _mangle_chain(system, "OUTPUT")
+    prerouting = _mangle_chain(system, "PREROUTING")
     policy_marks = (rule.mark.number for rule in system.network.policy_rules if rule.mark)
     number = next(filter(system.delivers_locally, policy_marks), mark or 1)
     transparent = Clause("-m socket --transparent", "socket transparent 1")

@@ -37,7 +37,9 @@ class Reviewer:
     """``answers`` are doctor's own, with the real connections. ``failures`` are those that it reports."""
 
     def __init__(self, survey: Survey, answers: Sequence[Answer], failures: Sequence[Answer]) -> None:
-        self.survey, self._answers, self._failures = survey, answers, failures
+        self.survey = survey
+        self._answers = answers
+        self._failures = failures
 
     def review(self, edit: Edit, must_capture: bool) -> Review:
         may_capture = must_capture or not edit.deletes
@@ -66,7 +68,8 @@ class Reviewer:
                 classes.setdefault((group, kind), []).append(flows)
         for (group, _), alike in classes.items():
             selector = describe_classes(group, alike)
-            target, flow = f"to {group.target}" + (selector and f" ({selector})"), alike[0].flow
+            target = f"to {group.target}" + (selector and f" ({selector})")
+            flow = alike[0].flow
             yield Change(group.traffic.upper(), target, group.sender.name, before.ask(flow), after.ask(flow))
 
     def _flows_to_servers(self) -> Iterator[tuple[str, Flow]]:
@@ -90,7 +93,8 @@ class Reviewer:
         return not is_opened or is_exempt or any(_is_same_traffic(one, before, after) for one in self._failures)
 
     def _is_from_proxy(self, entry: Answer) -> bool:
-        flow, ways = entry.flow, (failure.way for failure in self._failures)
+        flow = entry.flow
+        ways = (failure.way for failure in self._failures)
         return any(way and (way.uid == flow.uid or way.gid == flow.gid) for way in ways)
 
     def _describe(self, changes: list[Change]) -> tuple[str, ...]:

@@ -10,7 +10,8 @@ from meshnet.diagnosis.doctor.map.from_survey import sender_entries
 from meshnet.diagnosis.doctor.map.survey import Survey, container_senders
 from meshnet.diagnosis.doctor.map.traffic_map import MapEntry
 
-SENDER, TARGET = "local users", "other hosts"
+SENDER = "local users"
+TARGET = "other hosts"
 
 
 def with_host_rules(entries: Sequence[MapEntry], surveys: Sequence[Survey], container: Container) -> Iterator[MapEntry]:

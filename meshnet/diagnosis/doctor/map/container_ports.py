@@ -83,7 +83,8 @@ def _gaps(publications: Publications) -> Iterator[Unseen]:
 
 
 def _listener(service: Service) -> MapListener:
-    port, address = service.port, service.system.bound_to(service.port.address)
+    port = service.port
+    address = service.system.bound_to(service.port.address)
     clients = (MapClient(one.sender, one.result, one.sees, _hop(one), one.uplink) for one in service.arrivals)
     return MapListener(port.family, port.transport, address, port.port, "", tuple(dict.fromkeys(clients)), service.name)
 
@@ -123,12 +124,16 @@ def container_findings(publications: Publications, symptom: Symptom | None = Non
 def _is_in_question(arrival: Arrival, symptom: Symptom | None) -> bool:
     if symptom is None:
         return True
-    flow, server = arrival.flow, (symptom.family, symptom.transport, symptom.destination, symptom.port)
+    flow = arrival.flow
+    server = (symptom.family, symptom.transport, symptom.destination, symptom.port)
     return (flow.family, flow.transport, flow.destination, flow.port) == server
 
 
 def _judge(service: Service, arrival: Arrival) -> Finding | None:
-    system, family, link, relay = service.system, arrival.flow.family, arrival.uplink, arrival.relay
+    system = service.system
+    family = arrival.flow.family
+    link = arrival.uplink
+    relay = arrival.relay
     if arrival.is_misrouted:
         return _misrouted(system, arrival)
     if arrival.is_refused and arrival.target:
@@ -182,6 +187,7 @@ def _misrouted(system: System, arrival: Arrival) -> Finding:
     detail = "if the other end uses source NAT instead, containers see its address for every client"
     if attempt:
         detail = f"real connection from {system.format(attempt.source)}"
-    clients, fix = f"distant clients that come through {link}", keep_address.REPLY_INTERFACES.format(link=link)
+    clients = f"distant clients that come through {link}"
+    fix = keep_address.REPLY_INTERFACES.format(link=link)
     summary = f"{clients} get no replies from containers, because those leave another way"
     return Finding("lost-reply", flow.family, summary, (detail,), fix, severity="warning" if attempt else "note")

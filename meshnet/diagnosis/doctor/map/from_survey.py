@@ -22,11 +22,15 @@ from meshnet.diagnosis.doctor.map.traffic_map import (
 )
 from meshnet.simulate.classes import FIELDS, FlowClass, coalesce, contains, divide
 
-MAX_SERVERS, MAX_SHOWN = 64, 3
+MAX_SERVERS = 64
+MAX_SHOWN = 3
 
 
 def build_map(surveys: Sequence[Survey]) -> TrafficMap:
-    entries, listeners, omitted, count = [], [], [], 0
+    entries = []
+    listeners = []
+    omitted = []
+    count = 0
     for survey in surveys:
         system = survey.system
         classes: dict[Group, list[FlowClass]] = {}
@@ -115,7 +119,8 @@ def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
         cases.setdefault(outcome(survey.system, survey.ask(flows.flow)), []).append(flows)
     usual, *others = cases
     exceptions = tuple(replace(one, selector=describe_classes(group, cases[one])) for one in others)
-    family, sender = survey.system.family, group.sender.name
+    family = survey.system.family
+    sender = group.sender.name
     return MapEntry(
         family, sender, group.target, group.traffic, usual.result, usual.proxy_port, exceptions, usual.has_no_listener
     )
@@ -123,7 +128,8 @@ def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
 
 def _proxied_listeners(survey: Survey, group: Group) -> Iterator[FlowClass]:
     """Yield the intercepted connections to ports in use, which a group for this host leaves out."""
-    system, sample = survey.system, group.flows.flow
+    system = survey.system
+    sample = group.flows.flow
     for server in survey.servers[:MAX_SERVERS] if system.captures else ():
         is_in_group = server.transport == sample.transport and contains(TRAFFIC[group.traffic], server.port)
         if not is_in_group or server.port in system.proxy_ports or contains(group.flows.port, server.port):

@@ -19,7 +19,9 @@ from meshnet.diagnosis.doctor.map.from_survey import outcome
 from meshnet.diagnosis.doctor.map.survey import Survey
 from meshnet.diagnosis.doctor.map.traffic_map import Result
 
-MAX_PORTS, MAX_UPLINKS, MAX_BRIDGES = 256, 16, 4
+MAX_PORTS = 256
+MAX_UPLINKS = 16
+MAX_BRIDGES = 4
 ENGINE_RULES = ("docker", "netavark")
 ENGINE_BRIDGES = ("docker", "podman", "cni-podman")
 TUNNEL_NAMES = ("wg", "tun", "tailscale", "zt")

@@ -29,7 +29,9 @@ from meshnet.simulate.world import compile_matches
 UNICAST = {4: ((1 << 24, (127 << 24) - 1), (128 << 24, 0xDFFFFFFF)), 6: ((1 << 125, (0xFE << 120) - 1),)}
 ALL_PORTS = ((1, 65535),)
 TRAFFIC = {"tcp": ALL_PORTS, "udp": ((1, 52), (54, 65535)), "dns": ((53, 53),)}
-SPARE_PORT, MAX_DEVICES, MAX_INTERFACES = 28765, 4, 8
+SPARE_PORT = 28765
+MAX_DEVICES = 4
+MAX_INTERFACES = 8
 OTHER_MAC = "02:ff:ff:ff:ff:fe"
 MAX_CLASSES = 1500
 """For each family. They are shared evenly between the senders."""
@@ -88,7 +90,8 @@ class Survey:
 
     def add_published(self, answers: Sequence[Answer]) -> None:
         for entry in (one for one in answers if one.question.purpose == "publish" and one.first.redirected):
-            flow, name = entry.flow, f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
+            flow = entry.flow
+            name = f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
             names_server = any(match.side == "destination" for match in entry.question.capture.requires(Address))
             if not (entry.question.is_for_host or names_server):
                 continue  # the rule is for any address, and this one is only a sample
@@ -144,7 +147,8 @@ class Survey:
 
     def meets(self, capture: Capture, flow: Flow) -> bool:
         """Return whether a first packet matches every rule on the way to a capture, whatever other rules do to it."""
-        system, flow = self.system, _routed(self.system, flow)
+        system = self.system
+        flow = _routed(self.system, flow)
         if id(capture) not in self._conditions:
             kernel = system.pod.make_kernel(system.network, system.family, system.routing)
             self._conditions[id(capture)] = capture, compile_matches(capture.matches, kernel)
@@ -195,7 +199,8 @@ def find_senders(system: System) -> list[Sender]:
     own = tuple((one.number,) * 2 for link in system.network.links for one in link.addresses if one.family == family)
     cidrs = {link: system.subnet(link) for link in system.addresses}
     subnets = {link: divide(((cidr.network + 1, cidr.last - 1),), own)[1] for link, cidr in cidrs.items()}
-    others, uplink = divide(UNICAST[family], own)[1], system.egress(remote)
+    others = divide(UNICAST[family], own)[1]
+    uplink = system.egress(remote)
     senders = []
     for link in _main_links(system, uplink):
         cidr = cidrs[link]
@@ -237,7 +242,8 @@ def _behind(system: System, link: str) -> Ranges:
 def _distant(system: System, uplink: str, sources: Ranges, subnets: dict[str, Ranges]) -> Sender:
     """Distant clients try the subnets of the other interfaces."""
     inner = merge_ranges(span for link, spans in subnets.items() if link != uplink for span in spans)
-    servers, client = inner or ((system.remote, system.remote),), system.remote + 1
+    servers = inner or ((system.remote, system.remote),)
+    client = system.remote + 1
     flow = Flow(
         "in", system.family, "tcp", client, sum(servers[0]) // 2, SPARE_PORT, uplink, source_mac=_other_mac(system)
     )
@@ -259,14 +265,16 @@ def _devices(system: System, senders: list[Sender]) -> list[Sender]:
     for (name, device), one in product((containers[mac] for mac in macs if mac in containers), senders):
         for own in (cidr.network for cidr in device.addresses if cidr.family == system.family):
             if one.flow.interface == device.bridge:
-                flow, sources = replace(one.flow, source=own, source_mac=device.mac), ((own, own),)
+                flow = replace(one.flow, source=own, source_mac=device.mac)
+                sources = ((own, own),)
                 devices.append(Sender(f"{name} on {device.bridge}", flow, sources, divide(one.servers, sources)[1]))
     return devices
 
 
 def container_senders(system: System, container: Container) -> list[Sender]:
     """Return a container as a sender on each of its bridges, whether or not a rule names it."""
-    family, senders = system.family, []
+    family = system.family
+    senders = []
     own = tuple((one.number,) * 2 for link in system.network.links for one in link.addresses if one.family == family)
     for device in (one for one in container.devices[:MAX_DEVICES] if one.bridge in system.addresses):
         subnet = system.subnet(device.bridge)

@@ -125,7 +125,8 @@ class TrafficMap:
         rows: list[tuple[tuple[str, ...], list[str]]] = []
         numbers: dict[str, int] = {}
         for (target, results, families), senders in merged.items():
-            texts, notes = [], []
+            texts = []
+            notes = []
             for result, exceptions in results:
                 if exceptions and exceptions not in numbers:
                     numbers[exceptions] = len(numbers) + 1

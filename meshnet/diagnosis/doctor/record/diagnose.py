@@ -61,7 +61,8 @@ def _suspect(snapshot: Snapshot, settings: PodSettings, symptom: Symptom, end: E
 
 def _explain_onward(snapshot: Snapshot, settings: PodSettings, leg: FailedLeg) -> Finding | None:
     """Ask the model about the connection that a proxy really made, which no rule or configuration may show."""
-    system, source = _system(snapshot, settings, leg.symptom), leg.symptom.source
+    system = _system(snapshot, settings, leg.symptom)
+    source = leg.symptom.source
     if source is not None and not system.routing.is_local(source):
         return bypassed_proxy(system, source, leg.symptom) if leg.ending.end == "no-reply" else None
     if kinds := ONWARD_CAUSES.get(leg.ending.end):

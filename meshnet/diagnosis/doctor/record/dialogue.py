@@ -10,7 +10,8 @@ from meshnet.core.model.observed.recording import ACK, FIN, RST, SEQUENCE_MASK, 
 HTTP_REQUESTS: tuple[ContentKind, ...] = ("http-request", "http-head")
 HTTP_STATUSES: tuple[ContentKind, ...] = ("http-status", "http-chunked", "http-stream")
 SOCKS_COMMANDS: tuple[ContentKind, ...] = ("socks4", "socks5")
-RETRANSMISSION_MILLISECONDS, MAX_TICKET_BYTES = 150, 2000
+RETRANSMISSION_MILLISECONDS = 150
+MAX_TICKET_BYTES = 2000
 CONTINUE_CODES = (100, 102, 103)
 
 
@@ -76,8 +77,10 @@ class Dialogue:
     """
 
     def __init__(self, from_client: Iterable[Sighting], from_server: Iterable[Sighting]) -> None:
-        self.client, self.server = Side(from_client), Side(from_server)
-        requests, answers = list(self.client.messages), list(self.server.messages)
+        self.client = Side(from_client)
+        self.server = Side(from_server)
+        requests = list(self.client.messages)
+        answers = list(self.server.messages)
         self.header = requests.pop(0) if requests and requests[0].kind == "proxy-header" else None
         self.tunnel: Message | None = None
         self.tunnel_replies: list[Message] = []
@@ -135,7 +138,8 @@ class Dialogue:
 
     @property
     def has_server_closed_first(self) -> bool:
-        server, client = self.server.end, self.client.end
+        server = self.server.end
+        client = self.client.end
         return server is not None and (client is None or server.time < client.time)
 
 
@@ -154,5 +158,6 @@ def was_retransmitted(packets: Sequence[Sighting]) -> bool:
 def _take_through(messages: list[Message], kinds: Sequence[ContentKind]) -> list[Message]:
     """Remove and return the messages up to the first of these kinds, or all of them."""
     count = next((number for number, one in enumerate(messages, 1) if one.kind in kinds), len(messages))
-    taken, messages[:] = messages[:count], messages[count:]
+    taken = messages[:count]
+    messages[:] = messages[count:]
     return taken

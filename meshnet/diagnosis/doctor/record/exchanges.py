@@ -13,8 +13,11 @@ from meshnet.core.model.observed.recording import ACK, RST, SEQUENCE_MASK, SYN, 
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.doctor.record.dialogue import HTTP_REQUESTS, HTTP_STATUSES, Dialogue
 
-MAX_ATTEMPTS, MAX_ONWARD = 8, 8
-PATIENCE_MILLISECONDS, ONWARD_MILLISECONDS, TRANSIT_MILLISECONDS = 900, 5000, 100
+MAX_ATTEMPTS = 8
+MAX_ONWARD = 8
+PATIENCE_MILLISECONDS = 900
+ONWARD_MILLISECONDS = 5000
+TRANSIT_MILLISECONDS = 100
 
 
 @dataclass(frozen=True, eq=False)
@@ -158,12 +161,15 @@ class Packets:
         """Yield the first packet of each other request from the start of an exchange until ``end``."""
         own = (*exchange.requests, *exchange.replies)
         known = {frozenset((one.sender, one.receiver)) for one in own}
-        own_ends, identities, fresh = set(known), set(map(_identity, own)), set[object]()
+        own_ends = set(known)
+        identities = set(map(_identity, own))
+        fresh = set[object]()
         start = bisect_left(self._all, exchange.first.time, key=lambda one: one.time)
         for one in takewhile(lambda one: one.time <= end, islice(self._all, start, None)):
             if one.error or one.point == "conntrack" or not (one.can_open or one.size):
                 continue
-            ends, is_new = frozenset((one.sender, one.receiver)), _identity(one) not in identities
+            ends = frozenset((one.sender, one.receiver))
+            is_new = _identity(one) not in identities
             is_next_request = _is_message(one) and ends not in fresh and ends not in own_ends
             if is_new and (one.flags & SYN or ends not in known or is_next_request) and not self._is_answer(one):
                 yield one

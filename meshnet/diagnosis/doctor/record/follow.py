@@ -28,11 +28,14 @@ from meshnet.diagnosis.doctor.record.timeline import End, Step, Timeline
 from meshnet.diagnosis.doctor.report import AS_ASKED, CheckedPath, RuleLocation
 from meshnet.diagnosis.snapshot import Snapshot
 
-MAX_DEPTH, MAX_ALTERNATIVES, MAX_HOPS_EXAMINED = 8, 8, 100
+MAX_DEPTH = 8
+MAX_ALTERNATIVES = 8
+MAX_HOPS_EXAMINED = 100
 PASSED_BACK: tuple[End, ...] = ("no-answer", "error-answer", "wrong-protocol", "cut-short", "stalled")
 """The failures that a later leg can cause."""
 
-REFUSALS, NOT_FOUND = (400, 403, 408, 421, 429), 404
+REFUSALS = (400, 403, 408, 421, 429)
+NOT_FOUND = 404
 """From a proxy that passed nothing on, these mean that it won't."""
 
 
@@ -84,7 +87,8 @@ def follow_attempt(recording: Recording, snapshot: Snapshot) -> Followed:
         return Followed(Timeline("not-seen", "unknown", summary))
     first = RecordedHop(recording, snapshot, packets, attempts[0])
     chain = _with_logged_reason(_Follower().follow(first))
-    ending, steps = chain.ending, [*first.steps, *chain.steps]
+    ending = chain.ending
+    steps = [*first.steps, *chain.steps]
     if ending.has_failed:
         steps.append(Step(ending.summary, worked=False))
     elif ending.result == "works" and first.exchange.dialogue.answers and recording.symptom.transport == "tcp":
@@ -139,7 +143,8 @@ class _Follower:
 
 
 def _last(hop: RecordedHop) -> _Chain:
-    dialogue, doubt = hop.exchange.dialogue, ""
+    dialogue = hop.exchange.dialogue
+    doubt = ""
     if dialogue.is_for_proxy:
         doubt = f"the last leg ends at another proxy, {hop.target}"
     elif dialogue.header:
@@ -148,7 +153,8 @@ def _last(hop: RecordedHop) -> _Chain:
 
 
 def _without_onward(hop: RecordedHop) -> _Chain:
-    ending, dialogue = hop.ending, hop.exchange.dialogue
+    ending = hop.ending
+    dialogue = hop.exchange.dialogue
     if hop.may_have_missed_onward():
         return _Chain(
             (hop,), _unvouched(hop), doubt=f"the recording could have missed a connection that {hop.program} used"
@@ -163,7 +169,8 @@ def _without_onward(hop: RecordedHop) -> _Chain:
 
 def _own_answer(hop: RecordedHop) -> Ending:
     """Judge the answer of a proxy that used no other leg. It may have a cache, or a backend on a Unix socket."""
-    ending, statuses = hop.ending, hop.exchange.dialogue.statuses
+    ending = hop.ending
+    statuses = hop.exchange.dialogue.statuses
     code = statuses[-1].code if statuses else 0
     text = f"{hop.server} {ending.outcome or 'answered'}, and did not connect onward"
     if code in REFUSALS or (code == NOT_FOUND and hop.is_intercepted()):
@@ -181,7 +188,8 @@ def _unvouched(hop: RecordedHop) -> Ending:
 
 
 def _with_possible_onward(hop: RecordedHop, others: list[RecordedHop]) -> _Chain:
-    ending, other = _unvouched(hop), others[0]
+    ending = _unvouched(hop)
+    other = others[0]
     step = Step(f"a local program then connected: {other.flow}, and {other.ending.summary}")
     if hop.ending.result == "works" and all(one.ending.has_failed for one in others) and not ending.is_proven:
         ending = Ending("unclear", f"{hop.server} answered, but a connection that may be its own failed")
@@ -190,12 +198,15 @@ def _with_possible_onward(hop: RecordedHop, others: list[RecordedHop]) -> _Chain
 
 
 def _join(hop: RecordedHop, link: Link, rest: _Chain) -> _Chain:
-    onward, ending, doubt = link.hop, hop.ending, rest.doubt
+    onward = link.hop
+    ending = hop.ending
+    doubt = rest.doubt
     verb = "passed it on over an open connection" if onward.exchange.is_reused else "connected onward"
     header = ", with a PROXY header" * bool(onward.exchange.dialogue.header)
     steps = (Step(f"{hop.program} {verb}: {onward.flow}{header}"), *onward.steps[1:], *rest.steps)
     if rest.ending.has_failed:
-        ending, doubt = _after_failure(hop, _with_unsent_syn(onward, rest.ending)), "the onward connection failed"
+        ending = _after_failure(hop, _with_unsent_syn(onward, rest.ending))
+        doubt = "the onward connection failed"
     elif rest.ending.result == "works" and not hop.exchange.dialogue.answers:
         ending = _kept_answer(hop)
     elif rest.ending.outcome and not ending.has_failed and (ending.outcome or not ending.is_proven):
@@ -211,7 +222,8 @@ def _join(hop: RecordedHop, link: Link, rest: _Chain) -> _Chain:
 
 def _has_other_size(hop: RecordedHop, link: Link) -> bool:
     """Return whether a proxy that ends TLS gave its client much more or less than the server's answer."""
-    ours, theirs = hop.exchange.dialogue, link.hop.exchange.dialogue
+    ours = hop.exchange.dialogue
+    theirs = link.hop.exchange.dialogue
     is_comparable = bool(ours.tls_answers and theirs.answers) and link.is_by_timing
     return is_comparable and abs(ours.answer_size - theirs.answer_size) > HEADER_BYTES
 
@@ -253,10 +265,8 @@ def _with_logged_reason(chain: _Chain) -> _Chain:
         return chain
     if not ending.has_failed:
         ending = Ending("onward-failed", "the connection was not passed on", outcome=ending.outcome)
-    summary, advice = (
-        f"{ending.summary}; meshnet's proxy says: {reason}",
-        ending.advice or "start at the proxy's reason",
-    )
+    summary = f"{ending.summary}; meshnet's proxy says: {reason}"
+    advice = ending.advice or "start at the proxy's reason"
     return replace(chain, ending=replace(ending, summary=summary, advice=advice))
 
 
@@ -275,7 +285,8 @@ def _address_note(chain: _Chain) -> str:
     proxy = lost.earlier[-1]
     if proxy.exchange.dialogue.is_for_proxy or proxy.is_resolver:  # the client asked it to connect in its own name
         return ""
-    udp, target = " --udp" * (last.exchange.first.transport == "udp"), shlex.quote(last.target)
+    udp = " --udp" * (last.exchange.first.transport == "udp")
+    target = shlex.quote(last.target)
     is_here = last.is_taken and not any(one.place for one in last.exchange.requests)
     command = UNWRAP_HERE if is_here else UNWRAP_THERE
     listen = format_endpoint(last.exchange.first.family, (0, 0)).removesuffix(":0")
@@ -294,7 +305,10 @@ def _direction(hop: RecordedHop) -> str:
 
 
 def _path(recording: Recording, chain: _Chain) -> CheckedPath:
-    symptom, first, last, ending = recording.symptom, chain.hops[0], chain.hops[-1], chain.ending
+    symptom = recording.symptom
+    first = chain.hops[0]
+    last = chain.hops[-1]
+    ending = chain.ending
     is_proxied = len(chain.hops) > 1 or (first.is_relay and bool(first.exchange.replies) and bool(chain.doubt))
     has_arrived = last.is_taken or last.exchange.first.transport == "tcp" or bool(last.exchange.replies)
     address = chain.address if has_arrived and ending.end in ("answered", "no-fault") else None

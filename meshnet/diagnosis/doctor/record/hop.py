@@ -140,7 +140,8 @@ class RecordedHop(Leg):
 
     def _is_for_another_client(self, other: Exchange) -> bool:
         """A leg names another client in its header, or goes back to one from a listener on the way."""
-        header, line = other.dialogue.header, (*self.earlier, self)
+        header = other.dialogue.header
+        line = (*self.earlier, self)
         if header and header.code and header.code not in self._client_ports:
             return True
         listeners = {port for hop in line for port in (hop._first.port, hop._target()[1])}
@@ -150,14 +151,16 @@ class RecordedHop(Leg):
     def _is_too_late(self, other: RecordedHop) -> bool:
         """An answer that the client already had can't have come from that leg."""
         dialogue = self._exchange.dialogue
-        theirs, ours = other._exchange.dialogue.answers, dialogue.tls_answers or dialogue.answers
+        theirs = other._exchange.dialogue.answers
+        ours = dialogue.tls_answers or dialogue.answers
         if not (theirs and ours) or self.ending.has_failed:
             return False
         return theirs[0].time > min(deadline(self._exchange), ours[-1].time)
 
     def _weigh(self, other: RecordedHop) -> Link | None:
         similarity = compare(self._exchange.dialogue, other._exchange.dialogue)
-        sender, taker = other._sender(), self._taker()
+        sender = other._sender()
+        taker = self._taker()
         is_owned = bool(sender and taker and (sender.name, sender.uid) == (taker.name, taker.uid))
         is_foreign = bool(sender and taker and sender.name != taker.name)
         is_named = self._is_named_by(other)
@@ -198,7 +201,8 @@ class RecordedHop(Leg):
 
     def _is_named_by(self, other: RecordedHop) -> bool:
         """Return whether a leg has the client's port in its header, or a remote client's address as its source."""
-        header, origin = other._exchange.dialogue.header, (*self.earlier, self)[0]
+        header = other._exchange.dialogue.header
+        origin = (*self.earlier, self)[0]
         is_spoofed = bool(origin.arrival) and other._first.source == origin._first.source
         is_new = not any(hop._service == other._service and not hop.arrival for hop in (*self.earlier, self))
         return is_new and (is_spoofed or bool(header and header.code))
@@ -215,7 +219,8 @@ class RecordedHop(Leg):
 
     def _could_carry(self, other: RecordedHop, similarity: LegSimilarity, is_owned: bool) -> bool:
         """Return whether a leg with other bytes may carry this one, as after encryption, or was meant to."""
-        ours, theirs = self._exchange.dialogue, other._exchange.dialogue
+        ours = self._exchange.dialogue
+        theirs = other._exchange.dialogue
         if other._exchange.is_reused and not is_owned:
             return False
         causes = (self._first, *ours.client.data)
@@ -246,7 +251,8 @@ class RecordedHop(Leg):
         return not self._exchange.is_reused and len(self._packets.openings_like(self._exchange)) <= attempts
 
     def _is_firm(self, other: RecordedHop, similarity: LegSimilarity, is_owned: bool) -> bool:
-        ours, is_alone = self._exchange.dialogue, other._is_alone()
+        ours = self._exchange.dialogue
+        is_alone = other._is_alone()
         agrees = other.ending.has_failed == self.ending.has_failed
         if similarity.has_same_request:
             is_copy = similarity.has_same_answer or (similarity.has_same_bytes and not ours.answers)
@@ -263,7 +269,8 @@ class RecordedHop(Leg):
 
     def may_have_missed_onward(self) -> bool:
         """Return whether the program may have used a connection whose packets weren't all read."""
-        taker, own = self._taker(), {one.ports for one in self._exchange.requests}
+        taker = self._taker()
+        own = {one.ports for one in self._exchange.requests}
         sockets = self._recording.places[self._end_place].connections
         busy = set(self._recording.sampled) - own
         outgoing = (one for one in sockets if one.outgoing and taker and one.process == taker)

@@ -42,12 +42,17 @@ SOCKS_REPLIES = {
     8: "address type not supported",
 }
 SOCKS_SUCCESS = {"socks-choice": (0, 2), "socks4": (90,), "socks5": (0,)}
-DNS_RESULTS, NO_SUCH_NAME = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}, 3
-BAD_REQUEST, PROXY_LOGIN, NO_BODY, NO_HEAD = 400, 407, (101, 204, 304), (400, 501, 505)
+DNS_RESULTS = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
+NO_SUCH_NAME = 3
+BAD_REQUEST = 400
+PROXY_LOGIN = 407
+NO_BODY = (101, 204, 304)
+NO_HEAD = (400, 501, 505)
 DOUBTFUL_STATUSES = (400, 408, 421, 426)
 """The way to the server can cause these, and so can the client."""
 
-LARGE_BYTES, MIN_CLASSIFIED_BYTES = 1000, 12
+LARGE_BYTES = 1000
+MIN_CLASSIFIED_BYTES = 12
 MTU_ADVICE = 'check the MTU along the path, let ICMP "packet too big" through, or clamp the MSS'
 HEADER_ADVICE = "make that listener accept the PROXY protocol, stop sending it, or put `meshnet unwrap` before it"
 ANSWERED = Ending("answered", "the server answered")
@@ -57,9 +62,13 @@ class Judge:
     """``client`` and ``server`` name the two ends."""
 
     def __init__(self, exchange: Exchange, recording: Recording, client: str, server: str) -> None:
-        dialogue, self._is_cut = exchange.dialogue, exchange.is_cut
-        self._dialogue, self._recording, self._first = dialogue, recording, exchange.first
-        self._client, self._server = client, server
+        dialogue = exchange.dialogue
+        self._is_cut = exchange.is_cut
+        self._dialogue = dialogue
+        self._recording = recording
+        self._first = exchange.first
+        self._client = client
+        self._server = server
         packets = (*dialogue.client.packets, *dialogue.server.packets)
         self._is_sampled = not {one.ports for one in packets}.isdisjoint(recording.sampled)
 
@@ -137,7 +146,8 @@ class Judge:
         return Ending("wrong-protocol", text, advice="use the port for that protocol, or change one of the two ends")
 
     def _silence(self) -> Ending:
-        dialogue, end = self._dialogue, self._dialogue.server.end
+        dialogue = self._dialogue
+        end = self._dialogue.server.end
         if dialogue.requests:
             return self._unanswered(dialogue.requests[0])
         if end and dialogue.has_server_closed_first and end.time - self._first.time < PATIENCE_MILLISECONDS:
@@ -146,7 +156,8 @@ class Judge:
         return Ending("no-fault", text, outcome="connected")
 
     def _unanswered(self, request: Message) -> Ending:
-        dialogue, end = self._dialogue, self._dialogue.server.end
+        dialogue = self._dialogue
+        end = self._dialogue.server.end
         if end and (dialogue.has_server_closed_first or self._is_prompt_refusal(request, end)):
             return self._closed(end)
         subject = f" to the {PROTOCOLS[request.protocol]} request" if request.protocol in PROTOCOLS else ""
@@ -183,7 +194,8 @@ class Judge:
     def _unclassified(self) -> Ending:
         dialogue = self._dialogue
         if self._first.transport == "tcp" and dialogue.requests:
-            request, answer = dialogue.requests[0].packet, dialogue.answers[-1].packet
+            request = dialogue.requests[0].packet
+            answer = dialogue.answers[-1].packet
             if answer.time < request.time and self._has_waited(request):
                 return Ending("unclear", f"{self._server} sent a greeting, but no answer to the client's data")
         if dialogue.header:
@@ -247,7 +259,9 @@ class Judge:
 
     def _is_whole(self, status: Message) -> bool | None:
         """Return whether the server sent all of a response, or None if that can't be told."""
-        dialogue, start, length = self._dialogue, status.packet.identity, status.content.length
+        dialogue = self._dialogue
+        start = status.packet.identity
+        length = status.content.length
         if length >= 1 << 31:  # sequence numbers wrap around
             return None
         if length:
@@ -267,7 +281,8 @@ class Judge:
     # TLS and DNS
 
     def _tls(self) -> Ending:
-        dialogue, advice = self._dialogue, "check the certificates, the server name and the TLS versions of both ends"
+        dialogue = self._dialogue
+        advice = "check the certificates, the server name and the TLS versions of both ends"
         for sender, messages in ((self._server, dialogue.answers), (self._client, dialogue.requests)):
             for alert in (one for one in messages if one.kind == "tls-alert"):
                 name = TLS_ALERTS.get(alert.code, f"number {alert.code}")

@@ -62,7 +62,8 @@ class Leg(Passage):
         if not self._has_skipped_nat():
             return ""
         first = self._first
-        source, destination = self._address(first.source), self._address(first.destination)
+        source = self._address(first.source)
+        destination = self._address(first.destination)
         flow = f"-s {source} -d {destination} --sport {first.source_port} --dport {first.port}"
         command = f"{self._snapshot.command_prefix}conntrack -D -p udp {flow}"
         return f"if the NAT rules changed after this flow began, delete its entry and try again: {command}"
@@ -239,7 +240,8 @@ class Leg(Passage):
 
     def _unforwarded_data(self) -> Ending | None:
         """Return a failure if the handshake was forwarded, but none of the client's data."""
-        arrival, departure = self.arrival, self._departure
+        arrival = self.arrival
+        departure = self._departure
         # A narrow capture selects data by the client's address and the server's port, which NAT may change.
         if not (arrival and departure):
             return None
@@ -272,7 +274,8 @@ class Leg(Passage):
         )
 
     def _not_accepted(self) -> Ending | None:
-        place, ports = self._recording.places[self._end_place], {one.port for one in self._listeners()}
+        place = self._recording.places[self._end_place]
+        ports = {one.port for one in self._listeners()}
         backlog = next((one for one in place.backlogs if one.port in ports), None)
         if not (backlog and self.is_taken and self._first.transport == "tcp"):
             return None

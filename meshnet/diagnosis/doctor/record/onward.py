@@ -14,8 +14,12 @@ from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.doctor.record.dialogue import HTTP_STATUSES, Dialogue, Message
 from meshnet.diagnosis.doctor.record.exchanges import MAX_ATTEMPTS, ONWARD_MILLISECONDS, Exchange, Packets
 
-MAX_CANDIDATES, MAX_EXAMINED, FIRST_KEPT, LAST_KEPT = 48, 400, 12, 8
-HEADER_BYTES, SEAL_BYTES = 1000, (16, 17, 24)
+MAX_CANDIDATES = 48
+MAX_EXAMINED = 400
+FIRST_KEPT = 12
+LAST_KEPT = 8
+HEADER_BYTES = 1000
+SEAL_BYTES = (16, 17, 24)
 """How much a proxy may add to an answer, and what the usual ciphers add to a TLS record."""
 
 TRACE_DELAY_MILLISECONDS = 500

@@ -58,7 +58,8 @@ def overrule(
         return replace(diagnosis, unseen=(*diagnosis.unseen, Unseen("traffic", timeline.summary, remedy)))
     predicted = {path.result for path in diagnosis.checked}
     is_wrong = followed.is_answered and "works" not in predicted
-    findings, disagreements = [], []
+    findings = []
+    disagreements = []
     for finding in diagnosis.findings:
         if finding.kind == GUESSED_FROM_CONNTRACK:
             continue
@@ -145,7 +146,8 @@ def _failure(recording: Recording, followed: Followed, cause: Finding | None) ->
 
 
 def _lost_address(recording: Recording, followed: Followed) -> list[Finding]:
-    symptom, rule = recording.symptom, followed.source_nat
+    symptom = recording.symptom
+    rule = followed.source_nat
     if rule is None or symptom.source is None:
         return []
     client = format_address(symptom.family, symptom.source)

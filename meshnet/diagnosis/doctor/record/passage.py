@@ -29,8 +29,12 @@ class Passage:
     def __init__(
         self, recording: Recording, snapshot: Snapshot, packets: Packets, exchange: Exchange, depth: int = 0
     ) -> None:
-        self._recording, self._snapshot, self._packets, self._exchange = recording, snapshot, packets, exchange
-        self._depth, self._first = depth, exchange.first
+        self._recording = recording
+        self._snapshot = snapshot
+        self._packets = packets
+        self._exchange = exchange
+        self._depth = depth
+        self._first = exchange.first
         self._place = exchange.first.place
         self.steps: list[Step] = []
         self.arrival = None if exchange.starts_in(self._place) else self._on_link(exchange.requests, "in")

@@ -21,7 +21,8 @@ from meshnet.diagnosis.doctor.fixes.keep_address import REPLY_INTERFACES
 from meshnet.diagnosis.doctor.record.timeline import End
 from meshnet.diagnosis.doctor.report import Finding
 
-FAILED, LOST_REPLY = "attempt-failed", "lost-reply"
+FAILED = "attempt-failed"
+LOST_REPLY = "lost-reply"
 
 
 def find_suspect(system: System, entry: Answer, end: End) -> Finding | None:
@@ -49,7 +50,8 @@ def _hairpin(system: System, entry: Answer) -> Cause | None:
     flow, first = entry.flow, entry.first
     if not system.is_answered_directly(flow, first):
         return None
-    client, server = system.format(flow.source), _server(system, entry)
+    client = system.format(flow.source)
+    server = _server(system, entry)
     summary = f"{server} answers {client} directly, because both are on {first.link} and there is no hairpin NAT"
     details = [f"without source NAT, the reply doesn't come from {system.endpoint(flow.destination, flow.port)}"]
     details += [str(miss)] if (miss := near_miss.missed_source_nat(system, flow, first)) else []
@@ -59,7 +61,8 @@ def _hairpin(system: System, entry: Answer) -> Cause | None:
 
 def _foreign_source(system: System, entry: Answer) -> Cause | None:
     first = entry.first
-    link, hop = system.network.link(first.link), source_nat(first)
+    link = system.network.link(first.link)
+    hop = source_nat(first)
     if not (link and hop) or any(one.number == first.source for one in link.addresses):
         return None
     summary = f"source NAT gives the request {system.format(first.source)}, which is no address of {link.name}"
@@ -68,21 +71,24 @@ def _foreign_source(system: System, entry: Answer) -> Cause | None:
 
 
 def _dead_next_hop(system: System, entry: Answer) -> Cause | None:
-    first, choice = entry.first, request_choice(system, entry)
+    first = entry.first
+    choice = request_choice(system, entry)
     if not first.link:
         return None
     if first.gateway is not None:
         gateway = system.format(first.gateway)
         summary = f"the route to {system.format(first.destination)} uses the gateway {gateway}, which doesn't answer"
         return Cause(FAILED, summary, tuple(choice.decision()), f"correct that route, or bring {gateway} up")
-    server, hop = system.format(first.destination), destination_nat(first)
+    server = system.format(first.destination)
+    hop = destination_nat(first)
     summary = f"{'DNAT' if hop else 'the route'} expects {server} on {first.link}, where no host has that address"
     advice = f"bring {server} up, or correct {'the address in this rule' if hop else 'the address or the route'}"
     return Cause(FAILED, summary, tuple(choice.decision()), advice, hop)
 
 
 def _refusing_target(system: System, entry: Answer) -> Cause | None:
-    hop, server = destination_nat(entry.first), _server(system, entry)
+    hop = destination_nat(entry.first)
+    server = _server(system, entry)
     if not (hop and entry.first.link):
         return None
     advice = f"correct this rule, or let the server listen on {server} and open its firewall"
@@ -91,8 +97,10 @@ def _refusing_target(system: System, entry: Answer) -> Cause | None:
 
 
 def _silent_target(system: System, entry: Answer) -> Cause | None:
-    first, server = entry.first, _server(system, entry)
-    hop, details = destination_nat(first), tuple(request_choice(system, entry).unusual_decision())
+    first = entry.first
+    server = _server(system, entry)
+    hop = destination_nat(first)
+    details = tuple(request_choice(system, entry).unusual_decision())
     if not (hop and first.link):
         return None
     summary = f"DNAT sends the connection to {server}, whose reply doesn't come back here"
@@ -108,7 +116,8 @@ def _silent_target(system: System, entry: Answer) -> Cause | None:
 
 def _other_way_out(system: System, entry: Answer) -> Cause | None:
     """Find a choice between several ways to the server. With only one, the fault is on another host."""
-    first, choice = entry.first, request_choice(system, entry)
+    first = entry.first
+    choice = request_choice(system, entry)
     alternatives = choice.alternatives()
     is_from_proxy = any(proxy.uid == entry.flow.uid for proxy in system.proxies)
     if not (system.mesh or is_from_proxy) and (miss := near_miss.missed_capture(system, entry.flow, first)):
@@ -121,7 +130,8 @@ def _other_way_out(system: System, entry: Answer) -> Cause | None:
 
 
 def _reply_route(system: System, entry: Answer) -> Cause | None:
-    choice, arrival = reply_choice(system, entry), entry.flow.interface
+    choice = reply_choice(system, entry)
+    arrival = entry.flow.interface
     if choice is None or choice.result is None or choice.result.link == arrival:
         return None
     summary = f"the reply is routed by {choice.result.link}, but the client's request came in on {arrival}"
@@ -131,7 +141,8 @@ def _reply_route(system: System, entry: Answer) -> Cause | None:
 
 
 def _dead_reply_gateway(system: System, entry: Answer) -> Cause | None:
-    choice, recording = reply_choice(system, entry), system.snapshot.recording
+    choice = reply_choice(system, entry)
+    recording = system.snapshot.recording
     gateway = choice.result.gateway if choice and choice.result else None
     if not (choice and recording and gateway) or all(one.address != gateway for one in recording.silent_neighbours):
         return None

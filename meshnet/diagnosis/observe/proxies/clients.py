@@ -85,7 +85,8 @@ def read_v2ray(files: ConfigFiles) -> Iterator[EnvoyListener]:
     configs = _json_files(files, "-c", "-config", "--config", "-confdir", "-d")
     outbounds = v2ray_outbounds(configs)
     for inbound in (inbound for config in configs for inbound in config.get("inbounds", ())):
-        port, settings = inbound.get("port"), inbound.get("settings", {})
+        port = inbound.get("port")
+        settings = inbound.get("settings", {})
         if inbound.get("protocol") in EXPLICIT_PROTOCOLS and not settings.get("allowTransparent"):
             yield _listener("v2ray", port, "explicit")
         elif settings.get("followRedirect"):

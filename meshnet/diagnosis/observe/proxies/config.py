@@ -11,7 +11,8 @@ from pathlib import Path, PurePosixPath
 
 from meshnet.core.kernel.process.container_files import list_directory, read_file
 
-MAX_BYTES, MAX_FILES = 1 << 20, 500
+MAX_BYTES = 1 << 20
+MAX_FILES = 500
 
 
 def read_argv(pid: int) -> list[str]:
@@ -46,7 +47,8 @@ class ConfigFiles:
         self.texts: list[str] = []
         self._root = f"/proc/{pid}/root"
         self.directory = PurePosixPath(Path(f"/proc/{pid}/cwd").readlink())
-        self._bytes_left, self._files_left = MAX_BYTES, MAX_FILES
+        self._bytes_left = MAX_BYTES
+        self._files_left = MAX_FILES
 
     def read(self, path: str | PurePosixPath) -> str:
         self._count_file()

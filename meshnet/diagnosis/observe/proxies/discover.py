@@ -62,7 +62,8 @@ UNWRAP = Reader("unwrap", unwrap.read_listeners)
 
 
 def add_proxy_configurations(programs: Programs) -> Programs:
-    listeners, unseen = list(programs.envoy_listeners), list(programs.unseen)
+    listeners = list(programs.envoy_listeners)
+    unseen = list(programs.unseen)
     owners = dict.fromkeys(sock.process for sock in programs.sockets if sock.process)
     for process in islice((one for one in owners if one.name in READERS or unwrap.is_unwrap(one)), MAX_PROCESSES):
         configured, gaps = _read(process, [sock for sock in programs.sockets if sock.process == process])
@@ -82,7 +83,8 @@ def read_relay_ports(sockets: Iterable[ListeningSocket]) -> tuple[int, ...]:
 
 
 def _read(process: Process, sockets: Sequence[ListeningSocket]) -> tuple[list[EnvoyListener], list[Unseen]]:
-    reader, ports = READERS.get(process.name, UNWRAP), {(sock.transport, sock.port) for sock in sockets}
+    reader = READERS.get(process.name, UNWRAP)
+    ports = {(sock.transport, sock.port) for sock in sockets}
     texts: list[str] = []
     try:
         # unwrap's workers have its arguments, and a parent with the same name may be any other Python program.

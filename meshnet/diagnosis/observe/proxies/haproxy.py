@@ -48,10 +48,12 @@ def parse_haproxy_listeners(text: str) -> list[EnvoyListener]:
 
 
 def _parse_sections(text: str) -> dict[tuple[str, str], _Section]:
-    sections, defaults = {}, {"": _Section()}
+    sections = {}
+    defaults = {"": _Section()}
     section = _Section()
     for keyword, *words in filter(None, (line.partition("#")[0].split() for line in text.splitlines())):
-        options, first = dict(pairwise(words)), words[0] if words else ""
+        options = dict(pairwise(words))
+        first = words[0] if words else ""
         if keyword == ".if":
             raise ValueError("it has conditional blocks")
         if keyword in SECTIONS:

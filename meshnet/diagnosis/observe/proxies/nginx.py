@@ -36,7 +36,8 @@ def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
 
 def read_relay_ports(files: ConfigFiles) -> set[int]:
     """Return the ports of the servers that pass some of their connections or requests on."""
-    (text, include), root = _configuration(files), _Block([])
+    text, include = _configuration(files)
+    root = _Block([])
     _parse(text, root, include, 0)
     servers = (server for module in root.children for server in module.named("server") if _passes_on(server))
     listens = (one for server in servers for one in server.named("listen") or [_Block(["listen", "80"])])

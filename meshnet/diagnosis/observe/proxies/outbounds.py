@@ -55,7 +55,8 @@ def v2ray_outbounds(configs: Sequence[Any]) -> list[Outbound]:
 
 
 def _v2ray_outbound(entry: Any) -> Outbound:
-    settings, stream = entry.get("settings") or {}, entry.get("streamSettings") or {}
+    settings = entry.get("settings") or {}
+    stream = entry.get("streamSettings") or {}
     is_chained = entry.get("proxySettings") or (stream.get("sockopt") or {}).get("dialerProxy")
     servers = () if is_chained else settings.get("vnext") or settings.get("servers") or [settings]
     endpoints = tuple((server.get("address"), server.get("port")) for server in servers)

@@ -19,9 +19,11 @@ from meshnet.diagnosis.observe.host import read_network_config
 from meshnet.proxy.wire import dns_message
 
 WAIT_SECONDS = 2.5
-HTTP_PORTS, DNS_PORT = (80, 8000, 8080), 53
+HTTP_PORTS = (80, 8000, 8080)
+DNS_PORT = 53
 HTTP_REQUEST = b"HEAD / HTTP/1.1\r\nHost: %b\r\nConnection: close\r\n\r\n"
-MAX_ERROR_BYTES, MAX_ANSWER_BYTES = 500, 1 << 16
+MAX_ERROR_BYTES = 500
+MAX_ANSWER_BYTES = 1 << 16
 
 
 @contextmanager

@@ -11,9 +11,13 @@ from collections import Counter
 
 from meshnet.core.model.observed.recording import MAX_SPANS, PortPair, Span
 
-FLOW_PACKETS_PER_SECOND, PACKETS_PER_SECOND, MAX_MUTED = 400, 10_000, 24
+FLOW_PACKETS_PER_SECOND = 400
+PACKETS_PER_SECOND = 10_000
+MAX_MUTED = 24
 BYTES_PER_COUNT = 6000  # a merged packet counts as several, so that a fast transfer is noticed early
-FIRST_PAUSE, LONGEST_PAUSE, NARROW_MILLISECONDS = 500, 8000, 3000
+FIRST_PAUSE = 500
+LONGEST_PAUSE = 8000
+NARROW_MILLISECONDS = 3000
 
 
 class Budget:
@@ -58,5 +62,6 @@ class Budget:
     def note_blind(self, start: int, end: int) -> None:
         if self.blind and (start <= self.blind[-1][1] or len(self.blind) >= MAX_SPANS):
             earlier = self.blind.pop()
-            start, end = min(start, earlier[0]), max(end, earlier[1])
+            start = min(start, earlier[0])
+            end = max(end, earlier[1])
         self.blind.append((start, end))

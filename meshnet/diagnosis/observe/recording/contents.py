@@ -16,11 +16,13 @@ from meshnet.core.model.errors import NotAllowed
 from meshnet.core.model.observed.recording import MAX_CONTENTS, Content, ContentKind, Sighting
 from meshnet.proxy.wire import proxy_header
 
-DIGEST_BYTES, GIST_BYTES = 64, 16
+DIGEST_BYTES = 64
+GIST_BYTES = 16
 REQUEST = re.compile(rb"([A-Z]{3,10}) (https?://[^/ ]*+)?(\S*+)(?: HTTP/1\.[01]\r?\n|(?<=\S{500})\Z)")
 STATUS = re.compile(rb"HTTP/1\.[01] ([1-5]\d\d)")
 LENGTH = re.compile(rb"(?i)\ncontent-length: *(\d{1,15})\r")
-CHUNKED, LAST_CHUNK = re.compile(rb"(?i)\ntransfer-encoding:[^\n]*chunked"), re.compile(rb"(?:\A|\n)0\r\n\r\n\Z")
+CHUNKED = re.compile(rb"(?i)\ntransfer-encoding:[^\n]*chunked")
+LAST_CHUNK = re.compile(rb"(?:\A|\n)0\r\n\r\n\Z")
 CHUNK_SIZE = re.compile(rb"\A[0-9a-fA-F]{1,8}\r\n")
 METHODS: dict[bytes, ContentKind] = {b"CONNECT": "http-connect", b"HEAD": "http-head"}
 SOCKS5 = re.compile(rb"(?s)\x05[\0-\x08]\0(?:\x01.{6}|\x04.{18}|\x03(.))")
@@ -30,7 +32,10 @@ SOCKS_STEPS: dict[ContentKind, re.Pattern[bytes]] = {
     "socks4": re.compile(rb"(?s)\x04\x01.{6}[ -~]*\0(?:[!-~]+\0)?\Z|\0[\x5a-\x5d].{6}"),
 }
 TLS_RECORD = re.compile(rb"(?s)([\x14-\x17])\x03[\0-\x04](..)")
-TLS_ALERT, TLS_HANDSHAKE, TLS_DATA, SEALED_ALERT_BYTES = 21, 22, 23, 19
+TLS_ALERT = 21
+TLS_HANDSHAKE = 22
+TLS_DATA = 23
+SEALED_ALERT_BYTES = 19
 DNS = re.compile(rb"(?s)..[\0-\x07\x80-\x87].\0\x01\0.\0.\0.([^\0]{0,254}\0..)\0\x01")
 MULTICAST_DNS_PORTS = (5353, 5355, 137)
 """Multicast name services have the format of DNS, but most of their messages get no answer."""
@@ -105,7 +110,8 @@ def _response(code: int, data: bytes) -> Iterator[Content]:
         yield Content("http-status", int(final[1]))
         return
     head += separator
-    declared, is_chunked = LENGTH.search(head), CHUNKED.search(head)
+    declared = LENGTH.search(head)
+    is_chunked = CHUNKED.search(head)
     length = len(head) + int(declared[1]) if declared and not is_chunked else 0
     kind: ContentKind = "http-chunked" if is_chunked else "http-stream" if separator and not length else "http-status"
     yield Content(kind, code, length, hash(head))
@@ -116,9 +122,12 @@ def _response(code: int, data: bytes) -> Iterator[Content]:
 def _tls(data: bytes, size: int) -> Content:
     if data[0] == TLS_HANDSHAKE and data[5:7] in (b"\1\0", b"\2\0"):
         return _opaque("tls-hello", data)
-    offset, lengths, has_alert = 0, [], False
+    offset = 0
+    lengths = []
+    has_alert = False
     while record := TLS_RECORD.match(data, offset):
-        kind, length = record[1][0], int.from_bytes(record[2])
+        kind = record[1][0]
+        length = int.from_bytes(record[2])
         body = data[record.end() : record.end() + 2]
         if (kind, length, len(body), body[:1]) == (TLS_ALERT, 2, 2, b"\2"):  # fatal
             return _opaque("tls-alert", data, body[1])
@@ -141,7 +150,8 @@ def _datagram(packet: Sighting, data: bytes) -> Content:
 def _dns(data: bytes) -> Content | None:
     if not (message := DNS.match(data)):
         return None
-    (flags,), question = struct.unpack_from("!H", data, 2), hash(message[1].lower())
+    (flags,) = struct.unpack_from("!H", data, 2)
+    question = hash(message[1].lower())
     if flags >> 15:
         return Content("dns-answer", flags & 15, digest=question, gist=question)
     return Content("dns-query", digest=hash(data[:DIGEST_BYTES]), gist=question)

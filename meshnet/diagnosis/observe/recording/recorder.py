@@ -43,8 +43,11 @@ from meshnet.diagnosis.observe.recording.containers import open_bridged_namespac
 from meshnet.diagnosis.observe.recording.contents import classify, without_hashes
 from meshnet.diagnosis.observe.recording.reasons import read_reasons
 
-MAX_PENDING, NEWEST_KEPT = 12_000, 1000
-SAMPLE_SECONDS, SAMPLES_PER_ATTEMPT, LAST_PACKETS_SECONDS = 0.25, 10, 0.2
+MAX_PENDING = 12_000
+NEWEST_KEPT = 1000
+SAMPLE_SECONDS = 0.25
+SAMPLES_PER_ATTEMPT = 10
+LAST_PACKETS_SECONDS = 0.2
 
 
 def record(
@@ -69,13 +72,18 @@ def record(
 
 class _Recorder:
     def __init__(self, namespace: Namespace, symptom: Symptom, stack: ExitStack) -> None:
-        self._symptom, self._stack, self._start = symptom, stack, time.monotonic()
+        self._symptom = symptom
+        self._stack = stack
+        self._start = time.monotonic()
         self._selector = stack.enter_context(selectors.DefaultSelector())
         self.namespaces: list[Namespace] = []
         self._captures: list[HeaderCapture] = []
         self._sightings: list[Sighting] = []
-        self._origin, self._budget = time.time_ns(), Budget()
-        self._last_read, self._last_loss, self._samples_due = 0, -1, 0
+        self._origin = time.time_ns()
+        self._budget = Budget()
+        self._last_read = 0
+        self._last_loss = -1
+        self._samples_due = 0
         self._first_listeners: tuple[ListeningSocket, ...] = ()  # a server may end with its only connection
         self._backlogs: dict[int, list[Backlog]] = {}
         self._unaccepted: dict[int, dict[tuple[int, int], int]] = {}  # in how many samples in a row
@@ -271,7 +279,8 @@ class _Recorder:
         if self._trace is None:
             return {}
         self._trace.close()  # so that the rules are read without its table
-        namespace, family = self.namespaces[0], self._symptom.family
+        namespace = self.namespaces[0]
+        family = self._symptom.family
         with namespace.entered():
             positions = tracing.read_rule_positions(family)
         return positions | read_active_rules(namespace).rule_numbers(family)

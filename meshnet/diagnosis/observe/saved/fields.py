@@ -10,7 +10,8 @@ from meshnet.core.model.cidr import Cidr, format_address, parse_address, parse_c
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.text import printable
 
-MAX_ITEMS, MAX_TEXT_LENGTH = 500_000, 4096
+MAX_ITEMS = 500_000
+MAX_TEXT_LENGTH = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,8 @@ def record(build: Callable[..., Any], /, **keys: Field | tuple[str, Field]) -> F
             raise ValueError("expected an object")
         if wrong_keys := sorted(data.keys() ^ keys.keys()):
             raise ValueError(f"{'missing' if wrong_keys[0] in keys else 'unknown'} key {printable(wrong_keys[0])}")
-        values, family = {}, None
+        values = {}
+        family = None
         for key, attribute, field in entries:
             value = values[attribute] = _read_at(key, field, data[key], family)
             family = family or (value if field is FAMILY else value.family if isinstance(value, Cidr) else None)

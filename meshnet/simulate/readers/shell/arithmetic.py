@@ -39,7 +39,8 @@ UNARY: dict[str, Callable[[int], int]] = {"-": operator.neg, "+": operator.pos, 
 def calculate(expression: str, state: State) -> str:
     """Return the value, which is unknown if an operand is. Only the whole expression can be an assignment."""
     if (increment := INCREMENT.fullmatch(expression)) and state.is_bash:
-        name, sign = increment[1] or increment[4], increment[2] or increment[3]
+        name = increment[1] or increment[4]
+        sign = increment[2] or increment[3]
         before = _evaluate(name, state)
         state.assign(name, after := _evaluate(f"{name} {sign[0]} 1", state))
         return before if increment[1] else after

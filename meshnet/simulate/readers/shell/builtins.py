@@ -62,7 +62,8 @@ def _number(call: Call, default: int) -> int:
 
 
 def _shift(call: Call) -> int:
-    count, arguments = _number(call, 1), call.state.arguments
+    count = _number(call, 1)
+    arguments = call.state.arguments
     if arguments is None or count < 0:
         call.state.set_arguments(None)
         return Status.UNKNOWN
@@ -133,7 +134,8 @@ def declare(state: State, keyword: str, words: list[str], assigned: list[str]) -
 
 
 def _read(call: Call) -> int:
-    state, stdin = call.state, call.streams.stdin
+    state = call.state
+    stdin = call.streams.stdin
     flags = [word for word in call.arguments if word.startswith("-")]
     if stdin is None or not set(flags) <= {"-r", "-a", "-ra"} or (stdin and not _is_plain_line(stdin[0][1], flags)):
         for name in filter(str.isidentifier, ["REPLY", *call.arguments]):

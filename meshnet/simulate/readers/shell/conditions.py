@@ -60,7 +60,8 @@ def evaluate_test(words: list[str], *, is_bash: bool) -> bool | None:
 
 def evaluate_comparison(words: tuple[Word, ...], expander: Expander) -> bool | None:
     if len(words) == 3 and (sign := literal(words[1])) in EQUALITY:
-        left, pattern = expander.text(words[0]), expander.pattern(words[2])
+        left = expander.text(words[0])
+        pattern = expander.pattern(words[2])
         result = _binary(left, "=", pattern) if left == FAILURE_CODE else matches(left, pattern)
         return _negate(result) if sign == "!=" else result
     texts = [expander.text(word) for word in words]

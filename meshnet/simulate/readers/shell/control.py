@@ -133,7 +133,8 @@ class Control(ABC):
             self.state.traps[signal] = trap
 
     def _tested(self, command: tree.Command) -> int:
-        state, was_tested = self.state, self.state.is_tested
+        state = self.state
+        was_tested = self.state.is_tested
         state.is_tested = True
         try:
             return self.execute(command)
@@ -142,7 +143,8 @@ class Control(ABC):
 
     def _maybe(self, action: Action, doubt: str, *, is_unlikely: bool = False) -> int | None:
         """Follow a branch that may not run. Return its status, or None if it ends with a jump."""
-        state, outer = self.state, self.state.condition
+        state = self.state
+        outer = self.state.condition
         state.condition = outer or doubt
         try:
             return action()
@@ -158,7 +160,8 @@ class Control(ABC):
             state.condition = outer
 
     def _either(self, actions: list[Action], line: int, unlikely: Action | None = None) -> int:
-        before, statuses = self.state.status, set()
+        before = self.state.status
+        statuses = set()
         for action in actions:
             self.state.status = before
             statuses.add(self._maybe(action, f"the condition in line {line}", is_unlikely=action is unlikely))
@@ -201,7 +204,8 @@ class Control(ABC):
 
     def _if(self, command: tree.If) -> int:
         status = self._tested(command.condition)
-        then, otherwise = partial(self.execute, command.then), partial(self.execute, command.otherwise)
+        then = partial(self.execute, command.then)
+        otherwise = partial(self.execute, command.otherwise)
         if (result := succeeded(status)) is None:
             return self._either([then, otherwise], command.line, otherwise if status == Status.PROBABLY_OK else None)
         return then() if result else otherwise()
@@ -325,7 +329,8 @@ class Control(ABC):
 
     def _substitute(self, part: tree.Substitution) -> str:
         output: list[Line] = []
-        line, state = self.run.line, self.state.for_subshell()
+        line = self.run.line
+        state = self.state.for_subshell()
         streams = Streams(self.streams.stdin, self.streams.outputs | {"1": output})
         if part.sign == ">":
             state.condition, streams.stdin = f"when the process of line {line} runs", deque([(line, unknown("input"))])
@@ -343,11 +348,14 @@ class Control(ABC):
         return path
 
     def _pipeline(self, command: tree.Pipeline) -> int:
-        stdin, statuses, changing_stages = self.streams.stdin, [], 0
+        stdin = self.streams.stdin
+        statuses = []
+        changing_stages = 0
         for index, stage in enumerate(command.stages, 1):
             output: list[Line] = []
             outputs = self.streams.outputs | ({"1": output} if index < len(command.stages) else {})
-            changes, state = self._change_count(), self.state.for_subshell()
+            changes = self._change_count()
+            state = self.state.for_subshell()
             # The status of a single program is checked once, as that of the pipeline.
             inner = stage.body if isinstance(stage, tree.Redirected) else stage
             is_program = isinstance(inner, tree.Simple) and not self._may_be_function(inner)
@@ -369,7 +377,8 @@ class Control(ABC):
         return name in ("", "eval", ".", "source") or name in self.state.functions
 
     def _redirected(self, command: tree.Redirected) -> int:
-        outer, changes = self.streams, self._change_count()
+        outer = self.streams
+        changes = self._change_count()
         streams = Streams(outer.stdin, dict(outer.outputs))
         opened = merge_statuses(
             {redirect(entry, streams, self._expander, self.state, self.run) for entry in command.redirections}

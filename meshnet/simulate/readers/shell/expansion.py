@@ -37,7 +37,9 @@ Piece = tuple[str, bool] | None  # text and whether it is quoted, or the boundar
 
 class Expander:
     def __init__(self, state: State, run: Run, substitute: Callable[[Substitution], str]) -> None:
-        self._state, self._run, self._substitute = state, run, substitute
+        self._state = state
+        self._run = run
+        self._substitute = substitute
 
     def fields(self, words: Iterable[Word], *, lists_files: bool = False) -> list[str]:
         """With ``lists_files``, any wildcard is unknown. Otherwise only those that look like paths are."""
@@ -93,7 +95,8 @@ class Expander:
     def _brace_items(self, match: re.Match[str]) -> list[str]:
         if match[3]:
             return match[3].split(",")
-        first, last = int(match[1]), int(match[2])
+        first = int(match[1])
+        last = int(match[2])
         self._run.spend(abs(last - first))
         step = 1 if first <= last else -1
         return list(map(str, range(first, last + step, step)))
@@ -156,7 +159,8 @@ class Expander:
 
     def _look_up(self, part: Parameter) -> tuple[str, ...] | None:
         """Return a parameter's values, which are () if it is unset, or None if that is unknown."""
-        name, state = part.name, self._state
+        name = part.name
+        state = self._state
         if name == "?":
             codes: dict[int, str] = {Status.FAILED: FAILURE_CODE}
             return (str(int(state.status)) if state.status >= 0 else codes.get(state.status, unknown("$?")),)
@@ -175,7 +179,8 @@ class Expander:
         return values[int(index) : int(index) + 1]
 
     def _with_default(self, part: Parameter, splits: bool) -> Iterator[Piece]:
-        values, sign = self._look_up(part), part.operator[-1]
+        values = self._look_up(part)
+        sign = part.operator[-1]
         if values is None or not is_known(*values):
             if not all(isinstance(inner, Text) or _is_plain(inner) for inner in part.argument):
                 self._unknown_argument(part)
@@ -209,7 +214,8 @@ class Expander:
 
     def _edit(self, text: str, part: Parameter) -> str:
         """Apply an operator such as ``%%`` or ``//``. The result of a rare one is unknown."""
-        operator, pattern = part.operator, self.pattern(part.argument)
+        operator = part.operator
+        pattern = self.pattern(part.argument)
         if not is_known(text, pattern) or len(text) > MAX_PATTERN_WORK:
             return unknown(f"${part.name}")
         if operator[0] in "#%":

@@ -81,7 +81,8 @@ class Interpreter(Control):
         operands = [command.first, *(operand for _, operand in command.rest)]
         *guards, last = (operand.body if isinstance(operand, tree.Redirected) else operand for operand in operands)
         is_chain = all(operator == "&&" for operator, _ in command.rest)
-        outer, self._guards = self._guards, guards if is_chain and any(map(_may_be_tool, (*guards[1:], last))) else []
+        outer = self._guards
+        self._guards = guards if is_chain and any(map(_may_be_tool, (*guards[1:], last))) else []
         try:
             return super()._and_or(command)
         finally:
@@ -213,9 +214,11 @@ class Interpreter(Control):
         return self.run.read_file(path)
 
     def _program(self, words: list[str]) -> int:
-        location, keeps_variables = self.state.location, True
+        location = self.state.location
+        keeps_variables = True
         for _ in range(MAX_WRAPPERS):
-            name, arguments = program_name(words[0]), words[1:]
+            name = program_name(words[0])
+            arguments = words[1:]
             if name in WRAPPERS and (inner := programs.unwrap(name, arguments)) is not None:
                 words = inner or ["true"]
             elif (start := programs.remote_command(name, arguments)) is not None:
@@ -259,7 +262,8 @@ class Interpreter(Control):
         else:
             if posixpath.normpath(name) not in self._executables and not self.is_at_prompt:
                 raise RuleSyntaxError(f"{name[:80]} may not be executable")
-            lines, state.arguments = self._script_file(name), tuple(call.arguments)
+            lines = self._script_file(name)
+            state.arguments = tuple(call.arguments)
             start_script(state, lines[0][1] if lines else "")
         if any(MAY_SPLIT in word for word in state.arguments or ()):
             state.arguments = None

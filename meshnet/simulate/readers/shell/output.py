@@ -29,7 +29,8 @@ class Call:
 
 
 def _echo(call: Call) -> list[Line]:
-    words, flags = call.arguments[::-1], ""
+    words = call.arguments[::-1]
+    flags = ""
     while words and re.fullmatch("-[neE]+", words[-1]):
         flags += words.pop()
     text = " ".join(reversed(words))
@@ -45,7 +46,8 @@ def _printf(call: Call) -> list[Line]:
     is_option = template.startswith("-") and call.arguments[:1] != ["--"]
     if is_option or not is_known(template) or any(MAY_SPLIT in word for word in words):
         return call.text(unknown("this printf"))
-    pieces, output = FORMAT_PIECE.findall(template), []
+    pieces = FORMAT_PIECE.findall(template)
+    output = []
     words.reverse()
     while True:
         word_count = len(words)

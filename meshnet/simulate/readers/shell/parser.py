@@ -50,7 +50,8 @@ class Parser(Scanner):
         return Parser(lines, is_bash=self._is_bash, depth=self._depth).parse_all()
 
     def _parenthesised(self) -> Block:
-        outer, self._here_documents = self._here_documents, []
+        outer = self._here_documents
+        self._here_documents = []
         block = self._block(may_be_empty=True)
         self._close(")")
         if self._here_documents:
@@ -91,7 +92,8 @@ class Parser(Scanner):
         texts = [part for part in redirection.target if isinstance(part, Text)]
         if len(texts) < len(redirection.target):
             raise RuleSyntaxError("the delimiter of a here-document must be plain text")
-        delimiter, is_verbatim = "".join(part.text for part in texts), any(part.is_quoted for part in texts)
+        delimiter = "".join(part.text for part in texts)
+        is_verbatim = any(part.is_quoted for part in texts)
         lines: list[Line] = []
         is_continued = False
         for number, raw_line in self._lines:
@@ -132,7 +134,8 @@ class Parser(Scanner):
 
     def _and_or(self, operand: Callable[[], Command] | None = None) -> Command:
         operand = operand or self._pipeline
-        first, rest = operand(), []
+        first = operand()
+        rest = []
         while operator := self._scan(AND_OR):
             self._skip_lines()
             rest.append((operator[0], operand()))
@@ -148,7 +151,8 @@ class Parser(Scanner):
         return tree.Negation(command.line, command) if is_negated else command
 
     def _command(self) -> Command:
-        keyword, line = self._keyword(), self.line
+        keyword = self._keyword()
+        line = self.line
         redirections: list[Redirection] = []
         if keyword in OPENERS or self._at("("):
             command = self._compound(keyword, line)

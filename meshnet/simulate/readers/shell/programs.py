@@ -112,7 +112,8 @@ def find_tool(words: Sequence[str]) -> tuple[str, list[str]]:
 
 def unwrap(name: str, arguments: list[str]) -> list[str] | None:
     """Return the command that a wrapper such as sudo runs, or None if an option may change its effect."""
-    wrapper, position = WRAPPERS[name], 0
+    wrapper = WRAPPERS[name]
+    position = 0
     while position < len(arguments) and (word := arguments[position]).startswith("-"):
         is_root = name in ("sudo", "doas") and arguments[position : position + 2] == ["-u", "root"]
         if word not in (*wrapper.flags, *wrapper.options, "--") and not is_root:
@@ -158,7 +159,8 @@ def prepares_kernel(words: list[str]) -> bool:
 
 def classify(name: str, arguments: list[str]) -> Kind | None:
     """Return what a program does with these arguments, or None for a program that isn't known."""
-    words, text = set(arguments), " ".join(arguments)
+    words = set(arguments)
+    text = " ".join(arguments)
     if name in SERVICE_MANAGERS or name.startswith("/etc/init.d/"):
         return _classify_service(name, words)
     if name in ("ufw", "firewall-cmd") and text.startswith(("status", "disable", "--list", "--state")):

@@ -14,7 +14,8 @@ from meshnet.simulate.readers import IpCall as IpCall
 from meshnet.simulate.readers.lines import Line
 from meshnet.simulate.readers.shell.tree import Command
 
-MAX_STEPS, STEPS_PER_LINE = 200_000, 12
+MAX_STEPS = 200_000
+STEPS_PER_LINE = 12
 MAX_EXPANSION = 16 << 20
 MAX_NOTES = 10
 MARK = "\0"  # encloses the description of an unknown value; a shell's strings can't contain it
@@ -91,7 +92,9 @@ class Jump(Exception):
     """Unwinds the interpreter for exit, return, break or continue."""
 
     def __init__(self, kind: Leave, status: int = Status.OK, levels: int = 1) -> None:
-        self.kind, self.status, self.levels = kind, status, levels
+        self.kind = kind
+        self.status = status
+        self.levels = levels
 
 
 class CommandFailed(Exception):

@@ -51,7 +51,8 @@ class Firewall:
         self.has_succeeded = False
         self.may_fail = True  # whether scripts expect the latest change to fail at times
         self.has_iptables_commands = False
-        self._run, self._name = run, name
+        self._run = run
+        self._name = name
         self._nft: NftScript | None = None
         self._location: tuple[str, ...] | None = None
         self._alternatives: dict[str, bool] = {}  # whether update-alternatives has chosen legacy, by program
@@ -61,7 +62,8 @@ class Firewall:
         if tool == "update-alternatives":
             return self._choose_variant(call)
         call.streams.write(call.text(unknown(f"the output of {tool}")) if _prints(tool, call.arguments) else [])
-        line, self.may_fail = self._run.line, True
+        line = self._run.line
+        self.may_fail = True
         try:
             if tool == "ipset":
                 return self._ipset(call)
@@ -171,7 +173,8 @@ class Firewall:
             raise shared_table_error(name)
 
     def _nft_call(self, call: Call) -> int:
-        words, flags = call.arguments[::-1], set[str]()
+        words = call.arguments[::-1]
+        flags = set[str]()
         while words and words[-1].startswith("-") and words[-1] not in NFT_QUERIES and not flags & {"-f", "--file"}:
             word = words.pop()
             flags |= {word} if word.startswith("--") else {f"-{letter}" for letter in word[1:]}

@@ -61,7 +61,8 @@ VALID_VALUES = {
 }
 ENDPOINT_WITH_PORT = re.compile(r"(?:[0-9.-]*+|\[.*\]):[0-9]")
 EXACTLY_PARSED = ("tcp", "udp", "icmp", "icmp6", "state", "conntrack", "mark", "connmark", "owner")
-MAX_INTERFACE_LENGTH, MAX_PORTS = 15, 15
+MAX_INTERFACE_LENGTH = 15
+MAX_PORTS = 15
 
 
 @lru_cache(maxsize=256)

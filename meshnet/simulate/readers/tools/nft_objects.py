@@ -54,7 +54,9 @@ class Block:
     """A table, chain or set. ``entries`` holds a chain's rules or a set's elements."""
 
     def __init__(self, kind: str, name: str, line: int, parent: Block | None) -> None:
-        self.kind, self.name, self.line = kind, name, line
+        self.kind = kind
+        self.name = name
+        self.line = line
         self.parent: Block = parent or self
         self.properties: dict[str, str] = {}
         self.entries: list[Entry] = []
@@ -109,7 +111,10 @@ class Objects:
         self._unchecked: list[tuple[Block, Entry | None]] = []
 
     def begin(self) -> None:
-        self._saved, self._new, self._unchecked, self.flushed_families = {}, set(), [], set()
+        self._saved = {}
+        self._new = set()
+        self._unchecked = []
+        self.flushed_families = set()
         self.changes_flags = self.fails_at_commit = False
 
     def roll_back(self) -> None:
@@ -194,12 +199,14 @@ class Objects:
 
     def add_rule(self, chain: Block, verb: str, text: str) -> None:
         """Add, insert, replace or delete a rule. ``text`` may start with an index or a handle."""
-        rules, table = self._edit(chain).entries, chain.parent
+        rules = self._edit(chain).entries
+        table = chain.parent
         start = end = len(rules) if verb == "add" else 0
         place = PLACE.match(text)
         if place:
             start = self._position(chain, place[1], int(place[2])) + (verb == "add")
-            end, text = start + (verb in ("replace", "delete")), text[place.end() :]
+            end = start + (verb in ("replace", "delete"))
+            text = text[place.end() :]
         needs_handle = verb in ("replace", "delete")
         if (needs_handle and not (place and place[1] == "handle")) or bool(text) == (verb == "delete"):
             raise RuleSyntaxError(f"cannot work out the effect of this '{verb} rule' command")
@@ -227,7 +234,8 @@ class Objects:
 
     def delete_elements(self, block: Block, text: str) -> None:
         self._run.spend(len(block.entries) // 10)
-        keys, deleted = {_key(entry.text) for entry in block.entries}, set(map(_key, _elements(text)))
+        keys = {_key(entry.text) for entry in block.entries}
+        deleted = set(map(_key, _elements(text)))
         if not deleted <= keys or "auto-merge" in block.properties:
             raise RuleSyntaxError("cannot work out which elements this command deletes")
         self._edit(block).entries = [entry for entry in block.entries if _key(entry.text) not in deleted]
@@ -238,7 +246,8 @@ class Objects:
 
     def check(self) -> None:
         """Check a complete statement. Inside a table's block, a rule may come before the chain that it jumps to."""
-        unchecked, self._unchecked = dict.fromkeys(self._unchecked), []
+        unchecked = dict.fromkeys(self._unchecked)
+        self._unchecked = []
         for block, rule in unchecked:
             if rule:
                 self._run.line = rule.line
@@ -249,7 +258,8 @@ class Objects:
                 self._check_set(block)
 
     def _check_rule(self, chain: Block, text: str) -> None:
-        table, syntax = chain.parent, QUOTED.sub('""', text)
+        table = chain.parent
+        syntax = QUOTED.sub('""', text)
         if BARE_TEXT.search(syntax):
             raise RuleSyntaxError("nft needs double quotes around this text, and the shell has removed them")
         if re.search(r'\bcomment "" ++[^,:}]', syntax):
@@ -272,7 +282,9 @@ class Objects:
 
     def _restricted_statements(self, table: Block, text: str) -> set[str]:
         """Return the statements that work only at some hooks, in a rule and in the chains that it leads to."""
-        statements, pending, visited = set(), [text], set()
+        statements = set()
+        pending = [text]
+        visited = set()
         while pending:
             text = pending.pop()
             statements |= {first or second for first, second in RESTRICTED.findall(QUOTED.sub("", text))}
@@ -285,7 +297,8 @@ class Objects:
 
     def _hooks(self, chain: Block) -> Iterator[tuple[str, str]]:
         """Yield the type and hook of each base chain that leads to a chain."""
-        pending, visited = [chain], {chain}
+        pending = [chain]
+        visited = {chain}
         while pending:
             chain = pending.pop()
             if hook := HOOK.match(" ".join(chain.properties.get("type", "").split())):

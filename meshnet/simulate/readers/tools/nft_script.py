@@ -104,7 +104,8 @@ class NftScript:
 
     def run(self, lines: list[Line], *, is_test: bool = False) -> None:
         """Follow one call of nft. Raises CommandFailed, having changed nothing, if nft would reject it."""
-        self.objects.is_pasted, self._variables = False, {}
+        self.objects.is_pasted = False
+        self._variables = {}
         self.objects.begin()
         statements = [text for _, text in _statements(lines)]
         if statements[1:] and any(text.startswith("rename ") for text in statements):
@@ -180,7 +181,8 @@ class NftScript:
     def _command(self, verb: str, text: str) -> None:
         kind, rest = _first_word(text)
         if kind not in (*KINDS, *OTHER_OBJECTS) and verb == "add":
-            kind, rest = "rule", text
+            kind = "rule"
+            rest = text
         if verb == "reset" or (verb in ("list", "get") and (self.objects.is_pasted or kind not in KINDS[1:])):
             return
         if (verb, kind) == ("flush", "ruleset") and rest in ("", *FAMILIES):
@@ -189,7 +191,8 @@ class NftScript:
         family, after_family = _first_word(rest)
         family, rest = (family, after_family) if family in FAMILIES else ("ip", rest)
         table, rest = _first_word(rest)
-        parent, name = self.objects.ruleset, f"{family} {table}"
+        parent = self.objects.ruleset
+        name = f"{family} {table}"
         if name in self.objects.foreign_tables and family not in self.objects.flushed_families:
             raise shared_table_error(name)
         if kind in OTHER_OBJECTS:

@@ -87,14 +87,18 @@ def _missing(chain: str, table: str) -> Exception:
 class Xtables:
     def __init__(self, family: Family, run: Run, *, is_legacy: bool) -> None:
         self.tables: dict[str, Builder] = {}
-        self.family, self._run, self.is_legacy = family, run, is_legacy
+        self.family = family
+        self._run = run
+        self.is_legacy = is_legacy
 
     def build(self) -> RuleSet:
         return RuleSet(self.family, tuple(table.build() for table in self.tables.values()))
 
     def apply(self, arguments: Arguments) -> int:
         """Follow one command and return its status. Raises CommandFailed if it would change nothing and fail."""
-        verb, operands, name = arguments.verb, arguments.operands, arguments.table or "filter"
+        verb = arguments.verb
+        operands = arguments.operands
+        name = arguments.table or "filter"
         if not verb:
             raise RuleSyntaxError("expected an iptables command such as -A")
         if name not in BUILT_IN_CHAINS:
@@ -239,7 +243,8 @@ class Xtables:
                 raise CommandFailed(f"the rule in line {reached.line} doesn't work in {min(unsupported)}")
 
     def _reached(self, table: Builder, rule: Rule) -> Iterator[Rule]:
-        pending, visited = [rule], set()
+        pending = [rule]
+        visited = set()
         while pending:
             yield (rule := pending.pop())
             if isinstance(rule.target, Jump) and rule.target.chain not in visited:
@@ -319,12 +324,14 @@ class Xtables:
 
 
 def _split_tables(lines: Iterable[Line], run: Run) -> Iterator[tuple[str, list[Line]]]:
-    name, body = "", list[Line]()
+    name = ""
+    body = list[Line]()
     for run.line, line in lines:
         if not line or line.startswith("#"):
             continue
         if not name:
-            name, body = line[1:].strip(), []
+            name = line[1:].strip()
+            body = []
             if not line.startswith("*") or name not in BUILT_IN_CHAINS:
                 raise RuleSyntaxError(f"expected a table header such as *nat: {line[:80]}")
         elif line == "COMMIT":
