@@ -63,7 +63,8 @@ class SenderRouting:
 
     def identify(self, group: SenderGroup, client: Endpoint, original: Endpoint, transport: Transport) -> Sender | None:
         """Return the client that connected to ``original``, or None if it is routed like the proxy."""
-        if not (rules := self._selective_rules()):
+        # A sandbox's sockets are in another namespace, where this one's policy rules don't apply.
+        if group.is_sandbox or not (rules := self._selective_rules()):
             return None
         with _as_os_error():
             if group.is_local:
@@ -200,13 +201,17 @@ def _common_uid(rules: Sequence[PolicyRule], group: SenderGroup) -> int | None:
     """Return a uid that the rules treat like every user of the group, which is the proxy's if they allow."""
     selected = [rule.uids for rule in rules if rule.uids]
     users = [pair for selector in group.selectors for pair in selector.users or ((0, MAX_ID),)]
+    users = users or [(0, MAX_ID)]
     edges = [edge for first, last in selected for edge in (first, last + 1)]
     samples = [uid for first, last in users for uid in (first, *edges) if first <= uid <= last]
 
     def matches(uid: int) -> list[bool]:
         return [first <= uid <= last for first, last in selected]
 
-    return next((uid for uid in (PROXY_ID, samples[0]) if all(matches(one) == matches(uid) for one in samples)), None)
+    for candidate in (PROXY_ID, samples[0]):
+        if all(matches(sample) == matches(candidate) for sample in samples):
+            return candidate
+    return None
 
 
 def _needs_forwarding(arrival: str, own: Route | None, family: Family) -> bool:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.netns.rigging.sandboxed import PYTHON, ROOT, TRANSPARENT, USER, SandboxHost, public_install
+from tests.netns.rigging.shell import sh
 from tests.running import run_command
 
 if TYPE_CHECKING:
@@ -112,6 +113,13 @@ def test_setuid_programs_gain_no_privileges(outside: SandboxHost) -> None:
 def test_names_and_addresses_are_reached_in_both_families(outside: SandboxHost, user: int) -> None:
     replies, stderr = get(outside, "shop.test:80 six.test:80 10.99.0.1:80 fd00:99::1:80", user=user)
     assert (replies, stderr) == (["outside"] * 4, "")
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("selector", ["fwmark 0x80000/0xff0000", "uidrange 4000-4999", "from 192.0.2.0/24", "iif lo"])
+def test_a_vpns_policy_rule_changes_nothing(outside: SandboxHost, namespace: Namespace, selector: str) -> None:
+    sh(namespace, f"ip rule add pref 5210 {selector} lookup main")
+    assert get(outside, "shop.test:80 six.test:80") == (["outside"] * 2, "")
 
 
 def test_a_name_that_does_not_exist_is_not_found(outside: SandboxHost) -> None:
