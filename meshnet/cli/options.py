@@ -142,8 +142,8 @@ access_options = with_options(
         "--allow",
         multiple=True,
         metavar="HOSTS",
-        help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses or CIDRs, "
-        "each with an optional :port. Can be repeated.",
+        help="Allow only these hosts: a comma-separated list of names, *.domain patterns, IP addresses, CIDRs "
+        "or `private`, each with an optional :port. Can be repeated.",
     ),
     click.option(
         "--deny", multiple=True, metavar="HOSTS", help="Refuse connections to these hosts. Overrides --allow."

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from meshnet.core.model.cidr import PRIVATE_CIDRS, Cidr
+from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.errors import InvalidValue, SpecError, UsageError
 from meshnet.core.model.host_spec import HostSpec, ListFile
 from meshnet.core.model.ports import PortRange
@@ -187,8 +187,8 @@ def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:
     if flags.direct and flags.proxy is None:
         raise UsageError("--direct needs --proxy", hint="leave it out, because all connections are direct without one")
     entries = [rule for text in flags.direct for rule in parse_rules(text, "--direct")]
-    named = [rule for rule in entries if rule.host != "private"]
-    private = [Rule(one.label, cidr, one.ports) for one in entries if one.host == "private" for cidr in PRIVATE_CIDRS]
+    named = [rule for rule in entries if not rule.is_from_keyword]
+    private = [rule for rule in entries if rule.is_from_keyword]
     if not flags.is_confined:
         return named, private
     listed = [one for one in allow if one.host != "*"]

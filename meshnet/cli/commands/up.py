@@ -42,7 +42,7 @@ WATCHER_EVENTS = ("watching", "waiting")
     "--direct",
     multiple=True,
     metavar="HOSTS",
-    help="With --proxy: reach these hosts without it. Takes the patterns of --allow, and `private`.",
+    help="With --proxy: reach these hosts without it. Takes the patterns of --allow.",
 )
 @click.option(
     "--resolver",

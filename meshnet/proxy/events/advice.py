@@ -13,7 +13,7 @@ from meshnet.core.model.hostname import join_host_port, normalise_host_name
 from meshnet.core.model.own_proxy import SYNTHETIC_CIDRS
 from meshnet.core.model.ports import MAX_PORT
 from meshnet.proxy.connection_log import ConnectionRecord
-from meshnet.proxy.policy.access import AccessRules, Rule, RuleIndex
+from meshnet.proxy.policy.access import PRIVATE, AccessRules, Rule, RuleIndex
 
 NEVER_RELAYED: tuple[Cidr, ...] = (
     *SYNTHETIC_CIDRS,
@@ -43,7 +43,7 @@ def parse_target(host: str | None, port: int, *, is_name: bool) -> Target | None
         return None
     if is_name:
         name = normalise_host_name(host)
-        return Target(name, port, True) if name else None
+        return Target(name, port, True) if name and name != PRIVATE else None
     try:
         address = parse_address(host)
     except InvalidValue:

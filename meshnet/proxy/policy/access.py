@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from meshnet.core.model.captures import Action, Addresses, Destinations
-from meshnet.core.model.cidr import ADDRESS_BITS, Cidr, Family, parse_address, parse_cidr
+from meshnet.core.model.cidr import ADDRESS_BITS, PRIVATE_CIDRS, Cidr, Family, parse_address, parse_cidr
 from meshnet.core.model.decision import Verdict, decide
 from meshnet.core.model.domains import covering_patterns, parse_pattern
 from meshnet.core.model.errors import InvalidValue, UsageError
@@ -19,6 +19,9 @@ from meshnet.core.model.text import printable
 
 MAX_RULES = 10_000
 ANYWHERE = Destinations(remote=FAMILIES)
+
+PRIVATE = "private"
+"""The keyword for the private address ranges. A host of that name is written with a final dot."""
 
 EXAMPLES = "such as example.org, *.example.org:443, 10.0.0.0/8 or [2001:db8::/32]:443"
 
@@ -36,6 +39,7 @@ class Rule:
     label: str
     host: str | Cidr
     ports: PortRange | None = None
+    is_from_keyword: bool = False
 
     def covers(self, port: int | None) -> bool:
         """Return whether the rule applies to ``port``. Pass None to ask whether it applies to all ports."""
@@ -191,7 +195,7 @@ def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
     problems = []
     for entry in text.replace(",", " ").split():
         try:
-            rules.append(_parse_rule(entry, f"{origin} {entry}"))
+            rules += _parse_entry(entry, f"{origin} {entry}")
         except InvalidValue as error:
             problems.append(f"{origin} {printable(entry)}: {error}")
     if not rules and not problems:
@@ -201,8 +205,8 @@ def parse_rules(text: str, origin: str) -> tuple[Rule, ...]:
     return tuple(rules)
 
 
-def _parse_rule(entry: str, label: str) -> Rule:
-    """Parse a ``HOST[:PORTS]`` entry into a rule that messages will show as ``label``."""
+def _parse_entry(entry: str, label: str) -> list[Rule]:
+    """Parse a ``HOST[:PORTS]`` entry into rules that messages will show as ``label``."""
     if "://" in entry:
         raise InvalidValue("expected a host, not a URL", f"use HOST or HOST:PORT, {EXAMPLES}")
     host = entry
@@ -217,7 +221,10 @@ def _parse_rule(entry: str, label: str) -> Rule:
             )
     elif entry.count(":") == 1:
         host, colon, ports = entry.partition(":")
-    return Rule(label, _parse_host(host), parse_port_range(ports) if colon else None)
+    is_keyword = host.lower() == PRIVATE
+    hosts = PRIVATE_CIDRS if is_keyword else [_parse_host(host)]
+    port_range = parse_port_range(ports) if colon else None
+    return [Rule(label, name_or_cidr, port_range, is_keyword) for name_or_cidr in hosts]
 
 
 def _parse_host(text: str) -> str | Cidr:

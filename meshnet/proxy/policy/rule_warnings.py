@@ -13,12 +13,16 @@ def rule_warnings(
     allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Collection[int], *, default_deny: bool, has_proxy: bool
 ) -> Iterator[str]:
     """Yield one line for each ineffective rule, with what to do instead."""
-    yield from _allow_warnings(allow, deny, host_ports)
-    yield from _deny_warnings(deny, host_ports, refuses_all=default_deny and not allow, has_proxy=has_proxy)
+    warnings = list(_allow_warnings(allow, deny, host_ports))
+    warnings += _deny_warnings(deny, host_ports, refuses_all=default_deny and not allow, has_proxy=has_proxy)
+    yield from dict.fromkeys(warnings)  # the rules of a keyword share their label
 
 
 def _allow_warnings(allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Collection[int]) -> Iterator[str]:
     deny_index = RuleIndex(deny)
+    effective_keywords = {
+        rule.label for rule in allow if rule.is_from_keyword and not _overriding_rule(rule, deny_index)
+    }
     for rule in allow:
         if _is_local(rule):
             if not any(map(rule.covers, host_ports)):
@@ -31,7 +35,7 @@ def _allow_warnings(allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Col
             yield _dns_warning(rule)
         elif _is_within(rule, SYNTHETIC_CIDRS):
             yield f"{rule.label} has no effect on connections by address: the sandbox reserves it; connect by name"
-        elif deny_rule := _overriding_rule(rule, deny_index):
+        elif rule.label not in effective_keywords and (deny_rule := _overriding_rule(rule, deny_index)):
             yield f"{rule.label} has no effect: {deny_rule.label} overrides it; narrow or remove the deny rule"
 
 

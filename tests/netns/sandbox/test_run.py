@@ -122,6 +122,14 @@ def test_a_vpns_policy_rule_changes_nothing(outside: SandboxHost, namespace: Nam
     assert get(outside, "shop.test:80 six.test:80") == (["outside"] * 2, "")
 
 
+@pytest.mark.slow
+def test_private_matches_addresses_and_the_names_that_lead_there(outside: SandboxHost) -> None:
+    addresses = "10.99.0.1:80 fd00:99::1:80"
+    assert get(outside, addresses, "--allow", "private", "--deny", "192.168.0.0/16") == (["outside"] * 2, "")
+    replies, _ = get(outside, f"{addresses} shop.test:80 six.test:80", "--deny", "private")
+    assert len(replies) == 4 and "outside" not in replies
+
+
 def test_a_name_that_does_not_exist_is_not_found(outside: SandboxHost) -> None:
     assert get(outside, "nowhere.test:80") == (["gaierror"], "")
 

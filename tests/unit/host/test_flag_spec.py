@@ -51,3 +51,16 @@ def test_private_does_not_open_the_host_to_a_container(allow):
 def test_direct_needs_a_proxy():
     with pytest.raises(UsageError, match="needs --proxy"):
         build_spec(replace(FLAGS, proxy=None, direct=("private",)))
+
+
+@pytest.mark.parametrize("flag", ["allow", "deny"])
+@pytest.mark.parametrize("ports", ["", ":443"])
+def test_private_stands_for_the_private_ranges(flag, ports):
+    ranges = ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "[fc00::/7]")
+    by_keyword = replace(FLAGS, **{flag: (f"private{ports}",)})
+    by_ranges = replace(FLAGS, **{flag: tuple(cidr + ports for cidr in ranges)})
+    assert build_spec(by_keyword) == build_spec(by_ranges)
+
+
+def test_a_host_called_private_has_a_final_dot():
+    assert [rule.host for rule in parse_rules("private.", "--allow")] == ["private"]

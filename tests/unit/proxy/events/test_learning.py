@@ -103,3 +103,8 @@ def test_unsuitable_files_are_refused(path, tmp_path):
     with pytest.raises(UsageError, match="same file"):
         learn(tmp_path / "link", other_files={"--policy": str(path)})
     assert path.read_text() == "kind: Host\n"
+
+
+def test_a_keyword_is_never_learned(path):
+    learn(path, *(replace(ALLOWED, host=name) for name in ("private", "PRIVATE.", "a.test")))
+    assert path.read_text() == "allow a.test:443\n"
