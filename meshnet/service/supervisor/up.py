@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +37,7 @@ from meshnet.service.task import Task
 from meshnet.service.watch import list_files
 from meshnet.service.watch.log import Entry, Log, failed_reload, warn_to
 from meshnet.service.watch.loop import Watcher
+from meshnet.service.watch.schedule import retry_pause
 
 
 class SpecArguments:
@@ -158,12 +161,19 @@ class Up:
 
 
 class _Reloads(Task):
-    """Applies the specs again on SIGHUP, and when the policy file changes."""
+    """Applies the specs again on SIGHUP, and when the policy file changes. A change that fails is retried."""
 
     def __init__(self, up: Up, names: Sequence[str]) -> None:
         self._up = up
         self._names = names
         self._is_reset_due = False
+        self._pending: Sequence[AnySpec] = ()
+        self._retry_at = math.inf
+        self._failures = 0
+
+    @property
+    def due(self) -> float:
+        return self._retry_at
 
     def after_step(self) -> None:
         """Reset the relayed connections only now that the workers have the new rules."""
@@ -180,18 +190,34 @@ class _Reloads(Task):
     def step(self) -> None:
         if self._up.source.has_new_policy():
             self.reload()
+        elif self._retry_at <= time.monotonic():
+            self._apply_pending()
 
     def reload(self) -> None:
         try:
             specs = self._up.source.read()
             if {spec.name for spec in specs} != set(self._names):
                 raise UsageError("the name of a spec has changed", hint="restart meshnet up")
-            self._up.change(specs)
         except (MeshnetError, OSError) as error:
             self._up.log(failed_reload(error))
-        else:
-            self._is_reset_due = self._up.resets_connections
-            self._up.log(Entry("applied", f"reloaded {', '.join(self._names)}"))
+            return
+        self._pending = specs
+        self._failures = 0
+        self._apply_pending()
+
+    def _apply_pending(self) -> None:
+        try:
+            self._up.change(self._pending)
+        except (MeshnetError, OSError) as error:
+            if not self._failures:
+                self._up.log(failed_reload(error))
+            self._retry_at = time.monotonic() + retry_pause(self._failures)
+            self._failures += 1
+            return
+        self._pending = ()
+        self._retry_at = math.inf
+        self._is_reset_due = self._up.resets_connections
+        self._up.log(Entry("applied", f"reloaded {', '.join(self._names)}"))
 
 
 Source = SpecArguments  # deprecated

@@ -252,6 +252,17 @@ def test_a_policy_file_is_reloaded(office):
     assert office.visit("b.test") == "refused"
 
 
+def test_a_policy_edit_is_retried_after_another_change_is_confirmed(office):
+    up = office.up("--from-interface", "br-lan", "--policy", office.write("policy", "allow a.test b.test\n"))
+    other = office.spec(f"rules: [{{from: {{users: [{USER}]}}, to: {{ports: [9]}}, action: reject}}]")
+    assert office.meshnet("apply", str(other), "--confirm-within", "120").code == 0
+    office.write("policy", "allow a.test\n")
+    up.expect("waiting for confirmation")
+    assert office.meshnet("confirm").code == 0
+    wait_until(lambda: office.visit("b.test") == "refused")
+    assert office.visit("a.test") in WAN.values()
+
+
 def test_two_commands_run_together_but_not_for_one_spec(office):
     office.socks()
     first = office.up("--from-interface", "br-lan", "--allow", "a.test")
