@@ -7,6 +7,7 @@ import yaml
 from tests.compat.admitted import record_admitted
 from tests.compat.bench import CLIENT, HERE, POD
 from tests.compat.hosts import record_hosts
+from tests.compat.learned import record_learned
 from tests.compat.names import record_names
 
 INJECTIONS = {
@@ -96,4 +97,5 @@ RECORDERS = {
     "hosts": record_hosts,
     "domains": record_names,
     "admitted": record_admitted,
+    "learned": record_learned,
 }
