@@ -110,6 +110,7 @@ lint: setup-lint
 	$(PYTHON) -m mypy
 	.venv/bin/lint-imports
 	$(PYTHON) scripts/check_circles.py
+	$(PYTHON) scripts/check_forms.py
 
 docs: setup-python
 	$(PYTHON) scripts/gen_docs.py
