@@ -90,13 +90,16 @@ def diagnose_snapshot(
     for verdict, other in zip(verdicts, reversed(verdicts), strict=True):
         findings += _family_findings(verdict, other)
     leftovers = [finding for verdict in verdicts for finding in check_leftovers(verdict.system)]
-    findings += [*leftovers, *(one for one in check_backends(counts) if all(one.family != f.family for f in leftovers))]
+    findings += [
+        *leftovers,
+        *(finding for finding in check_backends(counts) if all(finding.family != f.family for f in leftovers)),
+    ]
     if not snapshot.symptom:
         findings += check_passed_rules(snapshot)
         findings += check_loopback_drops(snapshot.loaded_rules, snapshot.iptables_variants)
         findings += check_docker_dns(snapshot.container_host.containers, [verdict.system for verdict in verdicts])
     # A spec's missing rules explain the user's connection only if it fails at what is left of them.
-    meets_own_rule = any(one.severity == "error" and one.kind == "half-rules" for one in findings)
+    meets_own_rule = any(finding.severity == "error" and finding.kind == "half-rules" for finding in findings)
     if snapshot.lost_rules and (meets_own_rule or not snapshot.symptom):
         findings = with_lost_rules(findings, snapshot.lost_rules)
     diagnosis = replace(_build_diagnosis(snapshot, verdicts, findings, thorough), setup=_describe_setup(verdicts))
@@ -154,7 +157,9 @@ def _build_diagnosis(
         key = finding.kind, cause
         earlier = merged.setdefault(key, finding)
         if earlier.family != finding.family:
-            more = tuple(one for one in finding.commands if earlier.commands and one not in earlier.commands)
+            more = tuple(
+                command for command in finding.commands if earlier.commands and command not in earlier.commands
+            )
             fix = "; ".join((earlier.fix, *more))
             merged[key] = replace(earlier, family=None, commands=earlier.commands + more, fix=fix)
     unseen = [*snapshot.unseen, *(Unseen("rules", entry.what, entry.remedy) for entry in loaded_rules.unread)]
@@ -209,5 +214,5 @@ def _name_proxy(system: System, processes: list[Process | None]) -> str:
     unserved = system.proxy_ports - {socket.port for socket in system.snapshot.sockets}
     if unserved and all(traits_of(process).is_resolver for process in processes):
         return f"no proxy on port {min(unserved)}"
-    process = min(filter(None, processes), key=lambda one: traits_of(one).is_resolver, default=None)
+    process = min(filter(None, processes), key=lambda program: traits_of(program).is_resolver, default=None)
     return f"proxy {process.name} (uid {process.uid})" if process else "proxy outside of this namespace"

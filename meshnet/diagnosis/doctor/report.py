@@ -296,7 +296,7 @@ class Diagnosis:
         lines = []
         if cause and cause.is_timeline:  # the failed step is all that is known
             lines.append(printable(f"next: {cause.fix}", MAX_LINE_LENGTH))
-        for finding in (one for one in shown if not one.is_timeline):
+        for finding in (finding for finding in shown if not finding.is_timeline):
             brief = printable(f"also: {finding.summary} [{finding.kind}] (use -v to show)", MAX_LINE_LENGTH)
             lines.append(finding.text(verbose=verbose) if verbose or cause in (None, finding) else brief)
         return lines

@@ -17,8 +17,8 @@ MAX_CONTAINERS = 200
 
 
 def check_docker_dns(containers: Sequence[Container], systems: Sequence[System]) -> Iterator[Finding]:
-    served = [one for one in containers if one.host_resolvers][:MAX_CONTAINERS]
-    if names := [one.name for one in served if any(_is_confined(system, one) for system in systems)]:
+    served = [container for container in containers if container.host_resolvers][:MAX_CONTAINERS]
+    if names := [container.name for container in served if any(_is_confined(system, container) for system in systems)]:
         details = (
             "Docker's resolver sends the queries from this host's own address, so rules for a container miss them",
         )

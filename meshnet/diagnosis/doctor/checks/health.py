@@ -49,9 +49,9 @@ def fault_finding(proxy: ProxyHealth, fault: Fault) -> Finding:
 
 
 def _missing_interfaces(snapshot: Snapshot) -> Iterator[Finding]:
-    for one in snapshot.missing_senders:
-        if one.kind == "interface":
-            summary = f"the spec {one.spec} lets traffic out through {one.name}, but {one.reason}"
+    for sender in snapshot.missing_senders:
+        if sender.kind == "interface":
+            summary = f"the spec {sender.spec} lets traffic out through {sender.name}, but {sender.reason}"
             fix = "start the VPN, or correct the name in to.interfaces"
             yield Finding("missing-interface", None, summary, (), fix, severity="warning", basis="observed")
 

@@ -51,7 +51,7 @@ def _finding(system: System, hop: Hop) -> Finding:
 
 
 def _is_leftover(rule: Rule, proxy_ports: Collection[int]) -> bool:
-    is_intercepting = any(isinstance(one, Tproxy) for one in targets(rule))
+    is_intercepting = any(isinstance(target, Tproxy) for target in targets(rule))
     is_to_proxy = any(port in proxy_ports for port in _proxy_port(rule))
     return (is_intercepting or is_to_proxy) and not rule.comment.startswith(COMMENT_PREFIX)
 

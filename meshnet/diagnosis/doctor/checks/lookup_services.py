@@ -11,10 +11,10 @@ from meshnet.diagnosis.snapshot import Snapshot
 def check_lookup_services(snapshot: Snapshot) -> Iterator[Finding]:
     """A symptom is one connection to an address. These services can explain it only if a local program makes it."""
     symptom = snapshot.symptom
-    for one in snapshot.lookup_bypasses:
-        if symptom is None or (one.is_fault and symptom.source is None):
-            is_problem = one.is_fault and symptom is None
+    for bypass in snapshot.lookup_bypasses:
+        if symptom is None or (bypass.is_fault and symptom.source is None):
+            is_problem = bypass.is_fault and symptom is None
             details = ("the lookups use a Unix socket, which no rule sees",)
             yield Finding(
-                "dns-leak", None, one.summary, details, one.remedy, severity="error" if is_problem else "warning"
+                "dns-leak", None, bypass.summary, details, bypass.remedy, severity="error" if is_problem else "warning"
             )

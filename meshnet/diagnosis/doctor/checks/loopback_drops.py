@@ -25,7 +25,7 @@ EXEMPTION = "raw.in.return-path.looped"
 
 
 def loopback_drop_warnings(loaded: LoadedRules, variants: Variants) -> list[str]:
-    return [f"{one.summary}. To serve it, {one.fix}" for one in check_loopback_drops(loaded, variants)]
+    return [f"{finding.summary}. To serve it, {finding.fix}" for finding in check_loopback_drops(loaded, variants)]
 
 
 def check_loopback_drops(loaded: LoadedRules, variants: Variants) -> Iterator[Finding]:
@@ -63,7 +63,7 @@ def _drops(rules: RuleSet) -> Iterator[tuple[str, str, Rule, int]]:
                 continue
             for index, rule in enumerate(chain.rules):
                 address = _guarded_address(rule)
-                if address is not None and not any(_accepts(one, address) for one in chain.rules[:index]):
+                if address is not None and not any(_accepts(earlier, address) for earlier in chain.rules[:index]):
                     yield table.name, chain.name, rule, address
 
 

@@ -23,7 +23,9 @@ MAX_CONNECTIONS = 40
 
 def check_cgroups(system: System) -> Iterator[Finding | Unseen]:
     cgroups = system.snapshot.cgroups
-    doubtful = {one.path for one in cgroups.existing if one.may_be_recreated and not one.path.endswith(".slice")}
+    doubtful = {
+        cgroup.path for cgroup in cgroups.existing if cgroup.may_be_recreated and not cgroup.path.endswith(".slice")
+    }
     for hop, rule in _cgroup_rules(system):
         for match in rule.matches:
             is_iptables = isinstance(match, InCgroup) and "cgroupv2" not in rule.text

@@ -27,7 +27,8 @@ def check_unreachable_rules(system: System) -> tuple[list[Finding], list[str]]:
     locate = partial(locate_rule, system.snapshot.loaded_rules, system.rules)
     for unreachable in find_unreachable_rules(revise_rules(system.rules, _disable_clash_rule), tuple(networks)):
         location, *earlier = (
-            locate(one.table, one.chain, one.number) for one in (unreachable.position, *unreachable.shadowed_by)
+            locate(position.table, position.chain, position.number)
+            for position in (unreachable.position, *unreachable.shadowed_by)
         )
         rule_id = RuleId.from_comment(location.comment)
         # The seal is for what the search doesn't try, such as closed sockets and other programs' rules.

@@ -24,7 +24,8 @@ def reply_questions(system: System) -> Iterator[Question]:
     routes = [route for route in system.routes if route.kind == "unicast"]
     rules = [rule for rule in system.policy_rules if rule.action == "lookup"]
     by_mac = list(_mac_rules(system))
-    served_ports = list(dict.fromkeys(one.port for one in application_sockets(system) if one.transport == "tcp"))
+    tcp_ports = (socket.port for socket in application_sockets(system) if socket.transport == "tcp")
+    served_ports = list(dict.fromkeys(tcp_ports))
     for table in _reply_tables(routes, rules, bool(by_mac)):
         links = (route.device for route in routes if route.table == table and route.device in system.addresses)
         link = next(links, system.first_link)
@@ -48,7 +49,7 @@ def _reply_ports(selected: list[tuple[tuple[int, int], str]], served_ports: list
         yield next(iter(served_ports), 8080), ""
     for (first, last), mac in selected[:MAX_ROUTES]:
         yield from (
-            (port, mac) for port in [one for one in served_ports if first <= one <= last][:MAX_ROUTES] or [first]
+            (port, mac) for port in [port for port in served_ports if first <= port <= last][:MAX_ROUTES] or [first]
         )
 
 

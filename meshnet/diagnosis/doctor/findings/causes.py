@@ -142,7 +142,7 @@ def _proxy_socket(system: System, failure: Answer, hop: Hop) -> Cause:
         owner = found.process
     else:
         suits_resolver = flow.port == 53 and not is_tproxy
-        proxies = [one for one in running_proxies(system) if suits_resolver or not traits_of(one).is_resolver]
+        proxies = [proxy for proxy in running_proxies(system) if suits_resolver or not traits_of(proxy).is_resolver]
         cause = _absent_socket(system, failure.question.direction, needed, proxies)
         owner = next(iter(proxies), None)
         if isinstance(target, Tproxy) and target.address and system.is_live and system.is_external(target.address):
@@ -193,9 +193,13 @@ def _absent_socket(system: System, direction: str, needed: ListeningSocket, prox
         return Cause("no-proxy", summary, ("no proxy is running in this namespace",), advice)
     kind = "no-listener"
     evidence = f"{proxies[0]} is running but does not listen on that port"
-    own = (one for one in system.snapshot.sockets if one.transport == needed.transport and one.process in proxies)
-    idle = (one for one in own if one.port not in (*system.proxy_ports, *ADMIN_PORTS))
-    if unused := min(idle, key=lambda one: listener_mode(system, one) == "explicit", default=None):
+    own = (
+        socket
+        for socket in system.snapshot.sockets
+        if socket.transport == needed.transport and socket.process in proxies
+    )
+    idle = (socket for socket in own if socket.port not in (*system.proxy_ports, *ADMIN_PORTS))
+    if unused := min(idle, key=lambda socket: listener_mode(system, socket) == "explicit", default=None):
         kind = "wrong-port"
         evidence = f"{unused.process} listens on {unused}"
     return Cause(kind, summary, (evidence,), f"make the proxy {advice}")
@@ -233,7 +237,8 @@ def _application_socket(system: System, failure: Answer) -> Cause:
     # A program that also serves a reachable port most likely keeps this one private on purpose.
     program = (listener.process, listener.transport)
     is_private = any(
-        (one.process, one.transport) == program and not system.is_on_loopback(one) for one in system.snapshot.sockets
+        (socket.process, socket.transport) == program and not system.is_on_loopback(socket)
+        for socket in system.snapshot.sockets
     )
     is_private = (is_private or not failure.proxy) and not is_public_in_other_family(system, listener)
     is_private &= not failure.proxy or not system.routing.is_loopback(last.destination)
@@ -263,7 +268,7 @@ def _other_listener(system: System, failure: Answer) -> Cause | None:
     """A sidecar's outbound listener dials the pod in a way that the rules capture again."""
     question = failure.question
     port = INBOUND_PORT_FOR.get(failure.first.port)
-    if not question.is_for_host or port in system.proxy_ports or port not in [one.port for one in system.sockets]:
+    if not question.is_for_host or port in system.proxy_ports or port not in [socket.port for socket in system.sockets]:
         return None
     summary = f"inbound traffic loops through the proxy's outbound listener, while port {port} gets none"
     return Cause("wrong-port", summary, (), f"redirect inbound traffic to port {port}", question.hop)
@@ -335,7 +340,11 @@ def _hop_to_blame(system: System, trace: Trace) -> Hop:
     assert hop is not None
     if not all(isinstance(match, Protocol) for rule in system.rules_beside(hop) for match in rule.matches):
         return hop
-    jumps = (one for one in reversed(trace.hops) if isinstance(one.target, Jump) and one.target.chain == hop.chain)
+    jumps = (
+        earlier
+        for earlier in reversed(trace.hops)
+        if isinstance(earlier.target, Jump) and earlier.target.chain == hop.chain
+    )
     return next((jump for jump in jumps if jump.table == hop.table), hop)
 
 

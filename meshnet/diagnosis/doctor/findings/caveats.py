@@ -76,7 +76,9 @@ def _captured_relay(system: System, answer: Answer) -> Cause | None:
     question, request = answer.question, answer.last_request
     ends_here = answer.way and answer.way.connect_to and request.end == "delivered" and question.direction == "outbound"
     relay = question.sender
-    if not (ends_here and relay and (relay, request.port) in ((one.process, one.port) for one in system.sockets)):
+    if not (ends_here and relay):
+        return None
+    if (relay, request.port) not in ((socket.process, socket.port) for socket in system.sockets):
         return None
     summary = f"redirect loop: the proxy connects through {relay}, whose connections are redirected to the proxy"
     advice = f"exempt {relay.name} from this rule, by its user or by the address of its server"
@@ -106,9 +108,9 @@ def _client_address(system: System, answer: Answer) -> Cause | None:
 
 def _is_unconditional(hop: Hop, trace: Trace) -> bool:
     """A rule before it may have selected the traffic, as in kube-proxy's chain."""
-    return not conditions(hop) and hop is next(
-        (one for one in trace.hops if one.hook == "POSTROUTING" and one.rule), None
-    )
+    if conditions(hop):
+        return False
+    return hop is next((other for other in trace.hops if other.hook == "POSTROUTING" and other.rule), None)
 
 
 def _is_published_inward(system: System, answer: Answer) -> bool:

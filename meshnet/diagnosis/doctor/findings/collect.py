@@ -174,7 +174,9 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
     onward = question.backend or relay
     app_sees = entry.conversation.app_sees if is_final and not is_relayed else None
     owners = (
-        one.process for one in system.snapshot.sockets if (one.transport, one.port) == (flow.transport, flow.port)
+        socket.process
+        for socket in system.snapshot.sockets
+        if (socket.transport, socket.port) == (flow.transport, flow.port)
     )
     # Only a recording shows where a proxy without rules or known backends passes its clients on.
     ends_at_proxy = app_sees is not None and not entry.proxy and any(map(is_relay, owners))

@@ -98,7 +98,8 @@ def _earlier_rule(system: System, summary: str, hop: Hop, severity: Severity | N
 
 def _unrouted(system: System, answer: Answer) -> Cause | None:
     mark = answer.first.mark
-    if any(one.matches(mark) for one in system.delivery_marks) and not system.delivers_locally(mark):
+    is_for_delivery = any(delivery_mark.matches(mark) for delivery_mark in system.delivery_marks)
+    if is_for_delivery and not system.delivers_locally(mark):
         return replace(unrouted_mark(system, mark, BYPASSES), must_capture=True)
     return late_mark(system, answer.first)
 
@@ -133,7 +134,7 @@ def _captured_twin(system: System, question: Question, answers: Sequence[Answer]
         for other in (entry.question for entry in reversed(answers) if entry.question.hop and entry.proxy)
         if other.direction in ("outbound", question.direction) and other.flow.transport == flow.transport
     }
-    twins = (ask(system, replace(one, destination=flow.destination, port=flow.port)) for one in clients.values())
+    twins = (ask(system, replace(client, destination=flow.destination, port=flow.port)) for client in clients.values())
     return next((twin for twin in twins if twin.hop), None)
 
 

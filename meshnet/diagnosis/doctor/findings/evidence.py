@@ -77,7 +77,7 @@ def _correction(system: System, failure: Answer, miss: near_miss.NearMiss) -> st
         return ""
     if miss.is_slip and isinstance(miss.condition, Conntrack) and miss.condition.negated:
         return f"remove the negation from {place}, which now accepts new connections instead of their replies"
-    service = [one for one in miss.capture.matches if near_miss.names_service(one)]
+    service = [match for match in miss.capture.matches if near_miss.names_service(match)]
     is_for_forward = last.redirected and miss.hop.hook == "FORWARD" and len(service) > 1
     if is_for_forward and miss.condition in service and not _has_forward(system, service):
         server = system.endpoint(last.destination, last.port)
@@ -90,12 +90,12 @@ def _has_forward(system: System, service: list[Match]) -> bool:
 
     def leads_there(target: Translate) -> bool:
         addresses = (
-            target.addresses and contains(one.ranges, target.addresses[0]) for one in of_kind(service, Address)
+            target.addresses and contains(match.ranges, target.addresses[0]) for match in of_kind(service, Address)
         )
-        ports = (not target.ports or contains(one.ranges, target.ports[0]) for one in of_kind(service, Port))
+        ports = (not target.ports or contains(match.ranges, target.ports[0]) for match in of_kind(service, Port))
         return all(addresses) and all(ports)
 
-    forwards = (target for one in find_captures(system.rules, "publish") for target in targets(one.last.rule))
+    forwards = (target for capture in find_captures(system.rules, "publish") for target in targets(capture.last.rule))
     return any(map(leads_there, of_kind(forwards, Translate)))
 
 

@@ -79,14 +79,14 @@ class NearMiss:
 
 def missed_forward(system: System, flow: Flow, trace: Trace) -> NearMiss | None:
     """Find DNAT for the connection's port. A rule for another port is another service."""
-    return _likeliest(one for one in _missed_forwards(system, flow, trace) if not _is_for_other_port(one))
+    return _likeliest(miss for miss in _missed_forwards(system, flow, trace) if not _is_for_other_port(miss))
 
 
 def nearest_forward(system: System, flow: Flow, trace: Trace) -> NearMiss | None:
     """Find the DNAT that serves this client on the most similar port, or that leads to the port which it dialled."""
 
     def distance(miss: NearMiss) -> int:
-        inner = [one.ports for one in of_kind(targets(miss.capture.last.rule), Translate) if one.ports]
+        inner = [nat.ports for nat in of_kind(targets(miss.capture.last.rule), Translate) if nat.ports]
         outer = [span for match in of_kind([miss.condition], Port) for span in match.ranges]
         return min((abs(port - flow.port) for span in (*inner, *outer) for port in span), default=1 << 16)
 
@@ -94,7 +94,7 @@ def nearest_forward(system: System, flow: Flow, trace: Trace) -> NearMiss | None
 
 
 def _missed_forwards(system: System, flow: Flow, trace: Trace) -> Iterator[NearMiss]:
-    captures = (one for one in find_captures(system.rules, "publish") if of_kind(one.matches, Port))
+    captures = (capture for capture in find_captures(system.rules, "publish") if of_kind(capture.matches, Port))
     return _at_first_hook(system, captures, flow, trace)
 
 
@@ -104,13 +104,17 @@ def _is_for_other_port(miss: NearMiss) -> bool:
 
 def missed_capture(system: System, flow: Flow, trace: Trace) -> NearMiss | None:
     """Find a rule for a proxy. meshnet's own rules don't count, because their conditions come from a spec."""
-    captures = (one for one in system.captures if not is_own(one.last.rule))
+    captures = (capture for capture in system.captures if not is_own(capture.last.rule))
     return _likeliest(_at_first_hook(system, captures, flow, trace))
 
 
 def missed_mark(system: System, flow: Flow, trace: Trace, is_wanted: Callable[[Hop], bool]) -> NearMiss | None:
     """Find another program's rule that would give the packet or its connection a wanted mark."""
-    paths = (one for one in find_captures(system.rules, "steer") if is_wanted(one.last) and not is_own(one.last.rule))
+    paths = (
+        capture
+        for capture in find_captures(system.rules, "steer")
+        if is_wanted(capture.last) and not is_own(capture.last.rule)
+    )
     return _likeliest(_at_first_hook(system, paths, flow, trace))
 
 
@@ -121,9 +125,9 @@ def missed_source_nat(system: System, flow: Flow, trace: Trace) -> NearMiss | No
     own = system.own_address(trace.link)
 
     def uses_own_address(miss: NearMiss) -> bool:
-        return any(one.addresses == (own, own) for one in of_kind(targets(miss.capture.last.rule), Translate))
+        return any(nat.addresses == (own, own) for nat in of_kind(targets(miss.capture.last.rule), Translate))
 
-    return max(misses, key=lambda one: (uses_own_address(one), one.likeness), default=None)
+    return max(misses, key=lambda miss: (uses_own_address(miss), miss.likeness), default=None)
 
 
 def missed_accepts(system: System, failure: Answer) -> list[NearMiss]:
@@ -131,26 +135,26 @@ def missed_accepts(system: System, failure: Answer) -> list[NearMiss]:
     blocker = failure.blocker
     if blocker is None or is_own(blocker.rule):
         return []
-    paths = (one for one in find_captures(system.rules, "accept", blocker.hook) if one.last.table == blocker.table)
+    paths = (path for path in find_captures(system.rules, "accept", blocker.hook) if path.last.table == blocker.table)
     misses = _near_misses(system, paths, last_packet(system, failure), failure.flow, failure.last)
     if is_selective(blocker):  # it is meant to overrule the rules after it
-        misses = (one for one in misses if one.hop.chain == blocker.chain and one.hop.number < blocker.number)
-    likely = [one for one in misses if one.likeness >= MIN_LIKENESS]
-    best = max((one.likeness for one in likely), default=0)
-    shown = sorted((one for one in likely if one.likeness == best or one.is_slip), key=lambda one: -one.likeness)
-    return list({str(one): one for one in shown}.values())[:MAX_SHOWN]
+        misses = (miss for miss in misses if miss.hop.chain == blocker.chain and miss.hop.number < blocker.number)
+    likely = [miss for miss in misses if miss.likeness >= MIN_LIKENESS]
+    best = max((miss.likeness for miss in likely), default=0)
+    shown = sorted((miss for miss in likely if miss.likeness == best or miss.is_slip), key=lambda miss: -miss.likeness)
+    return list({str(miss): miss for miss in shown}.values())[:MAX_SHOWN]
 
 
 def accepted_elsewhere(system: System, failure: Answer) -> Capture | None:
     """Find a rule that accepts a blocked packet in another table, whichever of the two tables comes first."""
     blocker = failure.blocker
     paths = find_captures(system.rules, "accept", blocker.hook) if blocker else []
-    others = [one for one in paths if blocker and one.last.table != blocker.table and not is_own(one.last.rule)]
+    others = [path for path in paths if blocker and path.last.table != blocker.table and not is_own(path.last.rule)]
     if not others:
         return None
     is_met = _tester(system, last_packet(system, failure))
-    accepting = (one for one in others if has_target(one.last.rule, Accept))
-    return next((one for one in accepting if all(is_met(match) is True for _, match in _on_path(one, is_met))), None)
+    accepting = (path for path in others if has_target(path.last.rule, Accept))
+    return next((path for path in accepting if all(is_met(match) is True for _, match in _on_path(path, is_met))), None)
 
 
 def is_selective(hop: Hop) -> bool:
@@ -159,11 +163,12 @@ def is_selective(hop: Hop) -> bool:
 
 
 def untracking_hop(trace: Trace) -> Hop | None:
-    return next((hop for hop in trace.hops if any(one.notrack for one in of_kind(targets(hop.rule), Track))), None)
+    untracking = (hop for hop in trace.hops if any(target.notrack for target in of_kind(targets(hop.rule), Track)))
+    return next(untracking, None)
 
 
 def _likeliest(misses: Iterable[NearMiss]) -> NearMiss | None:
-    return max(misses, key=lambda one: one.likeness, default=None)
+    return max(misses, key=lambda miss: miss.likeness, default=None)
 
 
 def _at_first_hook(system: System, captures: Iterable[Capture], flow: Flow, trace: Trace) -> Iterator[NearMiss]:
@@ -197,7 +202,9 @@ def _on_path(capture: Capture, is_met: Callable[[Match], object]) -> list[tuple[
         elif capture.purpose == "accept":
             ways = [way for way in ways if isinstance(way[1], Accept | Return)]
         choices = (matches for matches, _ in ways)
-        closest = min(choices, key=lambda matches: sum(not is_met(one) for one in matches), default=hop.rule.matches)
+        closest = min(
+            choices, key=lambda matches: sum(not is_met(match) for match in matches), default=hop.rule.matches
+        )
         result += [(hop, match) for match in closest]
     return result
 
@@ -213,7 +220,8 @@ def _near_misses(
             continue
         on_path = _on_path(capture, is_met)
         unmet = [(hop, match) for hop, match in on_path if not is_met(match)]
-        likeness = sum(SPECIFICITY.get(type(one), 0) for one in required((m for _, m in on_path), Match) if is_met(one))
+        required_matches = required((match for _, match in on_path), Match)
+        likeness = sum(SPECIFICITY.get(type(match), 0) for match in required_matches if is_met(match))
         if (last.hook, packet.hook) == ("PREROUTING", "OUTPUT"):
             if all(isinstance(match, Interface) for _, match in unmet):
                 yield NearMiss(capture, last, None, "is in PREROUTING, which local connections don't pass")
@@ -268,13 +276,13 @@ def _names_nothing(system: System, match: Address | Port, packet: Packet) -> boo
     """Return whether no forward leads to a condition's server, or no route to its private network."""
     if packet.redirected and match.side == "destination":
         forwards = of_kind((target for rule in system.general_rules for target in targets(rule)), Translate)
-        spans = (one.ports if isinstance(match, Port) else one.addresses for one in forwards)
+        spans = (forward.ports if isinstance(match, Port) else forward.addresses for forward in forwards)
         return packet.hook != "INPUT" and not any(span and contains(match.ranges, span[0]) for span in spans)
     if isinstance(match, Port) or len(match.ranges) != 1:
         return False
     first, last = match.ranges[0]
-    networks = [*map(system.subnet, system.addresses), *(one.destination for one in system.routes)]
-    is_routed = any(one.prefix and one.network <= last and first <= one.last for one in networks)
+    networks = [*map(system.subnet, system.addresses), *(route.destination for route in system.routes)]
+    is_routed = any(cidr.prefix and cidr.network <= last and first <= cidr.last for cidr in networks)
     return not is_routed and any(cidr.contains(system.family, first) for cidr in PRIVATE_CIDRS)
 
 

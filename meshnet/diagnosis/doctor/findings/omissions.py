@@ -64,7 +64,9 @@ def _idle_return_path(system: System, other: Sequence[Answer]) -> Iterator[Cause
 
 def _captured_directions(answers: Sequence[Answer]) -> set[str]:
     questions = (answer.question for answer in answers)
-    return {one.direction for one in questions if one.hop and one.purpose and one.flow.port != 53}
+    return {
+        question.direction for question in questions if question.hop and question.purpose and question.flow.port != 53
+    }
 
 
 def _is_general(question: Question) -> bool:
@@ -74,7 +76,7 @@ def _is_general(question: Question) -> bool:
 
 def _container_lacks_family(system: System, question: Question) -> bool:
     macs = {match.address for match in question.capture.requires(FromMac)}
-    devices = (device for one in system.snapshot.container_host.containers for device in one.devices)
+    devices = (device for container in system.snapshot.container_host.containers for device in container.devices)
     families = {address.family for device in devices if device.mac in macs for address in device.addresses}
     return bool(families) and system.family not in families
 
@@ -92,11 +94,13 @@ def _is_blocked(system: System, other: Answer) -> bool:
     if flow.interface in system.addresses:
         clients = system.neighbours(flow.interface)
     else:  # clients can still be routed through its link-local address
-        networks = (one for one in system.networks_behind(flow.interface) if not _is_link_scoped(one))
+        networks = (network for network in system.networks_behind(flow.interface) if not _is_link_scoped(network))
         clients = [min(cidr.network + 9, cidr.last) for cidr in networks]
         if not clients:
             return True
-    twins = (value.replace(flow, family=system.family, source=one, destination=system.remote) for one in clients[:1])
+    twins = (
+        value.replace(flow, family=system.family, source=client, destination=system.remote) for client in clients[:1]
+    )
     return any(_may_be_stopped(system, twin) for twin in twins)
 
 
@@ -138,15 +142,15 @@ def _unrouted_clients(system: System, answers: Sequence[Answer]) -> Iterator[Cau
     """Find a client's proxy that waits for the traffic of other hosts, on a host that is no router."""
     proxied = [answer for answer in answers if answer.proxy and answer.question.hop]
     is_router = system.network.forwarding_families or len(system.addresses) > 1
-    is_used = any(one.question.attempt or one.question.direction == "outbound" for one in proxied)
+    is_used = any(entry.question.attempt or entry.question.direction == "outbound" for entry in proxied)
     if is_router or is_used or system.mesh or system.snapshot.loaded_rules.spec:
         return
-    for one in proxied:
-        if one.proxy and one.first.family == system.family and listener_mode(system, one.proxy) != "any":
+    for entry in proxied:
+        if entry.proxy and entry.first.family == system.family and listener_mode(system, entry.proxy) != "any":
             summary = "only arriving traffic is captured, so this host's own programs bypass the proxy"
             details = ("forwarding is off, and no client was seen",)
             advice = "capture them in OUTPUT too: with REDIRECT, or with the mark that leads to TPROXY"
-            yield Cause("half-rules", summary, details, advice, one.question.hop, severity="warning")
+            yield Cause("half-rules", summary, details, advice, entry.question.hop, severity="warning")
             return
 
 
@@ -196,8 +200,12 @@ def _traffic_of_one_family(system: System, answers: Sequence[Answer], others: Se
 
 def stranded_rules(system: System, other: System) -> Iterator[Cause]:
     """Find that only this family is captured, although the host has addresses only in the other."""
-    captures = [one for one in system.captures if one.last.hook == "OUTPUT" and not _is_for_loopback(system, one)]
-    if other.addresses and captures and all(_is_for_loopback(other, one) for one in other.captures):
+    captures = [
+        capture
+        for capture in system.captures
+        if capture.last.hook == "OUTPUT" and not _is_for_loopback(system, capture)
+    ]
+    if other.addresses and captures and all(_is_for_loopback(other, capture) for capture in other.captures):
         summary = f"the rules capture only IPv{system.family}, in which this host has no address"
         details = ("without a route, a connection fails before any rule sees it",)
         advice = f"add an IPv{system.family} address and a default route, if only on a dummy interface"
@@ -230,10 +238,12 @@ def _missing_listeners(system: System) -> Iterator[Cause]:
 
 def _idle_listeners(system: System, answers: Sequence[Answer]) -> list[ListeningSocket]:
     """Return the sockets that are made for captured traffic and get none."""
-    used = {port for one in answers for port in target_ports(proxy_target(one.question.rule, system.family))[:64]}
+    used = {port for entry in answers for port in target_ports(proxy_target(entry.question.rule, system.family))[:64]}
     used |= {answer.first.port for answer in answers if answer.proxy}
     used |= {entry.port for entry in system.snapshot.connections if not entry.outgoing and entry.port not in MESH_PORTS}
-    return [one for one in system.sockets if one.port not in used and _awaits_captures(system, one, bool(used))]
+    return [
+        socket for socket in system.sockets if socket.port not in used and _awaits_captures(system, socket, bool(used))
+    ]
 
 
 def _awaits_captures(system: System, socket: ListeningSocket, has_busy_sibling: bool) -> bool:

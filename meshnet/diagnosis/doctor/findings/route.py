@@ -108,8 +108,16 @@ def check_source_nat(system: System, entry: Answer) -> Iterator[Finding]:
 
 def _is_routed_back(system: System, client: int) -> bool:
     """Return whether a public server has answered the client at its own address, so that it needs no NAT here."""
-    own = (one for one in system.snapshot.traffic if (one.family, one.source) == (system.family, client))
-    answered = (one.destination for one in own if one.is_answered and one.seen_as == client and not one.is_redirected)
+    own = (
+        connection
+        for connection in system.snapshot.traffic
+        if (connection.family, connection.source) == (system.family, client)
+    )
+    answered = (
+        connection.destination
+        for connection in own
+        if connection.is_answered and connection.seen_as == client and not connection.is_redirected
+    )
     return any(system.is_external(server) and not _is_private(system, server) for server in answered)
 
 
@@ -124,8 +132,8 @@ def forward_advice(system: System, entry: Answer, miss: NearMiss) -> str:
     if miss.condition is None and flow.direction == "in":
         return "exempt this connection from the earlier rule"
     # A copy for the whole interface would drop the rule's limit on clients.
-    is_limited = any(isinstance(one, InSet) for one in miss.capture.matches)
-    is_limited |= any(one.side == "source" for one in of_kind(miss.capture.matches, Address))
+    is_limited = any(isinstance(match, InSet) for match in miss.capture.matches)
+    is_limited |= any(match.side == "source" for match in of_kind(miss.capture.matches, Address))
     origin = system.format(flow.source) if is_limited else flow.interface
     clients = f"from {origin}" if flow.direction == "in" else "in OUTPUT"
     advice = f"add the same DNAT for {flow.transport} {clients} to {system.endpoint(flow.destination, flow.port)}"

@@ -47,9 +47,11 @@ class RouteChoice:
         system = self._system
         destination = self._trace.destination
         routes = (
-            one for one in system.routes if one.table == table and one.destination.contains(one.family, destination)
+            route
+            for route in system.routes
+            if route.table == table and route.destination.contains(route.family, destination)
         )
-        return max(routes, key=lambda one: (one.destination.prefix, -one.metric), default=None)
+        return max(routes, key=lambda route: (route.destination.prefix, -route.metric), default=None)
 
     def decision(self) -> Iterator[str]:
         """Yield the mark, the policy rule and the route."""
@@ -88,7 +90,7 @@ class RouteChoice:
         for hop in hops_with(self._hops, SetMark | RestoreMark)[-1:]:
             yield f"{self._subject} gets mark {hop.mark:#x} in {describe_hop(hop)}"
             saved = hops_with((self._request or self)._trace.hops, SetConnectionMark)[-1:]
-            yield from (f"the connection's mark is set in {describe_hop(one)}" for one in saved)
+            yield from (f"the connection's mark is set in {describe_hop(hop)}" for hop in saved)
 
     def empty_tables(self) -> Iterator[str]:
         """Yield the policy rules that select the packet by its mark, source or interface, but lead to no route."""
@@ -101,12 +103,14 @@ class RouteChoice:
         """Say why the packet doesn't use the tables that lead to another interface, or to ``link``."""
         lines = list(self.empty_tables())
         used = self.result.link if self.result else ""
-        tables = dict.fromkeys(one.table for one in self._system.routes if one.table not in STANDARD_TABLES)
-        routes = [one for one in map(self._route_in, tables) if one and one.protocol not in OWN_PROTOCOLS]
-        others = [one for one in routes if one.kind == "unicast" and one.device != used and link in ("", one.device)]
+        tables = dict.fromkeys(route.table for route in self._system.routes if route.table not in STANDARD_TABLES)
+        routes = [route for route in map(self._route_in, tables) if route and route.protocol not in OWN_PROTOCOLS]
+        others = [
+            route for route in routes if route.kind == "unicast" and route.device != used and link in ("", route.device)
+        ]
         for route in others[:MAX_TABLES]:
-            rules = [one for one in self._system.policy_rules if one.table == route.table]
-            selectors = " or ".join(f"'{format_rule(one)}'" for one in rules[:3])
+            rules = [rule for rule in self._system.policy_rules if rule.table == route.table]
+            selectors = " or ".join(f"'{format_rule(rule)}'" for rule in rules[:3])
             reason = f"only {selectors} leads there" if rules else "no policy rule leads there"
             lines.append(f"table {route.table} would send {self._subject} by {route.device}, but {reason}")
             lines += self._missing_mark(rules)
@@ -114,10 +118,10 @@ class RouteChoice:
 
     def _missing_mark(self, rules: list[PolicyRule]) -> Iterator[str]:
         system = self._system
-        marks = [one.mark for one in rules if one.mark and not one.inverted]
+        marks = [rule.mark for rule in rules if rule.mark and not rule.inverted]
 
         def sets_mark(hop: Hop, kind: type[SetMark] | type[SetConnectionMark]) -> bool:
-            numbers = [one.number for one in targets(hop.rule) if isinstance(one, kind)]
+            numbers = [target.number for target in targets(hop.rule) if isinstance(target, kind)]
             return any(mark.matches(number) for mark in marks for number in numbers)
 
         if self._mark or hops_with(self._hops, SetMark):

@@ -108,10 +108,14 @@ def _search(survey: Survey, capture: Capture, flows: FlowClass) -> list[Answer]:
     """Follow the classes that meet a capture's conditions. One is enough for a rule that leads to no proxy."""
     answers: list[Answer] = []
     is_captured = False
-    for one in survey.matching(capture, flows, max(MAX_SEARCHED // survey.cost, MAX_JUDGED)):
-        if is_captured and contains(one.source, survey.system.remote + 1) and one.flow.source != flows.flow.source:
+    for flow_class in survey.matching(capture, flows, max(MAX_SEARCHED // survey.cost, MAX_JUDGED)):
+        if (
+            is_captured
+            and contains(flow_class.source, survey.system.remote + 1)
+            and flow_class.flow.source != flows.flow.source
+        ):
             continue  # rules that are written for certain clients needn't work for all others
-        entry = _ask(survey, one.flow, capture)
+        entry = _ask(survey, flow_class.flow, capture)
         if len(answers) < MAX_JUDGED or entry.question.hop:
             answers.append(entry)
         is_captured |= entry.question.hop is not None
@@ -149,7 +153,9 @@ def _variants(survey: Survey, capture: Capture, question: Question) -> Iterator[
     if question.direction == "outbound":
         owners = dict.fromkeys(socket.process for socket in application_sockets(system) if socket.transport == "tcp")
         variants |= {sent_by(system, flow, owner): owner for owner in islice(filter(None, owners), MAX_PROGRAMS)}
-    yield from (_ask(survey, one, capture, sender) for one, sender in variants.items() if survey.meets(capture, one))
+    yield from (
+        _ask(survey, variant, capture, sender) for variant, sender in variants.items() if survey.meets(capture, variant)
+    )
     if question.direction == "inbound" and flow.transport == "tcp":
         yield _ask(survey, system.outbound_flow("tcp", flow.destination, flow.port))
 
@@ -211,7 +217,7 @@ def _foreign_mark(system: System, capture: Capture) -> int:
     """Return the mark that a capture needs and no rule sets. An eBPF program or tc may set it."""
     for match in capture.requires(HasMark):
         setters = of_kind((target for rule in system.general_rules for target in targets(rule)), SetMark)
-        return 0 if any(one.number & match.mask in match.numbers for one in setters) else match.numbers[0]
+        return 0 if any(setter.number & match.mask in match.numbers for setter in setters) else match.numbers[0]
     return 0
 
 
@@ -237,7 +243,11 @@ def _for_listeners(survey: Survey) -> Iterator[Answer]:
 def _unroutable(system: System, link: str) -> list[int]:
     """Return neighbours that a route singles out."""
     blocked = [route.destination.last for route in system.routes if route.kind in BLOCKING_ROUTE_TYPES][:4]
-    return [one for one in blocked if system.subnet(link).contains(system.family, one) and system.is_external(one)]
+    return [
+        address
+        for address in blocked
+        if system.subnet(link).contains(system.family, address) and system.is_external(address)
+    ]
 
 
 def _ordinary(survey: Survey) -> Iterator[Answer]:
@@ -267,6 +277,6 @@ def _for_source_nat(survey: Survey) -> Iterator[Answer]:
         for _, forwarded in (flows for link, flows in survey.links.items() if link != uplink):
             client = forwarded.flow.source
             web = FlowClass(forwarded.flow, ((client, client),), forwarded.destination, ((443, 443),))
-            flows = (one.flow for one in survey.matching(capture, web, MAX_JUDGED))
+            flows = (flow_class.flow for flow_class in survey.matching(capture, web, MAX_JUDGED))
             answers = (_ask(survey, flow, capture) for flow in flows if system.egress(flow.destination) == uplink)
             yield from islice((entry for entry in answers if not entry.question.hop), 1)

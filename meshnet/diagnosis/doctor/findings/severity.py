@@ -149,7 +149,7 @@ class Weights:
         if not self._uses_uplink(question):
             return bool(others)
         is_web = question.flow.transport == "tcp" and question.flow.port in WEB_PORTS and failure.is_blocked_by(Port)
-        return any(self._uses_uplink(one) and (not is_web or one.flow.port in WEB_PORTS) for one in others)
+        return any(self._uses_uplink(other) and (not is_web or other.flow.port in WEB_PORTS) for other in others)
 
     def _uses_uplink(self, question: Question) -> bool:
         return not question.is_for_host and self._system.egress(question.flow.destination) == self._system.uplink
@@ -188,7 +188,9 @@ class Weights:
         assert listener is not None
         if self._is_opened_elsewhere(failure):
             return ExpectedBy.HINT
-        is_backend = any(one.upstream and one.upstream.peer_port == listener.port for one in self._questions)
+        is_backend = any(
+            question.upstream and question.upstream.peer_port == listener.port for question in self._questions
+        )
         if is_backend or listener.transport == "udp" or self._is_capture_port(listener.port):
             return None
         if listener in self._reachable:  # a firewall for one interface stops the request, not the reply
@@ -206,7 +208,11 @@ class Weights:
     def _is_capture_port(self, port: int) -> bool:
         """A proxy that the rules use in one family is no public service in the other."""
         rule_sets = self._system.snapshot.loaded_rules.rules
-        return any(port in target_ports(proxy_target(rule, one.family)) for one in rule_sets for rule in one.rules())
+        return any(
+            port in target_ports(proxy_target(rule, rule_set.family))
+            for rule_set in rule_sets
+            for rule in rule_set.rules()
+        )
 
     def _is_for_own_programs(self, question: Question) -> bool:
         """Return whether a host that routes for nobody shares a rule between PREROUTING and OUTPUT."""
@@ -226,7 +232,7 @@ class Weights:
         ):
             return True
         has_sibling = self._system.is_live and any(
-            _purpose(one.question)[:2] == _purpose(question)[:2] for one in self._proxied
+            _purpose(entry.question)[:2] == _purpose(question)[:2] for entry in self._proxied
         )
         return has_sibling and names_port and flow.port not in (53 if flow.transport == "udp" else 80, 443)
 
@@ -247,7 +253,9 @@ class Weights:
             return not way.is_observed
         paths = (path for path in self._system.captures if path.last.rule is question.rule)
         is_range = all(path.requires(Address) for path in paths)
-        return is_range and failure.recaptured is not None and any(one.proxy == failure.proxy for one in self._proxied)
+        return (
+            is_range and failure.recaptured is not None and any(entry.proxy == failure.proxy for entry in self._proxied)
+        )
 
 
 def _names_this_host(question: Question) -> bool:

@@ -35,7 +35,7 @@ def check_reply_interface(system: System, name: str) -> Iterator[Finding | Unsee
         summary = f"Tailscale drops clients from the internet on {name}, because this host uses no exit node"
         details = ("the tailnet's own peers get through, so ignore this if they are the only clients",)
         # For published ports, doctor itself advises this reply interface, to undo Tailscale's MASQUERADE.
-        helps_peers = any(one.ports for one in system.snapshot.container_host.containers)
+        helps_peers = any(container.ports for container in system.snapshot.container_host.containers)
         yield Finding(KIND, system.family, summary, details, REMEDY, severity="note" if helps_peers else "warning")
 
 

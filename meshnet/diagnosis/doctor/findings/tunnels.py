@@ -48,7 +48,7 @@ Results = Iterator[Finding | Unseen]
 
 def check_tunnels(system: System) -> Results:
     slots = ((Slot(REPLY_SLOTS[rule.id]), rule) for rule in system.general_rules if rule.id in REPLY_SLOTS)
-    links = {one.names[0]: slot for slot, rule in slots for one in of_kind(rule.matches, Interface)}
+    links = {match.names[0]: slot for slot, rule in slots for match in of_kind(rule.matches, Interface)}
     for name, slot in links.items():
         yield from _reply_link(system, name, slot)
     for route in system.routes:
@@ -103,10 +103,13 @@ def merge_findings(general: list[Finding], tunnels: list[Finding]) -> list[Findi
             RuleId.from_comment(hop.comment).is_within(FORWARD_RULE) for hop in hops
         )
 
-    if any(one.kind in ("dropped", "not-forwarded") and one.severity == "error" for one in tunnels):
-        general = [one for one in general if not is_forwarded(one)]
-    known = {(one.kind, one.culprit) for one in general if one.severity != "note"}
-    return [*general, *(one for one in tunnels if one.severity == "error" or (one.kind, one.culprit) not in known)]
+    if any(finding.kind in ("dropped", "not-forwarded") and finding.severity == "error" for finding in tunnels):
+        general = [finding for finding in general if not is_forwarded(finding)]
+    known = {(finding.kind, finding.culprit) for finding in general if finding.severity != "note"}
+    additional = (
+        finding for finding in tunnels if finding.severity == "error" or (finding.kind, finding.culprit) not in known
+    )
+    return [*general, *additional]
 
 
 def correct_paths(
@@ -114,7 +117,7 @@ def correct_paths(
 ) -> tuple[CheckedPath, ...]:
     """The simulator ends at the interface, so it takes a reply that is lost there for a success."""
     kinds = (ALLOWED_IPS, REPLY_VIA, REPLY_INTERFACE)
-    broken = {one.family for one in findings if one.kind in kinds and one.severity == "error"}
+    broken = {finding.family for finding in findings if finding.kind in kinds and finding.severity == "error"}
 
     def is_lost(path: CheckedPath) -> bool:
         return bool((path.reply_via or is_symptom) and broken & {None, path.family})
@@ -141,7 +144,7 @@ def _reply_link(system: System, name: str, slot: Slot) -> Results:
     back = system.routing.find(system.remote, own, 0, "lo")
     if back is not None and back.link not in (name, ""):
         yield from _udp_servers(system, name, back.link)
-    for strict in (one for one in system.network.links if one.rp_filter == 1 and family == 4):
+    for strict in (link for link in system.network.links if link.rp_filter == 1 and family == 4):
         setting = f"net.ipv4.conf.{strict.name.replace('.', '/')}.rp_filter=2"
         if strict is link and (back is None or back.link not in (name, "")):
             reason = "because the route to them uses another interface"
@@ -153,7 +156,7 @@ def _reply_link(system: System, name: str, slot: Slot) -> Results:
 
 def _udp_servers(system: System, name: str, uplink: str) -> Results:
     """Name the servers whose replies miss the reply interface, unless they choose their source address."""
-    ports = sorted({one.port for one in system.sockets if one.transport == "udp" and one.address is None})
+    ports = sorted({socket.port for socket in system.sockets if socket.transport == "udp" and socket.address is None})
     flows = (system.inbound_flow("udp", system.remote, None, port, name) for port in ports[:MAX_PORTS])
     traces = map(system.pod.walk, flows)
     if exposed := [str(trace.port) for trace in traces if trace.end == "delivered" and not trace.redirected]:
@@ -170,7 +173,7 @@ def _sysctl(system: System, kind: str, summary: str, setting: str) -> Finding:
 
 def _allowed(system: System, name: str) -> Addresses | Unseen | None:
     """Return None for an interface that isn't WireGuard's."""
-    tunnel = next((one for one in system.snapshot.wireguard if one.name == name), None)
+    tunnel = next((device for device in system.snapshot.wireguard if device.name == name), None)
     if tunnel and tunnel.allowed_ips is None:
         return Unseen("wireguard", f"the AllowedIPs of {name}", f"check them with `wg show {name} allowed-ips`")
     return Addresses.of(tunnel.allowed_ips or ()) if tunnel else None
@@ -209,8 +212,8 @@ def _reply_via(system: System, name: str, table: int) -> Results:
     if any(system.pod.walk(flow).end == "forwarded" for flow in _visits(system, [name], ports)):
         summary = f"replies from a published port don't return through {name}, so its clients time out"
         yield Finding(REPLY_VIA, system.family, summary, ("routing.replyVia covers only this host's sockets",), fix)
-    served = (one for one in system.sockets if contains(ranges, one.port))
-    if len(system.addresses) > 1 and any(one.address != system.addresses[name].number for one in served):
+    served = (socket for socket in system.sockets if contains(ranges, socket.port))
+    if len(system.addresses) > 1 and any(socket.address != system.addresses[name].number for socket in served):
         summary = f"direct and LAN clients time out, because routing.replyVia sends their replies through {name} too"
         yield Finding(REPLY_VIA, system.family, summary, (), fix, severity="warning")
 
@@ -221,14 +224,16 @@ def _is_inbound_nat_rule(rule_id: RuleId) -> bool:
 
 def _nat_ports(system: System) -> list[int]:
     """Return the destination ports that meshnet's rules and any DNAT name."""
-    rules = (one for one in system.general_rules if _is_inbound_nat_rule(one.id) or of_kind(targets(one), Translate))
+    rules = (
+        rule for rule in system.general_rules if _is_inbound_nat_rule(rule.id) or of_kind(targets(rule), Translate)
+    )
     matches = (match for rule in rules for match in of_kind(rule.matches, Port))
     return list(dict.fromkeys(first for match in matches for first, _ in match.ranges[:2]))
 
 
 def _visits(system: System, links: list[str], ports: Sequence[int]) -> Iterator[Flow]:
     own_rules = (rule for rule in system.general_rules if _is_inbound_nat_rule(rule.id))
-    sources = (one for rule in own_rules for one in of_kind(rule.matches, Address) if one.side == "source")
+    sources = (match for rule in own_rules for match in of_kind(rule.matches, Address) if match.side == "source")
     named = (min(first + 9, last) for match in sources for first, last in match.ranges[:1] if first)
     clients = list(islice(dict.fromkeys((system.remote, *named)), MAX_CLIENTS))
     for link in [name for name in dict.fromkeys(links) if name in system.addresses][:MAX_LINKS]:
@@ -289,7 +294,7 @@ def _firewall(system: System, trace: Trace, transport: str, server: int, severit
     place = owner_terms.lasting_place(system, hop)
     start = commands.start_of(hop.table, hop.chain) if place is hop else place
     rules = ([commands.REDIRECTED, commands.address_clause(system, side, server), commands.ACCEPT] for side in "ds")
-    to, back = (commands.insert_rule(system, start, one, "allow them") for one in rules)
+    to, back = (commands.insert_rule(system, start, rule, "allow them") for rule in rules)
     both = to.then(back)
     fix = f"allow them: `{'; '.join(both.commands)}`" if both.commands else both.description
     if not both.commands and trace.destination == server:

@@ -30,7 +30,9 @@ def lifted_ban(system: System, failure: Answer, edit: Edit) -> str:
     baseline = commands.delete_rule(system, blocker).system if is_rule_blamed else system
     next_door = failure.flow.source ^ 1  # a rule against all but a few clients names none of those that it bans
     clients = (
-        one for one in (next_door, *_named_clients(system)) if one != failure.flow.source and system.is_external(one)
+        client
+        for client in (next_door, *_named_clients(system))
+        if client != failure.flow.source and system.is_external(client)
     )
     for client in islice(clients, MAX_CLIENTS):
         upstream = failure.question.upstream
@@ -46,7 +48,7 @@ def lifted_ban(system: System, failure: Answer, edit: Edit) -> str:
 
 def _lifted_port_ban(baseline: System, failure: Answer, edit: Edit) -> str:
     """Return another port that a rule refuses by its number, but not after the edit, or ""."""
-    rules = (one for one in baseline.general_rules if has_target(one, Drop | Reject))
+    rules = (rule for rule in baseline.general_rules if has_target(rule, Drop | Reject))
     ports = (first for rule in rules for match in required(rule.matches, Port) for first, _ in match.ranges[:2])
     others = [port for port in dict.fromkeys(ports) if port != failure.flow.port and not failure.question.hop]
     for transport, port in product(("tcp", "udp"), others[:MAX_CLIENTS]):
@@ -64,6 +66,6 @@ def _is_banned(entry: Answer) -> bool:
 
 def _named_clients(system: System) -> Iterator[int]:
     """Yield the ends of the first two source ranges of each rule that drops or rejects."""
-    for rule in (one for one in system.general_rules if has_target(one, Drop | Reject)):
-        for match in (one for one in of_kind(rule.matches, Address) if one.side == "source"):
+    for rule in (rule for rule in system.general_rules if has_target(rule, Drop | Reject)):
+        for match in (match for match in of_kind(rule.matches, Address) if match.side == "source"):
             yield from dict.fromkeys(address for span in match.ranges[:2] for address in span)

@@ -52,7 +52,8 @@ class Problem:
     @property
     def examples(self) -> list[Answer]:
         """The first failure for each interface and direction. One fix may have an exception for each."""
-        return list({(one.flow.interface, one.question.direction): one for one in reversed(self.failures)}.values())
+        firsts = {(failure.flow.interface, failure.question.direction): failure for failure in reversed(self.failures)}
+        return list(firsts.values())
 
     @property
     def is_fixable(self) -> bool:
@@ -85,9 +86,11 @@ class Remedies:
         ``of_sibling`` are the fixes for the other family, which may cure this one too.
         """
         # An application that runs as the proxy's user also trips over other rules for the proxy.
-        restarts = [edit for one in problems if one.cause.kind == "bypass" for edit in one.cause.candidates]
+        restarts = [edit for problem in problems if problem.cause.kind == "bypass" for edit in problem.cause.candidates]
         problems = [
-            one for one in problems if one.failures[0].result != "fails" or not any(map(one.is_cured_by, restarts))
+            problem
+            for problem in problems
+            if problem.failures[0].result != "fails" or not any(map(problem.is_cured_by, restarts))
         ]
         for problem in problems:
             problem.failures += self._other_victims(problem)
@@ -114,9 +117,11 @@ class Remedies:
         known = set(map(id, problem.failures))
         survey = self._reviewer.survey
         servers = [server for server in survey.servers[:MAX_CANDIDATES] if server.port not in self._system.proxy_ports]
-        served = (survey.ask(one.flow_from(self._system, sender)) for one in servers for sender in survey.senders)
-        blocked = (one for one in (*self._answers, *served) if one.blocker_position == example.blocker_position)
-        return [one for one in blocked if id(one) not in known and (one.question.hop or one.question.listener)]
+        served = (survey.ask(server.flow_from(self._system, sender)) for server in servers for sender in survey.senders)
+        blocked = (entry for entry in (*self._answers, *served) if entry.blocker_position == example.blocker_position)
+        return [
+            entry for entry in blocked if id(entry) not in known and (entry.question.hop or entry.question.listener)
+        ]
 
     def _withhold(self, problem: Problem, edit: Edit, offered: list[Edit]) -> None:
         if edit.commands and (gap := self._gap(problem)):
@@ -130,20 +135,20 @@ class Remedies:
         snapshot = self._system.snapshot
         failures = problem.failures
         gaps = [entry.what for entry in snapshot.loaded_rules.unread]
-        is_guess = all(one.rests_on_guess for one in failures)
+        is_guess = all(failure.rests_on_guess for failure in failures)
         is_guess &= problem.cause.kind != "no-policy-rule"  # the rules show that, whatever the proxy does
         gaps += [entry.summary for entry in snapshot.unseen if entry.kind == "rules" or is_guess]
         rules = {id(failure.question.rule) for failure in failures if failure.question.hop}
-        gaps += [one.doubt for one in self._answers if id(one.question.rule) in rules]
+        gaps += [entry.doubt for entry in self._answers if id(entry.question.rule) in rules]
         return next(filter(None, gaps), "")
 
     def _find_cures(self, problems: list[Problem], shared: list[Edit]) -> None:
         system = self._system
         for problem in problems:
-            earlier = filter(problem.is_cured_by, [*shared, *(one.edit for one in problems if one.edit)])
+            earlier = filter(problem.is_cured_by, [*shared, *(problem.edit for problem in problems if problem.edit)])
             candidates = chain(problem.cause.candidates, propose.for_any_failure(system, problem.failures))
             problem.edit = next(earlier, None) or self._best(problem, candidates)
-        if first := next((one.edit for one in problems if one.edit and one.edit.commands), None):
+        if first := next((problem.edit for problem in problems if problem.edit and problem.edit.commands), None):
             self._extend(first, problems)
         for problem in problems:
             needs_steps = not problem.edit and not propose.is_stray(system, problem.failures[0])
@@ -177,7 +182,8 @@ class Remedies:
             count = self._count_failures(edit)
             if best is not None and count >= best[0]:
                 continue
-            if banned := next(filter(None, (lifted_ban(self._system, one, edit) for one in problem.examples)), ""):
+            lifted_bans = (lifted_ban(self._system, example, edit) for example in problem.examples)
+            if banned := next(filter(None, lifted_bans), ""):
                 problem.refuse(edit, f"doctor won't {edit.description}, because that also lifts the ban on {banned}")
                 continue
             changes, harms = self._review(edit, problem.cause.must_capture)

@@ -292,5 +292,8 @@ def restart(system: System, process: Process, description: str, **changes: Any) 
 
 def set_proxy_mark(system: System, mark: int, description: str) -> Edit:
     listeners = tuple(replace(entry, mark=mark) for entry in system.snapshot.envoy_listeners)
-    connections = tuple(replace(one, mark=mark) if one.transparent else one for one in system.snapshot.connections)
+    connections = tuple(
+        replace(connection, mark=mark) if connection.transparent else connection
+        for connection in system.snapshot.connections
+    )
     return Edit(description, _with_snapshot(system, envoy_listeners=listeners, connections=connections))

@@ -175,7 +175,7 @@ def _is_closed_to_sharing(system: System, failure: Answer, hop: Hop) -> bool:
         return False
     flows = (value.replace(failure.flow, transport=name, port=port) for name, port in (("tcp", 80), ("udp", 53)))
     others = (answer(system, value.replace(failure.question, flow=flow)) for flow in flows)
-    return all(one.blocker_position == failure.blocker_position for one in others)
+    return all(other.blocker_position == failure.blocker_position for other in others)
 
 
 def _service(system: System, failure: Answer, hop: Hop) -> list[Clause]:
@@ -199,7 +199,8 @@ def _owned_by(uid: int) -> Clause:
 def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
     stop = failures[0].last.stop
     links = system.network.links
-    used = {failure.flow.interface for failure in failures} | {one.link for entry in failures for one in entry.traces}
+    used = {failure.flow.interface for failure in failures}
+    used |= {trace.link for failure in failures for trace in failure.traces}
     used &= set(system.addresses)
     if stop is Stop.SOURCE_CHECK:
         yield from _relax_source_check(system, used)

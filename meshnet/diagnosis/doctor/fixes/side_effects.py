@@ -49,9 +49,9 @@ class Reviewer:
             Change("the connection", str(old.flow), "", old, new) for old, new in pairs if _state(old) != _state(new)
         ]
         harms = [
-            one
-            for one in (*changes, *asked)
-            if not (self._is_intended(one.before, one.after, may_capture) or _is_reconnected(edit, one.before))
+            change
+            for change in (*changes, *asked)
+            if not (self._is_intended(change.before, change.after, may_capture) or _is_reconnected(edit, change.before))
         ]
         return Review(self._describe(changes or asked), self._describe(harms))
 
@@ -90,7 +90,7 @@ class Reviewer:
             is_captured_again = may_capture and after.proxy is not None and before.proxy is None
             return after.result == "works" and (is_captured_again or before.hides_client)
         is_opened = (before.result == "unknown" or _is_refused(before)) and not _is_refused(after)
-        return not is_opened or is_exempt or any(_is_same_traffic(one, before, after) for one in self._failures)
+        return not is_opened or is_exempt or any(_is_same_traffic(failure, before, after) for failure in self._failures)
 
     def _is_from_proxy(self, entry: Answer) -> bool:
         flow = entry.flow
@@ -98,7 +98,7 @@ class Reviewer:
         return any(way and (way.uid == flow.uid or way.gid == flow.gid) for way in ways)
 
     def _describe(self, changes: list[Change]) -> tuple[str, ...]:
-        senders = group_by(((one.traffic, one.target, self._effect(one)), one.sender) for one in changes)
+        senders = group_by(((change.traffic, change.target, self._effect(change)), change.sender) for change in changes)
         lines = group_by(((*key[1:], ", ".join(dict.fromkeys(names))), key[0]) for key, names in senders.items())
         return tuple(
             f"{', '.join(traffic)} {target}{names and f' from {names}'}: {effect}"

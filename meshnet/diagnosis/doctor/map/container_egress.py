@@ -20,15 +20,15 @@ def with_host_rules(entries: Sequence[MapEntry], surveys: Sequence[Survey], cont
     Those rows replace the container's own if it sends everything directly, and no bridge lets all of that pass.
     """
     for survey in surveys:
-        own = [one for one in entries if one.family == survey.system.family]
-        leaving = [one for one in own if (one.sender, one.target) == (SENDER, TARGET)]
+        own = [entry for entry in entries if entry.family == survey.system.family]
+        leaving = [entry for entry in own if (entry.sender, entry.target) == (SENDER, TARGET)]
         senders = container_senders(survey.system, container) if leaving else []
         rows = [sender_entries(survey, sender, TARGET) for sender in senders]
         changed = [row for row in rows if not _is_direct(row)]
         is_replaced = bool(changed) and changed == rows and _is_direct(leaving)
-        yield from (one for one in own if not (is_replaced and one in leaving))
-        yield from (replace(one, sender=f"{one.sender} of the host") for row in changed for one in row)
+        yield from (entry for entry in own if not (is_replaced and entry in leaving))
+        yield from (replace(entry, sender=f"{entry.sender} of the host") for row in changed for entry in row)
 
 
 def _is_direct(entries: Sequence[MapEntry]) -> bool:
-    return all(one.result == "direct" and not one.exceptions for one in entries)
+    return all(entry.result == "direct" and not entry.exceptions for entry in entries)

@@ -25,19 +25,19 @@ def with_containers(diagnosis: Diagnosis, publications: Publications) -> Diagnos
     """Replace the map's rows for docker-proxy and for DNAT rules, which end at this host, with whole paths."""
     if not publications.services:
         return diagnosis
-    names = {_key(one): one.name for one in diagnosis.map.listeners}
+    names = {_key(listener): listener.name for listener in diagnosis.map.listeners}
     rows = [replace(row, name=names.get(_key(row), "")) for row in map(_listener, publications.services)]
     followed = set(map(_key, rows))
-    listeners = (*rows, *(one for one in diagnosis.map.listeners if _key(one) not in followed))
+    listeners = (*rows, *(listener for listener in diagnosis.map.listeners if _key(listener) not in followed))
     relayed: dict[object, Arrival] = {
-        (one.flow.transport, service.system.endpoint(one.flow.destination, one.flow.port)): one
+        (arrival.flow.transport, service.system.endpoint(arrival.flow.destination, arrival.flow.port)): arrival
         for service in publications.services
-        for one in service.arrivals
-        if one.relay and one.relay.listens
+        for arrival in service.arrivals
+        if arrival.relay and arrival.relay.listens
     }
     checked = (
-        replace(path, app_sees=None, server_sees=one.sees, remark="relayed by docker-proxy")
-        if path.app_sees and (one := relayed.get((path.transport, path.destination)))
+        replace(path, app_sees=None, server_sees=arrival.sees, remark="relayed by docker-proxy")
+        if path.app_sees and (arrival := relayed.get((path.transport, path.destination)))
         else path
         for path in diagnosis.checked
     )
@@ -47,7 +47,7 @@ def with_containers(diagnosis: Diagnosis, publications: Publications) -> Diagnos
 
 def with_host_side(diagnosis: Diagnosis, host: Snapshot, netns: int) -> Diagnosis:
     """Add to a container's diagnosis what happens on the host to its clients and its own connections."""
-    container = next((one for one in host.container_host.containers if one.netns == netns), None)
+    container = next((container for container in host.container_host.containers if container.netns == netns), None)
     if container is None or any(gap.kind in ("rules", "sockets") for gap in host.unseen):
         gap = Unseen("host", "what happens to the container's clients on its host", "run meshnet doctor on the host")
         return replace(diagnosis, unseen=(*diagnosis.unseen, gap))
@@ -65,8 +65,8 @@ def with_host_side(diagnosis: Diagnosis, host: Snapshot, netns: int) -> Diagnosi
     )
 
 
-def _key(one: MapListener) -> object:
-    return one.family, one.transport, one.address, one.port
+def _key(listener: MapListener) -> object:
+    return listener.family, listener.transport, listener.address, listener.port
 
 
 def _gaps(publications: Publications) -> Iterator[Unseen]:
@@ -77,7 +77,7 @@ def _gaps(publications: Publications) -> Iterator[Unseen]:
         remedy = "run doctor as root on the engine's host, where docker ps lists them"
         yield Unseen("names", "the names and listeners of some containers", remedy)
     for service in publications.services:
-        if any(one.uplink and one.result == "unknown" for one in service.arrivals):
+        if any(arrival.uplink and arrival.result == "unknown" for arrival in service.arrivals):
             summary = f"which address {_title(service)} sees on port {service.port.port}"
             yield Unseen("paths", summary, "send a real packet with meshnet trace")
 
@@ -85,7 +85,10 @@ def _gaps(publications: Publications) -> Iterator[Unseen]:
 def _listener(service: Service) -> MapListener:
     port = service.port
     address = service.system.bound_to(service.port.address)
-    clients = (MapClient(one.sender, one.result, one.sees, _hop(one), one.uplink) for one in service.arrivals)
+    clients = (
+        MapClient(arrival.sender, arrival.result, arrival.sees, _hop(arrival), arrival.uplink)
+        for arrival in service.arrivals
+    )
     return MapListener(port.family, port.transport, address, port.port, "", tuple(dict.fromkeys(clients)), service.name)
 
 
@@ -107,17 +110,17 @@ def container_findings(publications: Publications, symptom: Symptom | None = Non
     causes = group_by(
         (replace(finding, containers=(service.name,)), f"{service.port.port}/{service.port.transport}")
         for service in publications.services
-        for one in service.arrivals
-        if one.uplink and _is_in_question(one, symptom) and (finding := _judge(service, one))
+        for arrival in service.arrivals
+        if arrival.uplink and _is_in_question(arrival, symptom) and (finding := _judge(service, arrival))
     )
     # One rule or route is one finding, however many containers it affects.
-    for group in group_by(((one.family, one.culprit or one.summary), one) for one in causes).values():
-        ports = list(dict.fromkeys(port for one in group for port in causes[one]))
+    for group in group_by(((cause.family, cause.culprit or cause.summary), cause) for cause in causes).values():
+        ports = list(dict.fromkeys(port for cause in group for port in causes[cause]))
         listed = ", ".join(ports[:MAX_PORTS_SHOWN]) + ", …" * (len(ports) > MAX_PORTS_SHOWN)
-        first = min(group, key=lambda one: one.severity != "warning")
-        others = dict.fromkeys(f"also, {one.summary}" for one in group if one.summary != first.summary)
+        first = min(group, key=lambda cause: cause.severity != "warning")
+        others = dict.fromkeys(f"also, {cause.summary}" for cause in group if cause.summary != first.summary)
         details = (f"on port {listed}", *first.details, *list(others)[:MAX_PORTS_SHOWN])
-        names = dict.fromkeys(name for one in group if one.severity == first.severity for name in one.containers)
+        names = dict.fromkeys(name for cause in group if cause.severity == first.severity for name in cause.containers)
         yield replace(first, details=details, containers=tuple(filter(None, names)))
 
 
@@ -181,9 +184,10 @@ def _judge(service: Service, arrival: Arrival) -> Finding | None:
 def _misrouted(system: System, arrival: Arrival) -> Finding:
     """Many tunnels only bring their own peers, so it takes a real connection to make this a warning."""
     flow, link = arrival.flow, arrival.uplink
-    failed = (one for one in system.snapshot.traffic if one.has_failed)
+    failed = (connection for connection in system.snapshot.traffic if connection.has_failed)
     server = (flow.family, flow.destination, flow.port)
-    attempt = next((one for one in failed if (one.family, one.destination, one.port) == server), None)
+    attempts = (attempt for attempt in failed if (attempt.family, attempt.destination, attempt.port) == server)
+    attempt = next(attempts, None)
     detail = "if the other end uses source NAT instead, containers see its address for every client"
     if attempt:
         detail = f"real connection from {system.format(attempt.source)}"

@@ -106,19 +106,21 @@ def _outcome_for_any_server(system: System, entry: Answer) -> MapCase:
 def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
     # The sample's server may be one of a few exceptions.
     sample = classes[0].flow
-    alike = [one for one in classes if contains(one.source, sample.source) and contains(one.port, sample.port)]
-    widest = max(alike, key=lambda one: sum(last - first + 1 for first, last in one.destination), default=classes[0])
+    alike = [flows for flows in classes if contains(flows.source, sample.source) and contains(flows.port, sample.port)]
+    widest = max(
+        alike, key=lambda flows: sum(last - first + 1 for first, last in flows.destination), default=classes[0]
+    )
     if group.target == "other hosts":
         flows = group.flows._replace(flow=replace(sample, destination=widest.flow.destination))
         group = Group(group.sender, group.target, group.traffic, flows)
-        classes = [widest, *(one for one in classes if one is not widest)]
+        classes = [widest, *(flows for flows in classes if flows is not widest)]
     cases: dict[MapCase, list[FlowClass]] = {}
     for flows in classes:
         cases.setdefault(_outcome_for_any_server(survey.system, survey.ask(flows.flow)), []).append(flows)
     for flows in _proxied_listeners(survey, group) if group.target == "this host" else ():
         cases.setdefault(outcome(survey.system, survey.ask(flows.flow)), []).append(flows)
     usual, *others = cases
-    exceptions = tuple(replace(one, selector=describe_classes(group, cases[one])) for one in others)
+    exceptions = tuple(replace(case, selector=describe_classes(group, cases[case])) for case in others)
     family = survey.system.family
     sender = group.sender.name
     return MapEntry(
@@ -135,9 +137,13 @@ def _proxied_listeners(survey: Survey, group: Group) -> Iterator[FlowClass]:
         if not is_in_group or server.port in system.proxy_ports or contains(group.flows.port, server.port):
             continue
         flows = group.flows._replace(flow=replace(sample, port=server.port), port=((server.port, server.port),))
-        for _, one in survey.classes([Group(group.sender, group.target, group.traffic, flows)]):
-            if one and survey.ask(one.flow).question.hop and outcome(system, survey.ask(one.flow)).result == "proxied":
-                yield one
+        for _, flow_class in survey.classes([Group(group.sender, group.target, group.traffic, flows)]):
+            if (
+                flow_class
+                and survey.ask(flow_class.flow).question.hop
+                and outcome(system, survey.ask(flow_class.flow)).result == "proxied"
+            ):
+                yield flow_class
 
 
 def describe_classes(group: Group, classes: list[FlowClass]) -> str:
@@ -174,7 +180,7 @@ def _listener(survey: Survey, server: Server) -> MapListener:
     clients = {sender.name: _client(survey, server, sender) for sender in survey.senders}
     usual = clients["local users"]
     special = [sender.name for sender in survey.senders if sender.flow.direction == "out"][1:]
-    shown = (one for name, one in clients.items() if name not in special or one.result != usual.result)
+    shown = (client for name, client in clients.items() if name not in special or client.result != usual.result)
     address = system.bound_to(server.address)
     return MapListener(system.family, server.transport, address, server.port, server.name, tuple(shown))
 
@@ -184,7 +190,7 @@ def _is_off_link(system: System, server: Server, sender: Sender) -> bool:
     if sender.flow.direction == "out" or not LINK_LOCAL.contains(system.family, server.address or 0):
         return False
     link = system.network.link(sender.flow.interface) if system.is_from_neighbour(sender.flow) else None
-    return link is None or all(one.number != server.address for one in link.addresses)
+    return link is None or all(address.number != server.address for address in link.addresses)
 
 
 def _client(survey: Survey, server: Server, sender: Sender) -> MapClient:

@@ -74,7 +74,9 @@ class Publications:
     @cached_property
     def ports(self) -> dict[PublishedPort, Container | None]:
         """What the engines report, and what their rules and docker-proxy show without them."""
-        ports: dict[PublishedPort, Container | None] = {port: one for one in self.host.containers for port in one.ports}
+        ports: dict[PublishedPort, Container | None] = {
+            port: container for container in self.host.containers for port in container.ports
+        }
         for relay in self.host.relays:
             if relay.listens:
                 ports.setdefault(relay.listens, self.host.owner(relay.family, relay.address))
@@ -83,8 +85,8 @@ class Publications:
         for port, container in list(ports.items()):
             if self._is_dual_stack(port, container):
                 ports.setdefault(replace(port, family=6), container)
-        wanted = ((port, one) for port, one in ports.items() if self._only in (None, one))
-        return {port: one for port, one in wanted if self.surveys[port.family].system.addresses}
+        wanted = ((port, container) for port, container in ports.items() if self._only in (None, container))
+        return {port: container for port, container in wanted if self.surveys[port.family].system.addresses}
 
     def _in_rules(self, survey: Survey, known: set[object]) -> Iterator[tuple[PublishedPort, Container | None]]:
         family = survey.system.family
@@ -99,27 +101,32 @@ class Publications:
     def _is_dual_stack(self, port: PublishedPort, container: Container | None) -> bool:
         """podman lists only IPv4 for a port in both families."""
         holders = filter(_is_reservation, self.surveys[6].system.sockets_on(port.transport, port.port))
-        has_ipv6 = container is not None and any(one.family == 6 for one in container.addresses)
-        return port.address is None and (has_ipv6 or any(one.family == 6 for one in holders))
+        has_ipv6 = container is not None and any(address.family == 6 for address in container.addresses)
+        return port.address is None and (has_ipv6 or any(holder.family == 6 for holder in holders))
 
     @cached_property
     def services(self) -> list[Service]:
         if not self.ports and not self.host.containers:
             return []
-        relayed = [one for relay in self.host.relays if not relay.listens and (one := self._from_relay(relay))]
+        relayed = [arrival for relay in self.host.relays if not relay.listens and (arrival := self._from_relay(relay))]
         services = []
         for port, container in list(self.ports.items())[:MAX_PORTS]:
             arrivals = [self._follow(start, start.flow, port, container) for start in self._senders(port)]
-            arrivals += [one for one in relayed if _is_addressed(port, one.flow) and self._is_local(one.flow)]
+            arrivals += [
+                arrival for arrival in relayed if _is_addressed(port, arrival.flow) and self._is_local(arrival.flow)
+            ]
             services.append(self._service(port, container, arrivals))
-        for one in (one for one in relayed if not self._is_local(one.flow)):  # straight to the container's address
-            assert one.relay is not None
-            port = PublishedPort(one.relay.transport, one.flow.family, one.flow.destination, one.flow.port)
-            services.append(self._service(port, self.host.owner(port.family, one.flow.destination), [one]))
+        direct = (arrival for arrival in relayed if not self._is_local(arrival.flow))
+        for arrival in direct:  # straight to the container's address
+            assert arrival.relay is not None
+            port = PublishedPort(
+                arrival.relay.transport, arrival.flow.family, arrival.flow.destination, arrival.flow.port
+            )
+            services.append(self._service(port, self.host.owner(port.family, arrival.flow.destination), [arrival]))
         return [service for service in services if self._only in (None, service.container)]
 
     def _service(self, port: PublishedPort, container: Container | None, arrivals: list[Arrival]) -> Service:
-        addresses = (format_address(*one.target[:2]) for one in arrivals if one.target)
+        addresses = (format_address(*arrival.target[:2]) for arrival in arrivals if arrival.target)
         name = container.name if container else next(addresses, "")
         return Service(self.surveys[port.family].system, port, name, container, tuple(arrivals))
 
@@ -129,13 +136,15 @@ class Publications:
     @cached_property
     def _bridges(self) -> set[str]:
         """The interfaces that lead to containers. All others are uplinks."""
-        targets = [(one.family, one.number) for container in self.host.containers for one in container.addresses]
+        targets = [
+            (address.family, address.number) for container in self.host.containers for address in container.addresses
+        ]
         targets += [(relay.family, relay.address) for relay in self.host.relays if relay.listens]
         used = {self.surveys[family].system.egress(address) for family, address in targets}
         defaults = {survey.system.uplink for survey in self.surveys.values()}
         links = self.snapshot.network.links
         return {
-            one.name for one in links if _is_engine_bridge(one.name) or (one.is_bridge and one.name in used)
+            link.name for link in links if _is_engine_bridge(link.name) or (link.is_bridge and link.name in used)
         } - defaults
 
     def _senders(self, port: PublishedPort) -> Iterator[Arrival]:
@@ -180,7 +189,7 @@ class Publications:
         if trace.end != "delivered":
             return self._arrive(start, trace, container)
         if port and trace.port == port.port and not answer.proxy:
-            for relay in (one for one in self.host.relays if one.listens == port):
+            for relay in (relay for relay in self.host.relays if relay.listens == port):
                 return self._follow(replace(start, relay=start.relay or relay), self._dial(relay), None, container)
         return replace(start, result="dropped" if _is_unserved(survey.system, trace, flow, port) else "unknown")
 
@@ -198,7 +207,7 @@ class Publications:
 
 def _clients(system: System, link: str) -> Iterator[tuple[str, int]]:
     stranger = system.remote + 1
-    yield from ((f"{link} neighbours", one) for one in system.neighbours(link)[:1] if one != stranger)
+    yield from ((f"{link} neighbours", address) for address in system.neighbours(link)[:1] if address != stranger)
     is_tunnel = link in system.snapshot.tunnels or link.startswith(TUNNEL_NAMES)
     is_private = is_tailscale(link)  # it admits only its own peers
     if link == system.uplink:
@@ -213,8 +222,8 @@ def _is_reservation(socket: ListeningSocket) -> bool:
 
 def _is_unserved(system: System, trace: Trace, flow: Flow, port: PublishedPort | None) -> bool:
     """Return whether a connection that stays on this host certainly doesn't reach the container."""
-    sockets = (one for one in system.sockets_on(flow.transport, trace.port) if flow.family in one.families)
-    receivers = (one for one in sockets if one.address in (None, trace.destination))
+    sockets = (socket for socket in system.sockets_on(flow.transport, trace.port) if flow.family in socket.families)
+    receivers = (socket for socket in sockets if socket.address in (None, trace.destination))
     is_elsewhere = port is not None and port.address not in (None, flow.destination)
     return is_elsewhere or all(map(_is_reservation, receivers))
 
@@ -226,8 +235,10 @@ def _is_addressed(port: PublishedPort, flow: Flow) -> bool:
 
 def _listens(container: Container, transport: str, trace: Trace) -> bool:
     """A container without any listener on the port may redirect it, or be about to start."""
-    sockets = [one for one in container.sockets or () if (one.transport, one.port) == (transport, trace.port)]
-    return not sockets or any(trace.family in one.families for one in sockets)
+    sockets = [
+        socket for socket in container.sockets or () if (socket.transport, socket.port) == (transport, trace.port)
+    ]
+    return not sockets or any(trace.family in socket.families for socket in sockets)
 
 
 def _is_engine_bridge(name: str) -> bool:

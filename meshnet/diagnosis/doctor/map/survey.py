@@ -83,13 +83,13 @@ class Survey:
         sockets = system.sockets if system.is_live and self.senders else []
         servers = (
             Server(socket.transport, socket.address, socket.port, socket.process.name if socket.process else "")
-            for socket in sorted(sockets, key=lambda one: (system.is_on_loopback(one), one.port))
+            for socket in sorted(sockets, key=lambda socket: (system.is_on_loopback(socket), socket.port))
             if socket.transport == "tcp" or socket.port < FIRST_EPHEMERAL_PORT or socket.port in system.proxy_ports
         )
         return list(dict.fromkeys(servers))
 
     def add_published(self, answers: Sequence[Answer]) -> None:
-        for entry in (one for one in answers if one.question.purpose == "publish" and one.first.redirected):
+        for entry in (entry for entry in answers if entry.question.purpose == "publish" and entry.first.redirected):
             flow = entry.flow
             name = f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
             names_server = any(match.side == "destination" for match in entry.question.capture.requires(Address))
@@ -105,11 +105,13 @@ class Survey:
         links = {}
         for link in self.system.network.links:
             if senders := [
-                one for one in self.senders if (one.flow.direction, one.flow.interface) == ("in", link.name)
+                sender for sender in self.senders if (sender.flow.direction, sender.flow.interface) == ("in", link.name)
             ]:
                 flow = replace(senders[0].flow, destination=self.system.remote, port=80, source_mac=None)
                 sources = merge_ranges(span for sender in senders for span in sender.sources)
-                own = merge_ranges((one.number, one.number) for one in link.addresses if one.family == flow.family)
+                own = merge_ranges(
+                    (address.number, address.number) for address in link.addresses if address.family == flow.family
+                )
                 to_host = replace(flow, destination=self.system.own_address(link.name))
                 inbound = FlowClass(to_host, sources, divide(own, UNICAST[flow.family])[0] or own, ALL_PORTS)
                 links[link.name] = inbound, FlowClass(flow, sources, senders[0].servers, ALL_PORTS)
@@ -127,7 +129,7 @@ class Survey:
         for link in system.addresses if system.network.assume_subnet_routes else ():
             cidr = system.subnet(link)
             routed[link] = [(cidr.network, cidr.last)]
-        chains = (one for _, one in system.chains if not one.name.startswith("KUBE-"))
+        chains = (chain for _, chain in system.chains if not chain.name.startswith("KUBE-"))
         rules = (rule for chain in chains if len(chain.rules) >= MIN_RULES_TO_INDEX for rule in chain.rules)
         listed = [match.ranges[0] for rule in rules for match in rule.matches if is_single_destination(match)]
         return [tuple(spans) for spans in (listed, *routed.values())][:MAX_INTERFACES]
@@ -170,7 +172,11 @@ class Survey:
             own = self.system.pod.tests.copy()
             return [*own, *(self._simulate(flow)[1] if is_met else ()), *self._route_tests(flow)]
 
-        return (one for one in explore(flows, tests, limit) if one and self.meets(capture, one.flow))
+        return (
+            flow_class
+            for flow_class in explore(flows, tests, limit)
+            if flow_class and self.meets(capture, flow_class.flow)
+        )
 
     def classes(self, groups: list[Group], other: Survey | None = None) -> Iterator[tuple[Group, FlowClass | None]]:
         """Yield classes that are alike here, and also in ``other``. None means that a group has too many."""
@@ -196,7 +202,9 @@ def _routed(system: System, flow: Flow) -> Flow:
 def find_senders(system: System) -> list[Sender]:
     """Return each interface's neighbours, distant clients, and the local users that the rules tell apart."""
     family, remote = system.family, system.remote
-    own = tuple((one.number,) * 2 for link in system.network.links for one in link.addresses if one.family == family)
+    own = tuple(
+        (address.number,) * 2 for link in system.network.links for address in link.addresses if address.family == family
+    )
     cidrs = {link: system.subnet(link) for link in system.addresses}
     subnets = {link: divide(((cidr.network + 1, cidr.last - 1),), own)[1] for link, cidr in cidrs.items()}
     others = divide(UNICAST[family], own)[1]
@@ -206,7 +214,9 @@ def find_senders(system: System) -> list[Sender]:
         cidr = cidrs[link]
         for client in (address for address in system.neighbours(link)[:1] if address != remote + 1):
             flow = Flow("in", family, "tcp", client, remote, SPARE_PORT, link, source_mac=_other_mac(system))
-            is_filtered = any(one.name == link and family in one.bridge_netfilter for one in system.network.links)
+            is_filtered = any(
+                device.name == link and family in device.bridge_netfilter for device in system.network.links
+            )
             nearby = (cidr.network,) * 2 if is_filtered else (cidr.network, cidr.last)  # rules see bridged traffic too
             servers = divide(others, (nearby, (cidr.last,) * 2, (client, client)))[1]
             behind = divide(others, _behind(system, link))[0] if link != uplink else ()
@@ -225,7 +235,7 @@ def _main_links(system: System, uplink: str) -> list[str]:
     tests = [InterfaceNames(match.names).build_test() for match in required(system.capture_matches, Interface)]
     bridges = {link.name for link in system.network.links if link.is_bridge}
     links = sorted(system.addresses, key=lambda link: link != uplink)
-    ranked = sorted(links, key=lambda one: (one != uplink, not any(test(one) for test in tests), one in bridges))
+    ranked = sorted(links, key=lambda link: (link != uplink, not any(test(link) for test in tests), link in bridges))
     return [link for link in links if link in ranked[:MAX_INTERFACES]]
 
 
@@ -254,20 +264,24 @@ def _devices(system: System, senders: list[Sender]) -> list[Sender]:
     """Return the neighbours that the rules know by their MAC address. A container is on its own bridge only."""
     macs = list(dict.fromkeys(match.address for match in of_kind(system.matches, FromMac)))[:MAX_DEVICES]
     containers = {
-        device.mac: (one.name, device) for one in system.snapshot.container_host.containers for device in one.devices
+        device.mac: (container.name, device)
+        for container in system.snapshot.container_host.containers
+        for device in container.devices
     }
     devices = [
-        Sender(f"{mac} on {one.flow.interface}", replace(one.flow, source_mac=mac), one.sources, one.servers)
-        for one in senders[1:3] or senders
+        Sender(
+            f"{mac} on {sender.flow.interface}", replace(sender.flow, source_mac=mac), sender.sources, sender.servers
+        )
+        for sender in senders[1:3] or senders
         for mac in macs
         if mac not in containers
     ]
-    for (name, device), one in product((containers[mac] for mac in macs if mac in containers), senders):
+    for (name, device), sender in product((containers[mac] for mac in macs if mac in containers), senders):
         for own in (cidr.network for cidr in device.addresses if cidr.family == system.family):
-            if one.flow.interface == device.bridge:
-                flow = replace(one.flow, source=own, source_mac=device.mac)
+            if sender.flow.interface == device.bridge:
+                flow = replace(sender.flow, source=own, source_mac=device.mac)
                 sources = ((own, own),)
-                devices.append(Sender(f"{name} on {device.bridge}", flow, sources, divide(one.servers, sources)[1]))
+                devices.append(Sender(f"{name} on {device.bridge}", flow, sources, divide(sender.servers, sources)[1]))
     return devices
 
 
@@ -275,8 +289,10 @@ def container_senders(system: System, container: Container) -> list[Sender]:
     """Return a container as a sender on each of its bridges, whether or not a rule names it."""
     family = system.family
     senders = []
-    own = tuple((one.number,) * 2 for link in system.network.links for one in link.addresses if one.family == family)
-    for device in (one for one in container.devices[:MAX_DEVICES] if one.bridge in system.addresses):
+    own = tuple(
+        (address.number,) * 2 for link in system.network.links for address in link.addresses if address.family == family
+    )
+    for device in (device for device in container.devices[:MAX_DEVICES] if device.bridge in system.addresses):
         subnet = system.subnet(device.bridge)
         servers = divide(UNICAST[family], merge_ranges((*own, (subnet.network, subnet.last))))[1]
         for source in (cidr.network for cidr in device.addresses if cidr.family == family):
@@ -290,7 +306,7 @@ def _local_senders(system: System, servers: Ranges) -> list[Sender]:
     flows = {"local users": flow}
     flows |= {f"{field} {number}": replace(flow, **{field: number}) for field, number in system.owner_ids}
     flows |= {f"cgroup {path}": replace(flow, cgroup=path) for path in system.named_cgroups}
-    return [Sender(name, one, ((flow.source, flow.source),), servers) for name, one in flows.items()]
+    return [Sender(name, variant, ((flow.source, flow.source),), servers) for name, variant in flows.items()]
 
 
 def find_groups(system: System, senders: list[Sender]) -> list[Group]:

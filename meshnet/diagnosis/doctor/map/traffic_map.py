@@ -136,7 +136,9 @@ class TrafficMap:
         return rows
 
     def _listener_rows(self) -> list[tuple[tuple[str, ...], list[str]]]:
-        merged = group_by(((str(one), _reached_by(one.clients)), one.family) for one in self.listeners)
+        merged = group_by(
+            ((str(listener), _reached_by(listener.clients)), listener.family) for listener in self.listeners
+        )
         return [((name, _families(families), clients), []) for (name, clients), families in merged.items()]
 
 
@@ -156,7 +158,9 @@ def _cells(entries: list[MapEntry]) -> Iterator[tuple[str, str]]:
 
 
 def _reached_by(clients: tuple[MapClient, ...]) -> str:
-    groups = group_by(((one.result, one.sees, one.hop), one.sender) for one in clients if one.result not in BLOCKED)
+    groups = group_by(
+        ((client.result, client.sees, client.hop), client.sender) for client in clients if client.result not in BLOCKED
+    )
     phrases = []
     for (result, sees, hop), senders in groups.items():
         words = ["everyone" if len(senders) == len(clients) > 1 else ", ".join(senders)]

@@ -36,7 +36,7 @@ def diagnose_attempt(
     # The client's own socket says nothing about a proxy, even if the two programs have the same name.
     recorded = dict.fromkeys((*snapshot.connections, *recording.places[0].connections))
     client = (followed.client_port, symptom.destination, symptom.port) if not symptom.interface else None
-    connections = tuple(one for one in recorded if (one.port, one.peer_address, one.peer_port) != client)
+    connections = tuple(socket for socket in recorded if (socket.port, socket.peer_address, socket.peer_port) != client)
     snapshot = replace(snapshot, symptom=symptom, connections=connections)
     diagnosis = without_server_view(diagnose_snapshot(snapshot, settings, thorough=thorough), snapshot)
 
@@ -51,7 +51,7 @@ def diagnose_attempt(
 
 
 def _system(snapshot: Snapshot, settings: PodSettings, symptom: Symptom) -> System:
-    return next(one for one in live_systems(snapshot, settings) if one.family == symptom.family)
+    return next(system for system in live_systems(snapshot, settings) if system.family == symptom.family)
 
 
 def _suspect(snapshot: Snapshot, settings: PodSettings, symptom: Symptom, end: End) -> Finding | None:
@@ -67,6 +67,6 @@ def _explain_onward(snapshot: Snapshot, settings: PodSettings, leg: FailedLeg) -
         return bypassed_proxy(system, source, leg.symptom) if leg.ending.end == "no-reply" else None
     if kinds := ONWARD_CAUSES.get(leg.ending.end):
         errors = diagnose_snapshot(replace(snapshot, symptom=leg.symptom), settings, with_map=False)
-        agreeing = (one for one in errors.with_severity("error") if leg.ending.culprit in (None, one.culprit))
-        return next((one for one in agreeing if one.kind in kinds), None)
+        agreeing = (error for error in errors.with_severity("error") if leg.ending.culprit in (None, error.culprit))
+        return next((error for error in agreeing if error.kind in kinds), None)
     return _suspect(snapshot, settings, leg.symptom, leg.ending.end)

@@ -42,24 +42,28 @@ class Side:
     """The packets that one end sent. ``data`` has each once, however often it was seen or sent."""
 
     def __init__(self, packets: Iterable[Sighting]) -> None:
-        self.packets = sorted((one for one in packets if one.is_on_wire and not one.error), key=lambda one: one.time)
+        on_wire = (packet for packet in packets if packet.is_on_wire and not packet.error)
+        self.packets = sorted(on_wire, key=lambda packet: packet.time)
         unique: dict[int, Sighting] = {}
-        for one in self.packets:
-            if one.size or one.transport == "udp":
-                unique.setdefault(one.identity, one)
+        for packet in self.packets:
+            if packet.size or packet.transport == "udp":
+                unique.setdefault(packet.identity, packet)
         self.data = list(unique.values())
         if self.data and self.data[0].transport == "tcp":
             start = self.data[0].identity
-            self.data.sort(key=lambda one: distance(start, one.identity))
-        self.messages = [Message(part, one) for one in self.data for part in one.contents or (Content("data"),)]
-        self.end = next((one for one in self.packets if one.flags & (FIN | RST)), None)
+            self.data.sort(key=lambda packet: distance(start, packet.identity))
+        self.messages = [
+            Message(part, packet) for packet in self.data for part in packet.contents or (Content("data"),)
+        ]
+        self.end = next((packet for packet in self.packets if packet.flags & (FIN | RST)), None)
 
     def acknowledged_from(self, sequence: int) -> int:
         """Return how many bytes this end has acknowledged from that sequence number on."""
-        return max((distance(sequence, one.acknowledged) for one in self.packets if one.flags & ACK), default=0)
+        distances = (distance(sequence, packet.acknowledged) for packet in self.packets if packet.flags & ACK)
+        return max(distances, default=0)
 
     def sent_from(self, sequence: int) -> int:
-        return max((distance(sequence, one.identity) + one.size for one in self.packets), default=0)
+        return max((distance(sequence, packet.identity) + packet.size for packet in self.packets), default=0)
 
     def size(self, start: Sighting) -> int:
         """Return how many bytes this end sent from that packet on."""
@@ -67,7 +71,9 @@ class Side:
 
     def unacknowledged(self, peer: Side) -> list[Sighting]:
         """Return each sighting of the data that the peer never acknowledged."""
-        return [one for one in self.packets if one.size and peer.acknowledged_from(one.identity) < one.size]
+        return [
+            packet for packet in self.packets if packet.size and peer.acknowledged_from(packet.identity) < packet.size
+        ]
 
 
 class Dialogue:
@@ -93,7 +99,9 @@ class Dialogue:
         if self.tunnel and requests and requests[0].kind == "proxy-header":
             self.header = requests.pop(0)
         self.requests = requests
-        self.answers = [one for one in answers if one.kind not in HTTP_STATUSES or one.code not in CONTINUE_CODES]
+        self.answers = [
+            answer for answer in answers if answer.kind not in HTTP_STATUSES or answer.code not in CONTINUE_CODES
+        ]
 
     @property
     def protocol(self) -> str:
@@ -101,28 +109,30 @@ class Dialogue:
 
     @property
     def statuses(self) -> list[Message]:
-        return [one for one in self.answers if one.kind in HTTP_STATUSES and self.protocol == "http"]
+        return [answer for answer in self.answers if answer.kind in HTTP_STATUSES and self.protocol == "http"]
 
     @property
     def tls_finished(self) -> Message | None:
         """The client's last part of a TLS handshake."""
         messages = self.requests if self.protocol == "tls" else ()
-        return next((one for one in messages if one.kind in ("tls-data", "tls-handshake")), None)
+        return next((message for message in messages if message.kind in ("tls-data", "tls-handshake")), None)
 
     @property
     def tls_requests(self) -> list[Message]:
         """The client's records after the handshake. In TLS 1.3, its first encrypted one still belongs to that."""
-        records = [one for one in self.requests if one.kind == "tls-data" and self.protocol == "tls"]
+        records = [request for request in self.requests if request.kind == "tls-data" and self.protocol == "tls"]
         return records[1:] if records and records[0] is self.tls_finished and records[0].code == 1 else records
 
     @property
     def tls_answers(self) -> list[Message]:
         """The server's records after the handshake, without the two equal session tickets that TLS 1.3 often has."""
         finished = self.tls_finished
-        records = [one for one in self.answers if finished and one.time >= finished.time and one.kind == "tls-data"]
+        records = [
+            answer for answer in self.answers if finished and answer.time >= finished.time and answer.kind == "tls-data"
+        ]
         for count in (1, 2):
-            lengths = {one.content.length for one in records[:count]}
-            is_pair = sum(one.code for one in records[:count]) == 2 and len(lengths) == 1
+            lengths = {record.content.length for record in records[:count]}
+            is_pair = sum(record.code for record in records[:count]) == 2 and len(lengths) == 1
             if is_pair and 0 < min(lengths) < MAX_TICKET_BYTES:
                 return records[count:]
         return records
@@ -151,13 +161,13 @@ def distance(start: int, end: int) -> int:
 
 def was_retransmitted(packets: Sequence[Sighting]) -> bool:
     first_times: dict[int, float] = {}
-    delays = (one.time - first_times.setdefault(one.identity, one.time) for one in packets)
+    delays = (packet.time - first_times.setdefault(packet.identity, packet.time) for packet in packets)
     return any(delay >= RETRANSMISSION_MILLISECONDS for delay in delays)
 
 
 def _take_through(messages: list[Message], kinds: Sequence[ContentKind]) -> list[Message]:
     """Remove and return the messages up to the first of these kinds, or all of them."""
-    count = next((number for number, one in enumerate(messages, 1) if one.kind in kinds), len(messages))
+    count = next((number for number, message in enumerate(messages, 1) if message.kind in kinds), len(messages))
     taken = messages[:count]
     messages[:] = messages[count:]
     return taken

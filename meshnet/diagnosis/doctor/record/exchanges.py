@@ -42,23 +42,24 @@ class Exchange:
     def dialogue(self) -> Dialogue:
         if self.first.transport == "udp":
             return Dialogue(self.requests, self.replies)
-        forward = {(one.sender, one.receiver) for one in self.requests}
-        from_client = [one for one in self.segments if (one.sender, one.receiver) in forward]
-        return Dialogue(from_client, [one for one in self.segments if (one.sender, one.receiver) not in forward])
+        forward = {(packet.sender, packet.receiver) for packet in self.requests}
+        from_client = [packet for packet in self.segments if (packet.sender, packet.receiver) in forward]
+        from_server = [packet for packet in self.segments if (packet.sender, packet.receiver) not in forward]
+        return Dialogue(from_client, from_server)
 
     def first_request_only(self) -> Exchange:
         """Leave out the later HTTP requests, because a proxy may use the connection for other clients."""
-        later = [one.time for one in self.dialogue.requests if one.kind in HTTP_REQUESTS][1:]
+        later = [request.time for request in self.dialogue.requests if request.kind in HTTP_REQUESTS][1:]
         if not later:
             return self
-        return replace(self, segments=tuple(one for one in self.segments if one.time < later[0]), is_cut=True)
+        return replace(self, segments=tuple(packet for packet in self.segments if packet.time < later[0]), is_cut=True)
 
     def starts_in(self, place: int) -> bool:
         """Return whether a program in that namespace sent the request."""
-        here = [one for one in self.requests if one.place == place and one.point != "conntrack"]
-        on_wire = min((one for one in here if one.is_on_wire), key=lambda one: one.time, default=None)
+        here = [packet for packet in self.requests if packet.place == place and packet.point != "conntrack"]
+        on_wire = min((packet for packet in here if packet.is_on_wire), key=lambda packet: packet.time, default=None)
         if on_wire is None:
-            return any(one.point != "prerouting" for one in here)
+            return any(packet.point != "prerouting" for packet in here)
         return on_wire.point == "out" or on_wire.link == "lo"
 
 
@@ -66,7 +67,7 @@ class Packets:
     """Recorded packets, indexed by what ties them together."""
 
     def __init__(self, sightings: Iterable[Sighting]) -> None:
-        self._all = sorted(sightings, key=lambda one: one.time)
+        self._all = sorted(sightings, key=lambda packet: packet.time)
         self._attempts: dict[Symptom, list[Sighting]] = {}
         self._exchanges: dict[Sighting, Exchange] = {}
         self._openings: dict[object, dict[int, Sighting]] = {}
@@ -74,15 +75,17 @@ class Packets:
         self._by_ends: dict[object, list[Sighting]] = {}
         self._by_acknowledged: dict[int, list[Sighting]] = {}
         self._datagrams_to: dict[Endpoint, list[Sighting]] = {}
-        for one in self._all:
-            if one.transport == "udp":
-                self._datagrams_to.setdefault(one.receiver, []).append(one)
-            self._by_identity.setdefault(_identity(one), []).append(one)
-            self._by_ends.setdefault((one.transport, one.sender, one.receiver), []).append(one)
-            if one.can_open:
-                self._openings.setdefault((one.transport, one.receiver), {}).setdefault(one.source_port, one)
-            if one.flags & ACK and one.flags & (SYN | RST):
-                self._by_acknowledged.setdefault(one.acknowledged, []).append(one)
+        for packet in self._all:
+            if packet.transport == "udp":
+                self._datagrams_to.setdefault(packet.receiver, []).append(packet)
+            self._by_identity.setdefault(_identity(packet), []).append(packet)
+            self._by_ends.setdefault((packet.transport, packet.sender, packet.receiver), []).append(packet)
+            if packet.can_open:
+                self._openings.setdefault((packet.transport, packet.receiver), {}).setdefault(
+                    packet.source_port, packet
+                )
+            if packet.flags & ACK and packet.flags & (SYN | RST):
+                self._by_acknowledged.setdefault(packet.acknowledged, []).append(packet)
 
     def attempts(self, symptom: Symptom) -> list[Exchange]:
         """Return the latest attempts of the client in question, oldest first."""
@@ -95,30 +98,31 @@ class Packets:
 
     def _find_attempts(self, symptom: Symptom) -> list[Sighting]:
         firsts: dict[object, Sighting] = {}
-        candidates = [one for one in self._all if is_request(symptom, one)]
+        candidates = [packet for packet in self._all if is_request(symptom, packet)]
         if symptom.source is None:
-            candidates = [one for one in candidates if one.point == "user"] or self._untraced(symptom, candidates)
-        for one in candidates:
-            firsts.setdefault((one.sender, one.identity if one.transport == "tcp" else 0), one)
+            from_user = [packet for packet in candidates if packet.point == "user"]
+            candidates = from_user or self._untraced(symptom, candidates)
+        for packet in candidates:
+            firsts.setdefault((packet.sender, packet.identity if packet.transport == "tcp" else 0), packet)
         # A transparent proxy connects onward with the addresses that a remote client used.
-        arrived = [one for one in firsts.values() if not self.exchange(one).starts_in(0)]
+        arrived = [packet for packet in firsts.values() if not self.exchange(packet).starts_in(0)]
         return arrived or list(firsts.values())
 
     def latest_attempts(self, symptom: Symptom, now: int) -> list[Exchange]:
         """Return the latest attempt that had time to finish, or else the earliest, and those after it."""
         attempts = self._all_attempts(symptom)
-        ripe = sum(now - one.milliseconds >= PATIENCE_MILLISECONDS for one in attempts)
+        ripe = sum(now - attempt.milliseconds >= PATIENCE_MILLISECONDS for attempt in attempts)
         return list(map(self.exchange, attempts[max(ripe - 1, 0) :][:MAX_ATTEMPTS]))
 
     def _untraced(self, symptom: Symptom, requests: list[Sighting]) -> list[Sighting]:
         """Find a local client's request without a trace. After REDIRECT, only its reply shows the server's address."""
-        if any(one.point == "output" for one in requests):
+        if any(packet.point == "output" for packet in requests):
             return []  # the trace says that they are another user's
         for reply in self._all:
             if reply.sender == (symptom.destination, symptom.port) and reply.link == "lo":
-                requests += [one for one in self._all if one.can_open and one.sender == reply.receiver][:1]
-        local = (one for one in requests if self.exchange(one).starts_in(0))
-        return sorted(local, key=lambda one: (one.time, one.link != "lo"))[:1]  # a later one may be a proxy's
+                requests += [packet for packet in self._all if packet.can_open and packet.sender == reply.receiver][:1]
+        local = (packet for packet in requests if self.exchange(packet).starts_in(0))
+        return sorted(local, key=lambda packet: (packet.time, packet.link != "lo"))[:1]  # a later one may be a proxy's
 
     def exchange(self, first: Sighting) -> Exchange:
         if first not in self._exchanges:
@@ -126,59 +130,59 @@ class Packets:
         return self._exchanges[first]
 
     def _copies(self, packet: Sighting) -> list[Sighting]:
-        return [packet, *(one for one in self._by_identity[_identity(packet)] if _is_copy(packet, one))]
+        return [packet, *(other for other in self._by_identity[_identity(packet)] if _is_copy(packet, other))]
 
     def _errors(self, packet: Sighting) -> list[Sighting]:
-        return [one for one in self._by_identity[_identity(packet)] if one.error]
+        return [other for other in self._by_identity[_identity(packet)] if other.error]
 
     def _datagrams(self, first: Sighting) -> Exchange:
         requests = self._copies(first)
-        ends = dict.fromkeys((one.sender, one.receiver) for one in requests)
-        backward = [one for near, far in ends for one in self._by_ends.get(("udp", far, near), ())]
+        ends = dict.fromkeys((packet.sender, packet.receiver) for packet in requests)
+        backward = [packet for near, far in ends for packet in self._by_ends.get(("udp", far, near), ())]
         # A server that is bound to all addresses may answer from another one.
-        to_client = [*backward, *(one for near, _ in ends for one in self._datagrams_to.get(near, ()))]
-        answers = [one for one in to_client if not one.error and one.time >= first.time][:1]
-        replies = sorted((one for answer in answers for one in self._copies(answer)), key=lambda one: one.time)
+        to_client = [*backward, *(packet for near, _ in ends for packet in self._datagrams_to.get(near, ()))]
+        answers = [packet for packet in to_client if not packet.error and packet.time >= first.time][:1]
+        replies = sorted((copy for answer in answers for copy in self._copies(answer)), key=lambda packet: packet.time)
         return Exchange(tuple(requests), (*self._errors(first), *replies), ())
 
     def _connection(self, first: Sighting) -> Exchange:
         requests = self._copies(first)
         ends = dict.fromkeys(
-            pair for one in requests for pair in ((one.sender, one.receiver), (one.receiver, one.sender))
+            pair for packet in requests for pair in ((packet.sender, packet.receiver), (packet.receiver, packet.sender))
         )
         numbers = {(first.identity + 1 + size) & SEQUENCE_MASK for size in (0, first.size) if first.can_open}
-        replies = [one for number in numbers for one in self._by_acknowledged.get(number, ())]
+        replies = [packet for number in numbers for packet in self._by_acknowledged.get(number, ())]
         ends |= dict.fromkeys((reply.sender, reply.receiver) for reply in replies)
-        packets = (one for near, far in ends for one in self._by_ends.get(("tcp", near, far), ()))
-        later = sorted((one for one in packets if one.time >= first.time), key=lambda one: one.time)
-        if any(one.flags & SYN for one in replies):
-            replies = [one for one in replies if one.flags & SYN]
-        own = takewhile(lambda one: not _starts_another(first, one), later)
-        segments = tuple(one for one in own if one.size or not one.flags & SYN)
+        packets = (packet for near, far in ends for packet in self._by_ends.get(("tcp", near, far), ()))
+        later = sorted((packet for packet in packets if packet.time >= first.time), key=lambda packet: packet.time)
+        if any(reply.flags & SYN for reply in replies):
+            replies = [reply for reply in replies if reply.flags & SYN]
+        own = takewhile(lambda packet: not _starts_another(first, packet), later)
+        segments = tuple(packet for packet in own if packet.size or not packet.flags & SYN)
         return Exchange(tuple(requests), (*self._errors(first), *replies), segments, is_cut=not first.can_open)
 
     def sent_between(self, exchange: Exchange, end: float) -> Iterator[Sighting]:
         """Yield the first packet of each other request from the start of an exchange until ``end``."""
         own = (*exchange.requests, *exchange.replies)
-        known = {frozenset((one.sender, one.receiver)) for one in own}
+        known = {frozenset((packet.sender, packet.receiver)) for packet in own}
         own_ends = set(known)
         identities = set(map(_identity, own))
         fresh = set[object]()
-        start = bisect_left(self._all, exchange.first.time, key=lambda one: one.time)
-        for one in takewhile(lambda one: one.time <= end, islice(self._all, start, None)):
-            if one.error or one.point == "conntrack" or not (one.can_open or one.size):
+        start = bisect_left(self._all, exchange.first.time, key=lambda packet: packet.time)
+        for packet in takewhile(lambda packet: packet.time <= end, islice(self._all, start, None)):
+            if packet.error or packet.point == "conntrack" or not (packet.can_open or packet.size):
                 continue
-            ends = frozenset((one.sender, one.receiver))
-            is_new = _identity(one) not in identities
-            is_next_request = _is_message(one) and ends not in fresh and ends not in own_ends
-            if is_new and (one.flags & SYN or ends not in known or is_next_request) and not self._is_answer(one):
-                yield one
-            if one.flags & SYN:
+            ends = frozenset((packet.sender, packet.receiver))
+            is_new = _identity(packet) not in identities
+            is_next_request = _is_message(packet) and ends not in fresh and ends not in own_ends
+            if is_new and (packet.flags & SYN or ends not in known or is_next_request) and not self._is_answer(packet):
+                yield packet
+            if packet.flags & SYN:
                 fresh.add(ends)
-            elif _is_message(one):
+            elif _is_message(packet):
                 fresh.discard(ends)
             known.add(ends)
-            identities.add(_identity(one))
+            identities.add(_identity(packet))
 
     def _is_answer(self, packet: Sighting) -> bool:
         if packet.flags & SYN:
@@ -207,17 +211,17 @@ def is_request(symptom: Symptom, packet: Sighting) -> bool:
 def with_wire_times(sightings: Sequence[Sighting]) -> list[Sighting]:
     """Give each traced packet the kernel's time from the capture. The trace itself has none."""
     captured: dict[object, Sighting] = {}
-    for one in sorted(sightings, key=lambda one: one.time):
-        if one.is_on_wire and not one.error:
-            captured.setdefault((_identity(one), one.flags, one.source_port), one)
-            captured.setdefault((_identity(one), one.flags), one)
+    for packet in sorted(sightings, key=lambda packet: packet.time):
+        if packet.is_on_wire and not packet.error:
+            captured.setdefault((_identity(packet), packet.flags, packet.source_port), packet)
+            captured.setdefault((_identity(packet), packet.flags), packet)
 
     def retime(packet: Sighting) -> Sighting:
         key = _identity(packet), packet.flags
         twin = captured.get((*key, packet.source_port)) or captured.get(key, packet)
         return replace(packet, milliseconds=twin.milliseconds, microseconds=twin.microseconds)
 
-    return [one if one.is_on_wire else retime(one) for one in sightings]
+    return [packet if packet.is_on_wire else retime(packet) for packet in sightings]
 
 
 def _is_copy(packet: Sighting, other: Sighting) -> bool:
@@ -235,7 +239,7 @@ def _is_copy(packet: Sighting, other: Sighting) -> bool:
 
 def _is_message(packet: Sighting) -> bool:
     """Return whether a packet starts a request of its own, on a flow that several clients may share."""
-    return packet.transport == "udp" or any(one.kind in HTTP_REQUESTS for one in packet.contents)
+    return packet.transport == "udp" or any(content.kind in HTTP_REQUESTS for content in packet.contents)
 
 
 def _starts_another(first: Sighting, packet: Sighting) -> bool:

@@ -133,11 +133,11 @@ class _Follower:
         if not links[0].is_firm:
             return _with_possible_onward(hop, [link.hop for link in links])
         chains = [_join(hop, link, self.follow(link.hop)) for link in links[:MAX_ALTERNATIVES]]
-        chain = max(chains, key=lambda one: len(one.hops))
-        if len({one.ending.result for one in chains}) > 1:
+        chain = max(chains, key=lambda branch: len(branch.hops))
+        if len({branch.ending.result for branch in chains}) > 1:
             chain = replace(chain, ending=_unvouched(hop))
         sources = {link.hop.source for link in links[:MAX_ALTERNATIVES]}
-        if len({one.address for one in chains}) > 1 or any(link.hop.source not in sources for link in links):
+        if len({branch.address for branch in chains}) > 1 or any(link.hop.source not in sources for link in links):
             return replace(chain, doubt=f"the leg from {hop.program} can't be told from other clients' legs")
         return chain
 
@@ -191,7 +191,7 @@ def _with_possible_onward(hop: RecordedHop, others: list[RecordedHop]) -> _Chain
     ending = _unvouched(hop)
     other = others[0]
     step = Step(f"a local program then connected: {other.flow}, and {other.ending.summary}")
-    if hop.ending.result == "works" and all(one.ending.has_failed for one in others) and not ending.is_proven:
+    if hop.ending.result == "works" and all(leg.ending.has_failed for leg in others) and not ending.is_proven:
         ending = Ending("unclear", f"{hop.server} answered, but a connection that may be its own failed")
     doubt = f"{hop.server} sees {hop.source}, but may have passed the connection on to {other.target}"
     return _Chain((hop,), ending, (step,), doubt)
@@ -229,7 +229,7 @@ def _has_other_size(hop: RecordedHop, link: Link) -> bool:
 
 
 def _with_unsent_syn(hop: RecordedHop, failure: Ending) -> Ending:
-    if hop.exchange.first.transport == "udp" or any(one.is_on_wire for one in hop.exchange.requests):
+    if hop.exchange.first.transport == "udp" or any(packet.is_on_wire for packet in hop.exchange.requests):
         return failure
     return replace(failure, summary=f"its SYN never left this host: {failure.summary}")
 
@@ -287,7 +287,7 @@ def _address_note(chain: _Chain) -> str:
         return ""
     udp = " --udp" * (last.exchange.first.transport == "udp")
     target = shlex.quote(last.target)
-    is_here = last.is_taken and not any(one.place for one in last.exchange.requests)
+    is_here = last.is_taken and not any(packet.place for packet in last.exchange.requests)
     command = UNWRAP_HERE if is_here else UNWRAP_THERE
     listen = format_endpoint(last.exchange.first.family, (0, 0)).removesuffix(":0")
     unwrap = command.format(udp=udp, target=target, listen=shlex.quote(f"{listen}:PORT"), source=last.source)

@@ -71,7 +71,7 @@ class RecordedHop(Leg):
 
     @property
     def listener_port(self) -> int | None:
-        ports = {one.port for one in self._listeners()}
+        ports = {listener.port for listener in self._listeners()}
         return ports.pop() if len(ports) == 1 and not self._tun_owner else None
 
     @property
@@ -93,17 +93,17 @@ class RecordedHop(Leg):
         if sender is None or self._place:
             return None
         sockets = self._recording.places[0].connections
-        mark = next((one.mark for one in sockets if (one.address, one.port) == first.sender), 0)
+        mark = next((socket.mark for socket in sockets if (socket.address, socket.port) == first.sender), 0)
         symptom = Symptom(first.family, first.transport, *first.receiver, first.source, sender.uid, sender.gid)
         return replace(symptom, source_port=first.source_port, mark=mark)
 
     def best_links(self) -> list[Link]:
         """Return the onward legs with the best evidence, without those that only continue one of the others."""
         links = sorted(self._links(), key=lambda link: (link.rank, link.is_firm), reverse=True)
-        best = [one for one in links if one.rank == links[0].rank]
-        best = [one for one in best if not any(other.hop._leads_to(one.hop) for other in best)] or best
-        is_mixed = len({one.hop._service for one in best if one.is_by_timing}) > 1
-        return [replace(one, is_firm=False) for one in best] if is_mixed else best
+        best = [link for link in links if link.rank == links[0].rank]
+        best = [link for link in best if not any(other.hop._leads_to(link.hop) for other in best)] or best
+        is_mixed = len({link.hop._service for link in best if link.is_by_timing}) > 1
+        return [replace(link, is_firm=False) for link in best] if is_mixed else best
 
     def _leads_to(self, other: RecordedHop) -> bool:
         is_within = self._first.time < other._first.time <= deadline(self._exchange)
@@ -135,8 +135,8 @@ class RecordedHop(Leg):
     @cached_property
     def _client_ports(self) -> set[int]:
         exchanges = [hop._exchange for hop in (*self.earlier, self)]
-        announced = {one.dialogue.header.code for one in exchanges if one.dialogue.header}
-        return announced | {one.source_port for exchange in exchanges for one in exchange.requests}
+        announced = {exchange.dialogue.header.code for exchange in exchanges if exchange.dialogue.header}
+        return announced | {packet.source_port for exchange in exchanges for packet in exchange.requests}
 
     def _is_for_another_client(self, other: Exchange) -> bool:
         """A leg names another client in its header, or goes back to one from a listener on the way."""
@@ -166,7 +166,7 @@ class RecordedHop(Leg):
         is_named = self._is_named_by(other)
         is_rival = not is_owned and self._is_rival(other)
         has_sidecar = any(
-            one.transparent or is_relay(one.process) for one in self._recording.places[self._end_place].sockets
+            socket.transparent or is_relay(socket.process) for socket in self._recording.places[self._end_place].sockets
         )
         is_copy = similarity.has_same_request and similarity.has_same_answer
         if is_rival and not (self._may_hide_proxy(other) and (is_copy or (has_sidecar and not self.is_relay))):
@@ -194,9 +194,11 @@ class RecordedHop(Leg):
         return Link(other, similarity, is_firm, is_by_timing, rank)
 
     def _sender(self) -> Process | None:
-        owners = (self._owner(self._place, one.sender, one.receiver) for one in self._exchange.requests)
+        owners = (self._owner(self._place, packet.sender, packet.receiver) for packet in self._exchange.requests)
         sockets = self._recording.places[self._place].sockets if self._first.transport == "udp" else ()
-        unconnected = (one.process for one in sockets if (one.transport, one.port) == ("udp", self._first.source_port))
+        unconnected = (
+            socket.process for socket in sockets if (socket.transport, socket.port) == ("udp", self._first.source_port)
+        )
         return next(filter(None, (*owners, *unconnected)), None)
 
     def _is_named_by(self, other: RecordedHop) -> bool:
@@ -209,7 +211,7 @@ class RecordedHop(Leg):
 
     def _is_rival(self, other: RecordedHop) -> bool:
         """Return whether a leg goes to a listener that this connection has already passed."""
-        is_transparent = any(one.transparent for one in self._listeners()) or self._is_named_by(other)
+        is_transparent = any(listener.transparent for listener in self._listeners()) or self._is_named_by(other)
         passed = self.earlier if self._may_hide_proxy(other) and is_transparent else (*self.earlier, self)
         return any(hop._service == other._service for hop in passed)
 
@@ -224,7 +226,7 @@ class RecordedHop(Leg):
         if other._exchange.is_reused and not is_owned:
             return False
         causes = (self._first, *ours.client.data)
-        if not is_owned and not any(0 <= other._first.time - one.time <= SOON_MILLISECONDS for one in causes):
+        if not is_owned and not any(0 <= other._first.time - cause.time <= SOON_MILLISECONDS for cause in causes):
             return False
         sealed = ours.tls_requests
         if sealed and theirs.protocol == "http" and theirs.requests[0].time < sealed[0].time:
@@ -270,18 +272,18 @@ class RecordedHop(Leg):
     def may_have_missed_onward(self) -> bool:
         """Return whether the program may have used a connection whose packets weren't all read."""
         taker = self._taker()
-        own = {one.ports for one in self._exchange.requests}
+        own = {packet.ports for packet in self._exchange.requests}
         sockets = self._recording.places[self._end_place].connections
         busy = set(self._recording.sampled) - own
-        outgoing = (one for one in sockets if one.outgoing and taker and one.process == taker)
-        return self._is_blind() or any(tuple(sorted((one.port, one.peer_port))) in busy for one in outgoing)
+        outgoing = (socket for socket in sockets if socket.outgoing and taker and socket.process == taker)
+        return self._is_blind() or any(tuple(sorted((socket.port, socket.peer_port))) in busy for socket in outgoing)
 
     def unsent_onward(self) -> tuple[str, Ending] | None:
         """Return an onward connection that has a socket, but whose SYN no interface carried, and its failure."""
         taker = self._taker()
         if not (self._recording.is_complete and taker):
             return None
-        sent = {one.source_port for one in self._recording.sightings if one.can_open and one.is_on_wire}
+        sent = {packet.source_port for packet in self._recording.sightings if packet.can_open and packet.is_on_wire}
         for socket in self._recording.places[self._end_place].connections:
             is_unsent = socket.state == "syn-sent" and socket.port not in sent
             if is_unsent and socket.process and socket.process.name == taker.name:
@@ -293,19 +295,23 @@ class RecordedHop(Leg):
 
     def reply_port_holder(self) -> str:
         """Name the socket that keeps a transparent proxy from binding the address that it must reply from."""
-        for one in self._recording.places[self._end_place].sockets if self.is_intercepted() else ():
-            is_same_port = (one.transport, one.port, one.address) == ("udp", self._first.port, None)
-            if is_same_port and self._first.family in one.families and one.process != self._taker():
-                return f"{one.process or 'another program'} holds {self._endpoint((0, one.port))}"
+        for socket in self._recording.places[self._end_place].sockets if self.is_intercepted() else ():
+            is_same_port = (socket.transport, socket.port, socket.address) == ("udp", self._first.port, None)
+            if is_same_port and self._first.family in socket.families and socket.process != self._taker():
+                return f"{socket.process or 'another program'} holds {self._endpoint((0, socket.port))}"
         return ""
 
     def logged_reason(self) -> str:
         """Return why meshnet's proxy at the end of this leg refused or lost the connection, or ""."""
-        senders = {(one.transport, *one.sender) for one in self._exchange.requests}
-        reasons = (one for one in self._recording.reasons if (one.transport, one.source, one.source_port) in senders)
+        senders = {(packet.transport, *packet.sender) for packet in self._exchange.requests}
+        reasons = (
+            reason
+            for reason in self._recording.reasons
+            if (reason.transport, reason.source, reason.source_port) in senders
+        )
         # Any user can open a health socket, but speaks only for that user's listeners.
-        trusted = {0, *(one.uid for one in self._listeners())}
-        return next((one.text for one in reasons if one.uid in trusted), "")
+        trusted = {0, *(listener.uid for listener in self._listeners())}
+        return next((reason.text for reason in reasons if reason.uid in trusted), "")
 
 
 Hop = RecordedHop  # deprecated

@@ -70,7 +70,7 @@ class Judge:
         self._client = client
         self._server = server
         packets = (*dialogue.client.packets, *dialogue.server.packets)
-        self._is_sampled = not {one.ports for one in packets}.isdisjoint(recording.sampled)
+        self._is_sampled = not {packet.ports for packet in packets}.isdisjoint(recording.sampled)
 
     def ending(self) -> Ending:
         dialogue = self._dialogue
@@ -97,16 +97,16 @@ class Judge:
             if not lost or not self._is_stuck(lost, receiver):
                 continue
             text = f"{target} never acknowledged data from {source}"
-            has_hole = receiver.acknowledged_from(min(lost, key=lambda one: one.identity).identity) < -LARGE_BYTES
-            has_passed = any(one.size > LARGE_BYTES and one not in lost for one in sender.data)
-            if (has_hole or any(one.size > LARGE_BYTES for one in lost)) and not has_passed:
+            has_hole = receiver.acknowledged_from(min(lost, key=lambda packet: packet.identity).identity) < -LARGE_BYTES
+            has_passed = any(packet.size > LARGE_BYTES and packet not in lost for packet in sender.data)
+            if (has_hole or any(packet.size > LARGE_BYTES for packet in lost)) and not has_passed:
                 text += "; small packets arrive and large packets don't, as with a wrong MTU"
                 return Ending("stalled", text, advice=MTU_ADVICE)
             return Ending("stalled", text)
         return None
 
     def _is_stuck(self, lost: list[Sighting], receiver: Side) -> bool:
-        reset = next((one.time for one in receiver.packets if one.flags & RST), self._recording.milliseconds)
+        reset = next((packet.time for packet in receiver.packets if packet.flags & RST), self._recording.milliseconds)
         if reset - lost[0].time < PATIENCE_MILLISECONDS:
             return False
         return was_retransmitted(lost) or (self._recording.is_complete and not (self._is_sampled or self._is_cut))
@@ -216,7 +216,7 @@ class Judge:
 
     def _http(self) -> Ending:
         statuses = self._dialogue.statuses
-        code = next((one.code for one in statuses if one.code >= 500), statuses[-1].code)
+        code = next((status.code for status in statuses if status.code >= 500), statuses[-1].code)
         outcome = f"answered with {code}"
         text = f"{self._server} {outcome}"
         if self._recording.is_own_attempt and code in NO_HEAD:
@@ -225,7 +225,10 @@ class Judge:
             return Ending("error-answer", text, outcome=outcome, advice=f"read the log of {self._server}")
         if code in DOUBTFUL_STATUSES:
             return Ending("unclear", f"{text}; it may expect TLS or another request", outcome=outcome)
-        request = [one for one in self._dialogue.requests if one.protocol == "http" and one.kind != "http-end"][-1]
+        http_requests = [
+            request for request in self._dialogue.requests if request.protocol == "http" and request.kind != "http-end"
+        ]
+        request = http_requests[-1]
         if request.time > self._dialogue.answers[-1].time and self._has_waited(request.packet):
             return self._unanswered(request)
         if unfinished := self._unfinished(statuses[-1], text):
@@ -237,13 +240,17 @@ class Judge:
     def _unfinished(self, status: Message, text: str) -> Ending | None:
         """Return how a response ended whose body was not seen to arrive in full."""
         dialogue = self._dialogue
-        asked = [one.kind for one in dialogue.requests if one.kind in HTTP_REQUESTS and one.time <= status.time]
+        asked = [
+            request.kind
+            for request in dialogue.requests
+            if request.kind in HTTP_REQUESTS and request.time <= status.time
+        ]
         if asked[-1:] == ["http-head"] or status.code in NO_BODY:
             return None
         is_whole = self._is_whole(status)
         if is_whole or (is_whole is None and not self._was_reset()):
             return None
-        is_aborted = any(one.flags & RST for one in dialogue.client.packets) or self._has_given_up()
+        is_aborted = any(packet.flags & RST for packet in dialogue.client.packets) or self._has_given_up()
         if dialogue.server.end and (dialogue.has_server_closed_first or not is_aborted):
             return Ending("cut-short", f"{text}, but {_verb(dialogue.server.end)} the connection before the body ended")
         is_unwatched = (self._is_sampled or not self._recording.is_complete) and not dialogue.client.end
@@ -253,7 +260,7 @@ class Judge:
             return Ending("unclear", f"{text}, but then the body paused, and never ended")
         text += ", but the rest of the body never came"
         missing = status.content.length - dialogue.server.sent_from(status.packet.identity)
-        if missing < LARGE_BYTES or any(one.size > LARGE_BYTES for one in dialogue.server.data):
+        if missing < LARGE_BYTES or any(packet.size > LARGE_BYTES for packet in dialogue.server.data):
             return Ending("stalled", text)
         return Ending("stalled", f"{text}; the server hangs, or large packets are lost", advice=MTU_ADVICE)
 
@@ -284,13 +291,13 @@ class Judge:
         dialogue = self._dialogue
         advice = "check the certificates, the server name and the TLS versions of both ends"
         for sender, messages in ((self._server, dialogue.answers), (self._client, dialogue.requests)):
-            for alert in (one for one in messages if one.kind == "tls-alert"):
+            for alert in (message for message in messages if message.kind == "tls-alert"):
                 name = TLS_ALERTS.get(alert.code, f"number {alert.code}")
                 return Ending("error-answer", f"{sender} ended the TLS handshake with an alert: {name}", advice=advice)
         sealed = dialogue.tls_requests
         finished = dialogue.tls_finished
-        if sealed and any(one.time > sealed[0].time for one in dialogue.tls_answers):
-            has_said_goodbye = any(one.kind == "tls-close" for one in (*dialogue.answers, *dialogue.requests))
+        if sealed and any(answer.time > sealed[0].time for answer in dialogue.tls_answers):
+            has_said_goodbye = any(message.kind == "tls-close" for message in (*dialogue.answers, *dialogue.requests))
             return ANSWERED if has_said_goodbye else self._after_answer()
         if finished is None:
             text = f"{self._client} never finished the TLS handshake with {self._server}"
@@ -316,7 +323,7 @@ class Judge:
 
 
 def _time_of_close(side: Side) -> float:
-    alerts = (one.time for one in side.messages if one.kind == "tls-close")
+    alerts = (message.time for message in side.messages if message.kind == "tls-close")
     return next(alerts, side.end.time if side.end else float("inf"))
 
 

@@ -95,8 +95,8 @@ class Leg(Passage):
 
     def _failure_of_request(self) -> Ending | None:
         replies = self._exchange.replies
-        refusal = next((one for one in replies if one.error or one.flags & RST), None)
-        if any(not one.error and not one.flags & RST for one in replies):
+        refusal = next((reply for reply in replies if reply.error or reply.flags & RST), None)
+        if any(not reply.error and not reply.flags & RST for reply in replies):
             return None
         has_stayed = not self._departure or self._is_written_back() or (self._entry and not self._entry.place)
         if has_stayed and (dropped := self._drop(self._exchange.requests, "the request", "dropped")):
@@ -106,7 +106,7 @@ class Leg(Passage):
         server = self._endpoint(self._target())
         if refusal:
             how = f"ICMP {refusal.error}" if refusal.error else "a TCP reset"
-            if self._departure and any(one.point == "in" and one.place == self._place for one in replies):
+            if self._departure and any(reply.point == "in" and reply.place == self._place for reply in replies):
                 return Ending("refused-beyond", f"{how} came back from {server}, or from the way there")
             is_closed = refusal.error in ("", PORT_UNREACHABLE) and not self._listener_owners()
             reason = f": nothing listens on {server}" * (is_closed and self._is_own(self._target()[0]))
@@ -137,27 +137,29 @@ class Leg(Passage):
         neighbour = self._silent_next_hop(self._first.source)
         if self.arrival and neighbour:
             text += f"; on the way to the client, {neighbour}"
-        if hits := [hit for one in self._exchange.requests for hit in one.rules]:
+        if hits := [hit for packet in self._exchange.requests for hit in packet.rules]:
             return f"{text}; no traced rule dropped it, and it was last seen in {hits[-1].table} {hits[-1].chain}"
         return text
 
     def _routed_to(self) -> set[str]:
-        return {one.link for one in self._exchange.requests if one.rules} - {""}
+        return {packet.link for packet in self._exchange.requests if packet.rules} - {""}
 
     def _silent_next_hop(self, destination: int, routed_to: Collection[str] = ()) -> str:
         """Name the neighbour that doesn't answer: the destination, or a gateway on an interface in ``routed_to``."""
-        for one in self._recording.silent_neighbours if not self._place else ():
+        for neighbour in self._recording.silent_neighbours if not self._place else ():
             routes = self._snapshot.network.routes
-            is_gateway = one.link in routed_to and any(route.gateway == self._address(one.address) for route in routes)
-            if one.address == destination or is_gateway:
-                protocol = "ARP" if one.family == 4 else "neighbour discovery"
-                return f"the next hop {self._address(one.address)} on {one.link} doesn't answer {protocol}"
+            is_gateway = neighbour.link in routed_to and any(
+                route.gateway == self._address(neighbour.address) for route in routes
+            )
+            if neighbour.address == destination or is_gateway:
+                protocol = "ARP" if neighbour.family == 4 else "neighbour discovery"
+                return f"the next hop {self._address(neighbour.address)} on {neighbour.link} doesn't answer {protocol}"
         return ""
 
     # The reply
 
     def _failure_of_reply(self) -> Ending | None:
-        replies = [one for one in self._exchange.replies if not one.error]
+        replies = [reply for reply in self._exchange.replies if not reply.error]
         if self._departure and (back := self._on_link(replies, "in")):
             self._step(f"the reply came in on {back.link}")
         elif self._departure and self._entry and (astray := self._on_link(replies, "out", self._entry.place)):
@@ -166,7 +168,7 @@ class Leg(Passage):
             self._step(
                 f"it reached the listener of {self.server}" if self._not_accepted() else f"{self.server} took it"
             )
-        outgoing = [one for one in replies if not self._tun_owner or one.receiver == self._first.sender]
+        outgoing = [reply for reply in replies if not self._tun_owner or reply.receiver == self._first.sender]
         sent = self._on_link(outgoing, "out") if self.arrival else None
         if sent and self._has_client_continued() and self._first.transport == "tcp":
             self._step(f"the reply left by {sent.link}, and the client confirmed it")
@@ -190,7 +192,7 @@ class Leg(Passage):
 
     def _describe_unsent_reply(self, arrival: Sighting) -> str:
         text = "the reply never left this host for the client"
-        routed_to = {one.link for one in self._exchange.replies if one.rules} - {"", "lo"}
+        routed_to = {reply.link for reply in self._exchange.replies if reply.rules} - {"", "lo"}
         if neighbour := self._silent_next_hop(self._first.source, routed_to):
             return f"{text}: {neighbour}; the request came in on {arrival.link}"
         return text
@@ -213,7 +215,7 @@ class Leg(Passage):
         return self._missing("reply-astray", f"the reply left by {sent.link}, but the client never confirmed it")
 
     def _has_client_continued(self) -> bool:
-        return any(not one.flags & RST for one in self._exchange.segments)
+        return any(not packet.flags & RST for packet in self._exchange.segments)
 
     # After the handshake
 
@@ -221,17 +223,17 @@ class Leg(Passage):
         """Return whether the client acknowledged a SYN-ACK that this host didn't see, although it missed no packet."""
         if not (self.arrival and self._departure and self._recording.is_complete):
             return False
-        if any(one.flags & SYN for one in self._exchange.replies):
+        if any(reply.flags & SYN for reply in self._exchange.replies):
             return False
         after_syn = (self._first.identity + 1) & SEQUENCE_MASK
-        return any(one.identity == after_syn and one.flags & (ACK | RST) == ACK for one in self._from_client())
+        return any(packet.identity == after_syn and packet.flags & (ACK | RST) == ACK for packet in self._from_client())
 
     def _one_way_conversation(self) -> Ending:
         """Judge a connection by the client's packets alone, because the replies take another path."""
         self._step("the reply bypassed this host, but the client confirmed it")
         if lost := self._unforwarded_data():
             return lost
-        numbers = [one.acknowledged for one in self._from_client() if one.flags & ACK]
+        numbers = [packet.acknowledged for packet in self._from_client() if packet.flags & ACK]
         # A FIN takes one sequence number. A difference in the upper half of the range is a reordered packet.
         if any(1 < (number - numbers[0]) & SEQUENCE_MASK <= SEQUENCE_MASK // 2 for number in numbers):
             self._step("the client acknowledged an answer")
@@ -247,17 +249,21 @@ class Leg(Passage):
             return None
         if self._is_blind() and (departure.source, departure.port) != (arrival.source, arrival.port):
             return None
-        data = [one for one in self._exchange.segments if one.size and one.place == self._place]
-        has_left = any(one.point == "out" and one.sender == departure.sender for one in data)
-        if has_left or not any(one.size for one in self._from_client()):
+        data = [packet for packet in self._exchange.segments if packet.size and packet.place == self._place]
+        has_left = any(packet.point == "out" and packet.sender == departure.sender for packet in data)
+        if has_left or not any(packet.size for packet in self._from_client()):
             return None
         text = f"the client's data came in on {arrival.link}, but never left this host"
         return self._missing("data-vanished", f"{text}; only the handshake's rules are traced")
 
     def _from_client(self) -> list[Sighting]:
         """Return the client's packets after its SYN, as they came in."""
-        incoming = (one for one in self._exchange.segments if (one.point, one.place) == ("in", self._place))
-        return [one for one in incoming if (one.sender, one.receiver) == (self._first.sender, self._first.receiver)]
+        incoming = (packet for packet in self._exchange.segments if (packet.point, packet.place) == ("in", self._place))
+        return [
+            packet
+            for packet in incoming
+            if (packet.sender, packet.receiver) == (self._first.sender, self._first.receiver)
+        ]
 
     def _conversation(self) -> Ending:
         dialogue = self._exchange.dialogue
@@ -275,8 +281,8 @@ class Leg(Passage):
 
     def _not_accepted(self) -> Ending | None:
         place = self._recording.places[self._end_place]
-        ports = {one.port for one in self._listeners()}
-        backlog = next((one for one in place.backlogs if one.port in ports), None)
+        ports = {listener.port for listener in self._listeners()}
+        backlog = next((backlog for backlog in place.backlogs if backlog.port in ports), None)
         if not (backlog and self.is_taken and self._first.transport == "tcp"):
             return None
         text = f"{self.server} isn't accepting connections"
@@ -305,7 +311,7 @@ class Leg(Passage):
         return None
 
     def _why_tproxy_drops(self, hit: RuleHit) -> str:
-        for target in (one for one in targets(self._rule(hit)) if isinstance(one, Tproxy)):
+        for target in (target for target in targets(self._rule(hit)) if isinstance(target, Tproxy)):
             if target.address and not self._is_own(target.address):
                 return f"; {self._address(target.address)} is not a local address, and TPROXY needs a local socket"
             return "; TPROXY drops a packet if it finds no transparent socket"

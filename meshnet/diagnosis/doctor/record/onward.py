@@ -37,11 +37,13 @@ class LegSimilarity:
 
 
 def compare(leg: Dialogue, onward: Dialogue) -> LegSimilarity:
-    pairs = [(one, other) for one in leg.requests for other in onward.requests[:1] if one.time <= other.time]
-    body = next((one for one in onward.answers if one.kind not in HTTP_STATUSES), None)
+    pairs = [
+        (request, other) for request in leg.requests for other in onward.requests[:1] if request.time <= other.time
+    ]
+    body = next((answer for answer in onward.answers if answer.kind not in HTTP_STATUSES), None)
     answers = [body] if body else onward.answers[:1]
-    has_same_answer = any(_is_copy(one, other) for one in answers for other in leg.answers)
-    has_same_request = any(one.content.gist == other.content.gist != 0 for one, other in pairs)
+    has_same_answer = any(_is_copy(answer, other) for answer in answers for other in leg.answers)
+    has_same_request = any(request.content.gist == other.content.gist != 0 for request, other in pairs)
     is_greeting = has_same_answer and not leg.requests and not onward.requests
     has_same_bytes = any(_is_copy(*pair) for pair in pairs)
     has_same_size = not has_same_request and (_is_sealed_copy(leg, onward) or _is_sealed_copy(onward, leg))
@@ -66,8 +68,8 @@ def deadline(exchange: Exchange) -> float:
     """Return the time after which a program's new connections can't be for this one."""
     dialogue = exchange.dialogue
     if dialogue.statuses:
-        return next((one for one in dialogue.statuses if one.code >= 500), dialogue.statuses[-1]).time
-    asked = max((one.time for one in dialogue.requests[:FIRST_KEPT]), default=exchange.first.time)
+        return next((status for status in dialogue.statuses if status.code >= 500), dialogue.statuses[-1]).time
+    asked = max((request.time for request in dialogue.requests[:FIRST_KEPT]), default=exchange.first.time)
     if dialogue.answers and dialogue.protocol != "tls":  # a program that ends TLS answers the handshake by itself
         return dialogue.answers[-1].time
     return dialogue.server.end.time if dialogue.server.end else asked + ONWARD_MILLISECONDS
@@ -77,9 +79,9 @@ def candidates(packets: Packets, exchange: Exchange) -> list[Exchange]:
     """Return what local programs sent while the exchange waited for its answer, the most alike first."""
     end = deadline(exchange)
     others = packets.sent_between(exchange, end + TRACE_DELAY_MILLISECONDS)
-    timely = [one for one in others if one.time <= end or not one.is_on_wire]
+    timely = [packet for packet in others if packet.time <= end or not packet.is_on_wire]
     legs = [leg for leg in map(packets.exchange, timely[:MAX_EXAMINED]) if leg.starts_in(leg.first.place)]
-    legs = [leg for leg in legs if leg.first.time <= end or not any(one.is_on_wire for one in leg.requests)]
+    legs = [leg for leg in legs if leg.first.time <= end or not any(packet.is_on_wire for packet in leg.requests)]
     # Half of the room is for the earliest, because an encrypted or refused leg looks like nothing.
     alike = sorted(legs, key=lambda leg: compare(exchange.dialogue, leg.dialogue), reverse=True)
     return list(dict.fromkeys((*alike[: MAX_CANDIDATES // 2], *legs)))[:MAX_CANDIDATES]
@@ -93,18 +95,18 @@ def related_sightings(symptom: Symptom, sightings: Sequence[Sighting], milliseco
         related += _essentials(attempt)
         for leg in candidates(packets, attempt):
             related += [*_essentials(leg), *packets.openings_like(leg)[: MAX_ATTEMPTS + 1]]
-    related += [one for attempt in packets.attempts(symptom) for one in _essentials(attempt)]
+    related += [packet for attempt in packets.attempts(symptom) for packet in _essentials(attempt)]
     kept = set(list(dict.fromkeys(related))[:MAX_SIGHTINGS])
-    return [one for one in dict.fromkeys(sightings) if one in kept]
+    return [packet for packet in dict.fromkeys(sightings) if packet in kept]
 
 
 def _essentials(exchange: Exchange) -> Iterator[Sighting]:
     """Yield the handshake, and the first and last packets of each sort at each point."""
     yield from (*exchange.requests[:50], *exchange.replies[:50])
     groups: dict[object, list[Sighting]] = {}
-    for one in exchange.segments:
-        sort = one.contents[0].kind if one.contents else bool(one.size), one.flags & (FIN | RST)
-        groups.setdefault((one.place, one.link, one.point, one.sender, sort), []).append(one)
+    for packet in exchange.segments:
+        sort = packet.contents[0].kind if packet.contents else bool(packet.size), packet.flags & (FIN | RST)
+        groups.setdefault((packet.place, packet.link, packet.point, packet.sender, sort), []).append(packet)
     for group in groups.values():
         yield from (*group[:FIRST_KEPT], *group[-LAST_KEPT:])
 

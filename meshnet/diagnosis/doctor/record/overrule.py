@@ -95,13 +95,13 @@ def _has_error(findings: list[Finding]) -> bool:
 def _with_cause(findings: list[Finding], followed: Followed, explain: Callable[[], Finding | None]) -> list[Finding]:
     """Return the findings with the cause of a failed attempt as their first error, if it is known."""
     families = (None, followed.path.family if followed.path else None)
-    own = [one for one in findings if one.family in families]
+    own = [finding for finding in findings if finding.family in families]
     if not _has_error(own) and not followed.next_step:
         own = [_confirmed(finding, followed.timeline.end) for finding in own]
         if not _has_error(own) and (suspect := explain()):
             own.insert(0, suspect)
-    own.sort(key=lambda one: followed.culprit is not None and one.culprit != followed.culprit)
-    return [*own, *(one for one in findings if one.family not in families)]
+    own.sort(key=lambda finding: followed.culprit is not None and finding.culprit != followed.culprit)
+    return [*own, *(finding for finding in findings if finding.family not in families)]
 
 
 def _confirmed(finding: Finding, end: End) -> Finding:

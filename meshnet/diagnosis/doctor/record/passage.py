@@ -39,9 +39,9 @@ class Passage:
         self.steps: list[Step] = []
         self.arrival = None if exchange.starts_in(self._place) else self._on_link(exchange.requests, "in")
         self._departure = self._on_link(exchange.requests, "out")
-        on_wire = sorted((one for one in exchange.requests if one.is_on_wire), key=lambda one: one.time)
+        on_wire = sorted((packet for packet in exchange.requests if packet.is_on_wire), key=lambda packet: packet.time)
         self._last = on_wire[-1] if on_wire else self._first
-        inside = [one for one in on_wire if one.point == "in" and one.place not in (0, self._place)]
+        inside = [packet for packet in on_wire if packet.point == "in" and packet.place not in (0, self._place)]
         has_reached_host = self._place and (self._last.point, self._last.place) == ("in", 0)
         self._entry = self._last if has_reached_host else next(iter(inside), None)
         owners = {device.name: device.owner for device in recording.tun_devices if not self._place}
@@ -51,7 +51,7 @@ class Passage:
 
     def is_intercepted(self) -> bool:
         """Whether a program on this host took a connection that was meant for another host."""
-        dialled = {self._first.destination, *(one.source for one in self._exchange.replies if one.flags & SYN)}
+        dialled = {self._first.destination, *(reply.source for reply in self._exchange.replies if reply.flags & SYN)}
         is_here = self.is_taken and not self._entry and not self._place
         return bool(self._tun_owner) or (is_here and not all(map(self._is_own, dialled)))
 
@@ -60,18 +60,18 @@ class Passage:
 
     def _final_source(self) -> int:
         """Return the source address after all NAT that was seen."""
-        tracked = (one for one in self._exchange.requests if one.point == "conntrack" and not self._departure)
+        tracked = (packet for packet in self._exchange.requests if packet.point == "conntrack" and not self._departure)
         return next(tracked, self._last).source
 
     def _has_skipped_nat(self) -> bool:
         """Return whether a datagram belonged to an older conntrack entry, so that NAT rules had no effect."""
         requests = self._exchange.requests
-        points = {one.point for one in requests}
+        points = {packet.point for packet in requests}
         hook = "PREROUTING" if self.arrival else "OUTPUT"
         if self._first.transport != "udp" or not {"conntrack", hook.lower()} <= points:
             return False
         # An entry from before the first NAT chain still passes the rules, but they can't change it.
-        entries = {one.receiver for one in requests if one.point == "conntrack"}
+        entries = {packet.receiver for packet in requests if packet.point == "conntrack"}
         if entries == {self._first.receiver} and any(self._redirects(rule) for _, rule in self._rules(requests)):
             return True
         chains = {
@@ -81,7 +81,7 @@ class Passage:
             for chain in table.chains
             if chain.rules and (base := table.base_chain_info(chain)) and (base.kind, base.hook) == ("nat", hook)
         }
-        hits = [hit for one in requests for hit in one.rules]
+        hits = [hit for packet in requests for hit in packet.rules]
         return bool(chains) and not any(hit.drops or (hit.table, hit.chain) in chains for hit in hits)
 
     def _redirects(self, rule: Rule | None) -> bool:
@@ -99,7 +99,7 @@ class Passage:
 
     def _target(self) -> Endpoint:
         """Return the destination after NAT."""
-        changed = (one.receiver for one in self._exchange.requests if one.receiver != self._first.receiver)
+        changed = (packet.receiver for packet in self._exchange.requests if packet.receiver != self._first.receiver)
         last_seen = self._entry or self._departure
         return last_seen.receiver if last_seen else next(changed, self._first.receiver)
 
@@ -112,32 +112,36 @@ class Passage:
 
     def _owner(self, place: int, own: Endpoint, peer: Endpoint) -> Process | None:
         sockets = self._recording.places[place].connections
-        alike = (one for one in sockets if (one.port, one.peer_address, one.peer_port) == (own[1], *peer))
-        return next((one.process for one in alike if one.process), None)
+        alike = (
+            socket for socket in sockets if (socket.port, socket.peer_address, socket.peer_port) == (own[1], *peer)
+        )
+        return next((socket.process for socket in alike if socket.process), None)
 
     def _listener_owners(self) -> list[Process | None]:
-        return [one.process for one in self._listeners()]
+        return [listener.process for listener in self._listeners()]
 
     def _listeners(self) -> list[ListeningSocket]:
         address, port = self._target()
         sockets = self._recording.places[self._end_place].sockets
         sockets = tuple(
-            one for one in sockets if one.transport == self._first.transport and self._first.family in one.families
+            socket
+            for socket in sockets
+            if socket.transport == self._first.transport and self._first.family in socket.families
         )
         rules = (rule for _, rule in self._rules(self._exchange.requests))
         if ports := {target.port or port for rule in rules for target in targets(rule) if isinstance(target, Tproxy)}:
-            return [one for one in sockets if one.port in ports and one.transparent]
+            return [socket for socket in sockets if socket.port in ports and socket.transparent]
         if not self._end_place and not self._is_own(address):
-            owners = {one.process for one in sockets if one.transparent}
+            owners = {socket.process for socket in sockets if socket.transparent}
             is_certain = len(owners) == 1 and self._exchange.replies
-            return [one for one in sockets if one.transparent and is_certain]
+            return [socket for socket in sockets if socket.transparent and is_certain]
         # Without a trace, only the owner of the accepted socket shows that TPROXY chose another listener.
         owner = self._owner(self._end_place, (address, port), (self._entry or self._first).sender)
-        dialled = [one for one in sockets if one.port == port and one.address in (None, address)]
-        if owner is None or any(one.process == owner for one in dialled):
+        dialled = [socket for socket in sockets if socket.port == port and socket.address in (None, address)]
+        if owner is None or any(socket.process == owner for socket in dialled):
             return dialled
         ports = self._tproxy_ports()
-        return [one for one in sockets if one.process == owner and one.port in ports] or dialled
+        return [socket for socket in sockets if socket.process == owner and socket.port in ports] or dialled
 
     def _tproxy_ports(self) -> set[int]:
         tables = self._snapshot.loaded_rules.ruleset(self._first.family).tables
@@ -146,18 +150,23 @@ class Passage:
 
     def _is_own(self, address: int) -> bool:
         family = self._first.family
-        own = (one for link in self._snapshot.network.links for one in link.addresses if one.family == family)
-        return LOOPBACK[family].contains(family, address) or any(one.number == address for one in own)
+        own = (
+            assigned
+            for link in self._snapshot.network.links
+            for assigned in link.addresses
+            if assigned.family == family
+        )
+        return LOOPBACK[family].contains(family, address) or any(assigned.number == address for assigned in own)
 
     def _on_link(self, packets: Iterable[Sighting], point: str, place: int | None = None) -> Sighting | None:
         """Return the first packet on an interface other than ``lo``. A bridge counts, rather than its port."""
         place = self._place if place is None else place
         ports = {link.name for link in self._snapshot.network.links if link.master and not place}
-        seen = [one for one in packets if (one.point, one.place) == (point, place) and one.link != "lo"]
-        return min(seen, key=lambda one: one.link in ports, default=None)
+        seen = [packet for packet in packets if (packet.point, packet.place) == (point, place) and packet.link != "lo"]
+        return min(seen, key=lambda packet: packet.link in ports, default=None)
 
     def _rules(self, packets: Iterable[Sighting]) -> list[tuple[RuleHit, Rule | None]]:
-        hits = dict.fromkeys(hit for one in packets for hit in one.rules)
+        hits = dict.fromkeys(hit for packet in packets for hit in packet.rules)
         return [(hit, self._rule(hit)) for hit in hits]
 
     def _rule(self, hit: RuleHit) -> Rule | None:

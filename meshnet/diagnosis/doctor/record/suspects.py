@@ -63,7 +63,7 @@ def _foreign_source(system: System, entry: Answer) -> Cause | None:
     first = entry.first
     link = system.network.link(first.link)
     hop = source_nat(first)
-    if not (link and hop) or any(one.number == first.source for one in link.addresses):
+    if not (link and hop) or any(address.number == first.source for address in link.addresses):
         return None
     summary = f"source NAT gives the request {system.format(first.source)}, which is no address of {link.name}"
     advice = f"unless the next router sends that address here, masquerade what leaves by {link.name} instead"
@@ -109,7 +109,7 @@ def _silent_target(system: System, entry: Answer) -> Cause | None:
         client = system.format(first.source)
         details += (f"the server sees the client's address {client}, and may send its reply by another gateway",)
         advice = "let the server route its replies through this host, and check its firewall"
-        if any(one.name == first.link for one in system.snapshot.wireguard):
+        if any(device.name == first.link for device in system.snapshot.wireguard):
             advice = f"on the server, add {client} to this peer's AllowedIPs, and route its replies through this host"
     return Cause(FAILED, summary, details, advice, hop)
 
@@ -144,7 +144,9 @@ def _dead_reply_gateway(system: System, entry: Answer) -> Cause | None:
     choice = reply_choice(system, entry)
     recording = system.snapshot.recording
     gateway = choice.result.gateway if choice and choice.result else None
-    if not (choice and recording and gateway) or all(one.address != gateway for one in recording.silent_neighbours):
+    if not (choice and recording and gateway):
+        return None
+    if all(neighbour.address != gateway for neighbour in recording.silent_neighbours):
         return None
     summary = f"the route back to the client uses the gateway {system.format(gateway)}, which doesn't answer"
     return Cause(LOST_REPLY, summary, tuple(choice.decision()), "correct that route, or bring the gateway up")
