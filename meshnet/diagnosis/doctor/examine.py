@@ -141,10 +141,11 @@ def _build_diagnosis(
 ) -> Diagnosis:
     loaded_rules = snapshot.loaded_rules
     notes = list(loaded_rules.notes)
-    for verdict in verdicts if thorough else ():
-        unreachable, reachability_notes = check_unreachable_rules(verdict.system)
-        findings += unreachable
-        notes += reachability_notes
+    if thorough:
+        for verdict in verdicts:
+            unreachable, reachability_notes = check_unreachable_rules(verdict.system)
+            findings += unreachable
+            notes += reachability_notes
     paths = [path for verdict in verdicts for path in verdict.checked()]
     health = list(check_health(snapshot, {port for verdict in verdicts for port in verdict.system.proxy_ports}, paths))
     findings = [*of_kind(health, Finding), *findings]

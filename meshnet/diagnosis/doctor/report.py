@@ -133,10 +133,12 @@ class Finding:
             if number == self.failing_step:
                 lines += step.format_hops("      ").splitlines()
         is_untried = not self.tried and self.kind != SEAL_STOPPED
-        lines.append(f"   fix: {self.fix}{' (not tried)' * is_untried}")
+        caveat = " (not tried)" if is_untried else ""
+        lines.append(f"   fix: {self.fix}{caveat}")
         is_cut = len(self.changes) > 4 and not verbose
         lines += [f"   it changes {change}" for change in self.changes[: 3 if is_cut else None]]
-        lines += [f"   and {len(self.changes) - 3} more kinds of traffic (use -v to show)"] * is_cut
+        if is_cut:
+            lines.append(f"   and {len(self.changes) - 3} more kinds of traffic (use -v to show)")
         # Names read from a pod may contain terminal control characters.
         return "\n".join(printable(line, MAX_LINE_LENGTH) for line in lines)
 
@@ -189,7 +191,12 @@ class CheckedPath:
 
     def __str__(self) -> str:
         is_only_allowed = self.result == "works" and self.basis == "predicted"
-        verdict = "allowed" if is_only_allowed else self.outcome if self.is_faultless else self.result
+        if is_only_allowed:
+            verdict = "allowed"
+        elif self.is_faultless:
+            verdict = self.outcome
+        else:
+            verdict = self.result
         is_unsure = self.basis == "observed" and not (self.app_sees or self.server_sees)
         text = f"{verdict} ({self.basis}): {self.direction} {self.transport} {self.source} > {self.destination}"
         if self.proxy_port:
@@ -277,9 +284,11 @@ class Diagnosis:
         explained = self.route if is_explained else [line for cause in causes[:1] for line in cause.details]
         route = [printable(line, MAX_LINE_LENGTH) for line in self.route if line not in explained]
         if timeline and timeline.steps:
-            doubt = [printable(f"  ?     {timeline.summary}", MAX_LINE_LENGTH)] * (timeline.result == "unknown")
-            lines += [timeline.text(), *doubt]
-            lines += [printable(timeline.address_note, MAX_LINE_LENGTH)] * bool(timeline.address_note)
+            lines.append(timeline.text())
+            if timeline.result == "unknown":
+                lines.append(printable(f"  ?     {timeline.summary}", MAX_LINE_LENGTH))
+            if timeline.address_note:
+                lines.append(printable(timeline.address_note, MAX_LINE_LENGTH))
         lines += [f"{'predicted: ' if timeline and timeline.steps else '   '}{line}" for line in route]
         lines += self._cause(verbose=verbose)
         lines += [printable(line, MAX_LINE_LENGTH) for line in self.disagreements]

@@ -36,8 +36,9 @@ def check_health(
             is_on_path = symptom is None or not {symptom.port, *used_ports}.isdisjoint(proxy.ports)
         if proxy.state == "unknown" and is_on_path:
             yield Unseen("health", f"whether {proxy.title()} works: {proxy.reason}", "read its log, or restart it")
-        for client in proxy.validating_clients if symptom is None else ():
-            yield Finding("dnssec-client", None, VALIDATION.format(client), (), VALIDATION_FIX, severity="warning")
+        if symptom is None:
+            for client in proxy.validating_clients:
+                yield Finding("dnssec-client", None, VALIDATION.format(client), (), VALIDATION_FIX, severity="warning")
         for fault in proxy.faults:
             if is_on_path and (symptom is None or _concerns(proxy, fault, symptom)):
                 yield fault_finding(proxy, fault)

@@ -13,7 +13,8 @@ def check_seal(snapshot: Snapshot) -> Iterator[Finding]:
     """Yield a note if the seal has dropped packets. They didn't leave, so they are no fault in themselves."""
     stopped = [(kind, packets) for kind, packets in snapshot.seal_drops if packets]
     if total := sum(packets for _, packets in stopped):
-        summary = f"the kill switch has stopped {total:,} packet{'s' * (total > 1)} since the rules last changed"
+        noun = "packets" if total > 1 else "packet"
+        summary = f"the kill switch has stopped {total:,} {noun} since the rules last changed"
         details = tuple(line for kind, packets in stopped for line in describe_drops(kind, packets))
         fix = "none is needed, unless connections fail while these counts grow in `meshnet status`"
         yield Finding(SEAL_STOPPED, None, summary, details, fix, severity="note")

@@ -54,7 +54,9 @@ def _reply_ports(selected: list[tuple[tuple[int, int], str]], served_ports: list
 
 
 def _mac_rules(system: System) -> Iterator[tuple[tuple[int, int], str]]:
-    for rule in system.general_rules if system.has_own_mac_rules else ():
+    if not system.has_own_mac_rules:
+        return
+    for rule in system.general_rules:
         if rule.id.is_host_rule:  # a Host's rule for a device or a container, not for a front proxy
             continue
         for ports, sender in product(of_kind(rule.matches, Port), of_kind(rule.matches, FromMac)):

@@ -215,7 +215,8 @@ def _merged(system: System, group: list[tuple[Cause, Answer]]) -> Problem:
     details = (*first.details, *(f"for the same reason, {summary}" for summary in list(others)[:3]))
     served = (entry.flow for _, entry in worst if entry.question.listener and entry.is_refused)
     if len(ports := list(dict.fromkeys(f"{flow.transport} port {flow.port}" for flow in served))) > 1:
-        details += (f"it stops the clients of {', '.join(ports[:8])}{' and more' * (len(ports) > 8)}",)
+        more = " and more" if len(ports) > 8 else ""
+        details += (f"it stops the clients of {', '.join(ports[:8])}{more}",)
     return Problem(replace(first, details=details), [entry for _, entry in worst])
 
 

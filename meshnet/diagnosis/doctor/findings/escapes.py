@@ -209,6 +209,13 @@ def _exempt_application(system: System, process: Process) -> Cause | None:
         return None
     is_shared = any(number in (proxy.uid, proxy.gid) for proxy in system.proxies for _, number in exempt)
     is_pod = system.is_pod
+    severity: Severity
+    if is_shared and (is_pod or process.uid):
+        severity = "error"
+    elif is_pod:
+        severity = "warning"
+    else:
+        severity = "note"
     advice = f"run {process.name} as a user and group that the rules don't exempt"
     return Cause(
         "bypass",
@@ -216,7 +223,7 @@ def _exempt_application(system: System, process: Process) -> Cause | None:
         (f"the rules exempt any process with {exempt[0][0]} {exempt[0][1]}", "these connections bypass the proxy"),
         advice,
         candidates=[commands.restart(system, process, advice, uid=APPLICATION_ID, gid=APPLICATION_ID, groups=())],
-        severity="error" if is_shared and (is_pod or process.uid) else "warning" if is_pod else "note",
+        severity=severity,
         must_capture=True,
     )
 

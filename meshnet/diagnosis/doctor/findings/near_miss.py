@@ -173,7 +173,9 @@ def _likeliest(misses: Iterable[NearMiss]) -> NearMiss | None:
 
 def _at_first_hook(system: System, captures: Iterable[Capture], flow: Flow, trace: Trace) -> Iterator[NearMiss]:
     packet, sender = system.pod.build_packet(flow)
-    packet.sender, packet.hook, packet.state = sender, "OUTPUT" if sender else "PREROUTING", flow.state
+    packet.sender = sender
+    packet.hook = "OUTPUT" if sender else "PREROUTING"
+    packet.state = flow.state
     packet.connection = Connection(packet.five_tuple(), (0, 0))
     packet.in_interface, packet.out_interface = ("", flow.interface) if sender else (flow.interface, "")
     packet.source_mac = flow.source_mac

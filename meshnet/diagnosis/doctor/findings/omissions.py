@@ -269,7 +269,9 @@ def _is_exempt_in_vain(system: System, socket: ListeningSocket) -> bool:
 
 def _orphan_chain(system: System) -> str:
     """Return a chain that leads to a capture rule, but that nothing jumps to."""
-    for table in system.rules.tables if system.proxy_ports else ():
+    if not system.proxy_ports:
+        return ""
+    for table in system.rules.tables:
         for chain, rules in unused_chains(table):
             # Meshes create one-rule helper chains, such as ISTIO_IN_REDIRECT, even when they don't use them.
             is_helper = system.mesh and len(rules) == 1

@@ -64,7 +64,9 @@ def _way_out(system: System, entry: Answer) -> Iterator[str]:
 
 def _is_in_timeline(system: System, hop: Hop) -> bool:
     recording = system.snapshot.recording
-    hits = (hit for packet in (recording.sightings if recording else ()) for hit in packet.rules)
+    if not recording:
+        return False
+    hits = (hit for packet in recording.sightings for hit in packet.rules)
     return position(hop) in ((hit.table, hit.chain, hit.number) for hit in hits)
 
 

@@ -71,9 +71,8 @@ class RouteChoice:
         verb = {"unicast": f"leaves by {result.link}", "local": "stays on this host"}.get(result.kind, "is discarded")
         route = f" with '{format_route(self.route)}'" if self.route else ""
         has_own_rule = self.is_by_policy or self._tried[-1].priority < 32766
-        yield (
-            f"{subject} {verb}, as table {table_name(result.table)} says{route}" + f", because of {rule}" * has_own_rule
-        )
+        reason = f", because of {rule}" if has_own_rule else ""
+        yield f"{subject} {verb}, as table {table_name(result.table)} says{route}{reason}"
 
     def unusual_decision(self) -> Iterator[str]:
         """Yield the decision, unless it is the main table's default route or an attached network."""

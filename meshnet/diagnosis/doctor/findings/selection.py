@@ -49,8 +49,9 @@ MAX_PUBLISHED = 32
 MAX_MARKS = 24
 MAX_PROGRAMS = 24
 MAX_JUDGED = 48
+"""How many classes are judged for each capture rule and client."""
 MAX_SEARCHED = 400
-"""Classes for each capture rule and client. The search for one that the rule captures may go on longer."""
+"""How many classes may be searched for one that the rule captures."""
 
 
 def select_answers(survey: Survey) -> tuple[list[Answer], list[str]]:
@@ -224,7 +225,9 @@ def _foreign_mark(system: System, capture: Capture) -> int:
 def _for_listeners(survey: Survey) -> Iterator[Answer]:
     system = survey.system
     applications = set(application_sockets(system))
-    for socket in system.sockets[:MAX_LISTENERS] if system.is_live else ():
+    if not system.is_live:
+        return
+    for socket in system.sockets[:MAX_LISTENERS]:
         address = None if is_public_in_other_family(system, socket) else socket.address
         is_for_replies = socket.transport == "udp" and socket.port >= FIRST_EPHEMERAL_PORT
         if socket.port in system.proxy_ports or (is_for_replies and socket not in applications):
@@ -234,7 +237,9 @@ def _for_listeners(survey: Survey) -> Iterator[Answer]:
         for link, (inbound, _) in survey.links.items():
             server = address or inbound.flow.destination
             flow = replace(inbound.flow, transport=socket.transport, destination=server, port=socket.port)
-            for client in (flow.source, *_unroutable(system, link)) if contains(inbound.destination, server) else ():
+            if not contains(inbound.destination, server):
+                continue
+            for client in (flow.source, *_unroutable(system, link)):
                 entry = _ask(survey, replace(flow, source=client))
                 if socket in applications or not entry.question.hop:
                     yield entry

@@ -108,7 +108,9 @@ class Weights:
         if question.attempt:
             return self._traffic_source(failure)
         if question.direction == "local":
-            return ExpectedBy.RULE if failure.recaptured else ExpectedBy.HINT if question.listener else None
+            if failure.recaptured:
+                return ExpectedBy.RULE
+            return ExpectedBy.HINT if question.listener else None
         if question.purpose in ("publish", "share"):
             return None if _purpose(question) in self._working else ExpectedBy.HINT
         return self._captured_source(failure) if question.hop else self._uncaptured_source(failure)
@@ -139,7 +141,9 @@ class Weights:
             return ExpectedBy.HINT if self._is_side_rule(question) else ExpectedBy.RULE
         if is_unserved and not failure.is_blocked_by(Address):
             is_unlikely = question.flow.port == 53 or self._outcome(failure) is FailureKind.CLOSED
-            return None if is_unlikely else ExpectedBy.HINT if self._serves_applications else ExpectedBy.RULE
+            if is_unlikely:
+                return None
+            return ExpectedBy.HINT if self._serves_applications else ExpectedBy.RULE
         return self._variant_source(failure)
 
     def _works_for_others(self, failure: Answer) -> bool:

@@ -125,7 +125,8 @@ class Remedies:
 
     def _withhold(self, problem: Problem, edit: Edit, offered: list[Edit]) -> None:
         if edit.commands and (gap := self._gap(problem)):
-            problem.edit, problem.objection = None, f"no command is offered, because the check is incomplete: {gap}"
+            problem.edit = None
+            problem.objection = f"no command is offered, because the check is incomplete: {gap}"
         elif any(edit.chains & other.chains for other in offered):
             description = f"{edit.description} (run doctor again after the fix above for the command)"
             problem.edit = replace(edit, description=description, commands=())

@@ -48,7 +48,12 @@ def allow_in_ufw(system: System, failure: Answer, blocker: Hop) -> Edit | None:
     server = system.format(last.destination)
     is_denied = any(hop.chain == chain and hop.rule for hop in last.hops)
     clauses = [commands.port_clause(flow.transport, last.port)]
-    words = ["ufw", "route" * (blocker.hook == "FORWARD"), "prepend" * is_denied, "allow", UFW_DIRECTIONS[blocker.hook]]
+    words = ["ufw"]
+    if blocker.hook == "FORWARD":
+        words.append("route")
+    if is_denied:
+        words.append("prepend")
+    words += ["allow", UFW_DIRECTIONS[blocker.hook]]
     if flow.direction == "in":
         if not PLAIN_NAME.fullmatch(flow.interface):
             return None

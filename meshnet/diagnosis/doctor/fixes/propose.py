@@ -161,7 +161,9 @@ def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[Clau
     if arrival and _is_closed_to_sharing(system, failure, hop):
         leaving = Clause(f"-o {system.uplink}", f'oifname "{system.uplink}"', f"that leaves by {system.uplink}")
         yield [Clause("", "", "traffic"), *arrival, leaving]
-    for selector in [[_marked(hop.mark)]] * bool(hop.mark) + [_service(system, failure, hop)]:
+    selectors = [[_marked(hop.mark)]] if hop.mark else []
+    selectors.append(_service(system, failure, hop))
+    for selector in selectors:
         yield from ([selector + arrival, selector] if arrival else [selector])
     if failure.way and failure.way.uid and hop.hook == "OUTPUT" and not is_first:
         yield [_owned_by(failure.way.uid)]

@@ -59,7 +59,7 @@ class Reviewer:
         before = self.survey
         for sender, flow in self._flows_to_servers():
             if _state(old := before.ask(flow)) != _state(new := after.ask(flow)):
-                place = "localhost " * before.system.routing.is_loopback(flow.destination)
+                place = "localhost " if before.system.routing.is_loopback(flow.destination) else ""
                 yield Change(flow.transport.upper(), f"to {place}port {flow.port}", sender, old, new)
         classes: dict[tuple[Group, object], list[FlowClass]] = {}
         for group, flows in before.classes(before.groups, after):

@@ -116,7 +116,9 @@ def container_findings(publications: Publications, symptom: Symptom | None = Non
     # One rule or route is one finding, however many containers it affects.
     for group in group_by(((cause.family, cause.culprit or cause.summary), cause) for cause in causes).values():
         ports = list(dict.fromkeys(port for cause in group for port in causes[cause]))
-        listed = ", ".join(ports[:MAX_PORTS_SHOWN]) + ", …" * (len(ports) > MAX_PORTS_SHOWN)
+        listed = ", ".join(ports[:MAX_PORTS_SHOWN])
+        if len(ports) > MAX_PORTS_SHOWN:
+            listed += ", …"
         first = min(group, key=lambda cause: cause.severity != "warning")
         others = dict.fromkeys(f"also, {cause.summary}" for cause in group if cause.summary != first.summary)
         details = (f"on port {listed}", *first.details, *list(others)[:MAX_PORTS_SHOWN])
@@ -155,7 +157,7 @@ def _judge(service: Service, arrival: Arrival) -> Finding | None:
         name = shlex.quote(service.container.name) if service.container else "NAME"
         udp = " --udp --udp-headers first" if relay.transport == "udp" else ""
         fix = cure.format(container=name, port=arrival.target[2], udp=udp)
-        details = ("it passes their addresses on in a PROXY header",) * relay.sends_header
+        details = ("it passes their addresses on in a PROXY header",) if relay.sends_header else ()
         is_told = relay.sends_header or relay.program in keep_address.REVERSE_PROXIES
         summary = f"{loss} the clients of {relay.program}, which opens its own connections"
         if relay.program == keep_address.UNWRAP_PROGRAM:
@@ -163,13 +165,12 @@ def _judge(service: Service, arrival: Arrival) -> Finding | None:
         return Finding("client-address", family, summary, details, fix, severity="note" if is_told else "warning")
     if relay:
         has_ipv6 = relay.family == 6
-        fix = (
-            keep_address.DOCKER_IPTABLES
-            if family == 4
-            else keep_address.DOCKER_IP6TABLES
-            if has_ipv6
-            else keep_address.DOCKER_IPV6
-        )
+        if family == 4:
+            fix = keep_address.DOCKER_IPTABLES
+        elif has_ipv6:
+            fix = keep_address.DOCKER_IP6TABLES
+        else:
+            fix = keep_address.DOCKER_IPV6
         summary = f"{loss} its IPv{family} clients, because {relay.program} relays their connections"
         return Finding("client-address", family, summary, ("no DNAT rule takes them there",), fix, severity="warning")
     if arrival.rule is None:

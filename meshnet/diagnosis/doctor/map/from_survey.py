@@ -42,8 +42,10 @@ def build_map(surveys: Sequence[Survey]) -> TrafficMap:
         entries += _telling(survey, own)
         limit = max(MAX_SERVERS // survey.cost, 16)
         listeners += [_listener(survey, server) for server in survey.servers[:limit]]
-        omitted += [f"more than {limit} ports"] * (len(survey.servers) > limit)
-        omitted += [f"more than {MAX_INTERFACES} interfaces"] * (len(system.addresses) > MAX_INTERFACES)
+        if len(survey.servers) > limit:
+            omitted.append(f"more than {limit} ports")
+        if len(system.addresses) > MAX_INTERFACES:
+            omitted.append(f"more than {MAX_INTERFACES} interfaces")
     traffic = surveys[0].system.snapshot.traffic if surveys else ()
     return TrafficMap(tuple(entries), tuple(listeners), count, len(traffic), tuple(dict.fromkeys(omitted)))
 
@@ -117,8 +119,9 @@ def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
     cases: dict[MapCase, list[FlowClass]] = {}
     for flows in classes:
         cases.setdefault(_outcome_for_any_server(survey.system, survey.ask(flows.flow)), []).append(flows)
-    for flows in _proxied_listeners(survey, group) if group.target == "this host" else ():
-        cases.setdefault(outcome(survey.system, survey.ask(flows.flow)), []).append(flows)
+    if group.target == "this host":
+        for flows in _proxied_listeners(survey, group):
+            cases.setdefault(outcome(survey.system, survey.ask(flows.flow)), []).append(flows)
     usual, *others = cases
     exceptions = tuple(replace(case, selector=describe_classes(group, cases[case])) for case in others)
     family = survey.system.family
@@ -132,7 +135,9 @@ def _proxied_listeners(survey: Survey, group: Group) -> Iterator[FlowClass]:
     """Yield the intercepted connections to ports in use, which a group for this host leaves out."""
     system = survey.system
     sample = group.flows.flow
-    for server in survey.servers[:MAX_SERVERS] if system.captures else ():
+    if not system.captures:
+        return
+    for server in survey.servers[:MAX_SERVERS]:
         is_in_group = server.transport == sample.transport and contains(TRAFFIC[group.traffic], server.port)
         if not is_in_group or server.port in system.proxy_ports or contains(group.flows.port, server.port):
             continue

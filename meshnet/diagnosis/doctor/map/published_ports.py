@@ -154,11 +154,12 @@ class Publications:
         uplinks = [link for link in links if link not in self._bridges][:MAX_UPLINKS]
         bridges = [link for link in links if link in self._bridges][:MAX_BRIDGES]
         owner = next((link for link in links if system.own_address(link) == port.address), None)
-        for link in [] if system.routing.is_loopback(port.address or 0) else [*uplinks, *bridges]:
-            is_uplink = link in uplinks and owner in (None, link)  # few clients have a route to another's address
-            for name, client in _clients(system, link):
-                flow = system.inbound_flow(port.transport, client, port.address, port.port, link)
-                yield Arrival("containers" if link in bridges else name, link if is_uplink else "", flow)
+        if not system.routing.is_loopback(port.address or 0):
+            for link in [*uplinks, *bridges]:
+                is_uplink = link in uplinks and owner in (None, link)  # few clients have a route to another's address
+                for name, client in _clients(system, link):
+                    flow = system.inbound_flow(port.transport, client, port.address, port.port, link)
+                    yield Arrival("containers" if link in bridges else name, link if is_uplink else "", flow)
         server = port.address or system.own_address()
         yield Arrival("local users", "", system.outbound_flow(port.transport, server, port.port))
 

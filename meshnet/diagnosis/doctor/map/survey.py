@@ -126,9 +126,10 @@ class Survey:
             cidr = route.destination
             if route.table != LOCAL_TABLE and not cidr.covers_all:
                 routed.setdefault((route.kind, route.device, route.table), []).append((cidr.network, cidr.last))
-        for link in system.addresses if system.network.assume_subnet_routes else ():
-            cidr = system.subnet(link)
-            routed[link] = [(cidr.network, cidr.last)]
+        if system.network.assume_subnet_routes:
+            for link in system.addresses:
+                cidr = system.subnet(link)
+                routed[link] = [(cidr.network, cidr.last)]
         chains = (chain for _, chain in system.chains if not chain.name.startswith("KUBE-"))
         rules = (rule for chain in chains if len(chain.rules) >= MIN_RULES_TO_INDEX for rule in chain.rules)
         listed = [match.ranges[0] for rule in rules for match in rule.matches if is_single_destination(match)]
@@ -155,7 +156,9 @@ class Survey:
             kernel = system.pod.make_kernel(system.network, system.family, system.routing)
             self._conditions[id(capture)] = capture, compile_matches(capture.matches, kernel)
         packet, sender = system.pod.build_packet(flow)
-        packet.sender, packet.hook, packet.state = sender, capture.last.hook, NEW
+        packet.sender = sender
+        packet.hook = capture.last.hook
+        packet.state = NEW
         packet.connection = Connection(packet.five_tuple(), (0, 0))
         packet.in_interface, packet.out_interface = ("", flow.interface) if sender else (flow.interface, "")
         if packet.hook == "POSTROUTING":

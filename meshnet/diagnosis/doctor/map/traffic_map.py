@@ -109,7 +109,10 @@ class TrafficMap:
                 : None if verbose else MAX_ROWS
             ]
             is_cut = len(lines) < len(rows) + sum(len(notes) for _, notes in rows)
-            blocks += ["\n".join([head, *lines, *["   … use -v to see the rest"] * is_cut])] if rows else []
+            if is_cut:
+                lines.append("   … use -v to see the rest")
+            if rows:
+                blocks.append("\n".join([head, *lines]))
         return "\n\n".join(blocks)
 
     def _sender_rows(self) -> list[tuple[tuple[str, ...], list[str]]]:
@@ -174,4 +177,6 @@ def _families(families: Iterable[Family]) -> str:
 
 
 def _count(number: int, singular: str, plural: str) -> str:
-    return f"{number} {singular if number == 1 else plural}" if number else ""
+    if not number:
+        return ""
+    return f"{number} {singular if number == 1 else plural}"

@@ -34,9 +34,9 @@ MAX_HOPS_EXAMINED = 100
 PASSED_BACK: tuple[End, ...] = ("no-answer", "error-answer", "wrong-protocol", "cut-short", "stalled")
 """The failures that a later leg can cause."""
 
+# From a proxy that passed nothing on, these statuses mean that it won't.
 REFUSALS = (400, 403, 408, 421, 429)
 NOT_FOUND = 404
-"""From a proxy that passed nothing on, these mean that it won't."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +202,7 @@ def _join(hop: RecordedHop, link: Link, rest: _Chain) -> _Chain:
     ending = hop.ending
     doubt = rest.doubt
     verb = "passed it on over an open connection" if onward.exchange.is_reused else "connected onward"
-    header = ", with a PROXY header" * bool(onward.exchange.dialogue.header)
+    header = ", with a PROXY header" if onward.exchange.dialogue.header else ""
     steps = (Step(f"{hop.program} {verb}: {onward.flow}{header}"), *onward.steps[1:], *rest.steps)
     if rest.ending.has_failed:
         ending = _after_failure(hop, _with_unsent_syn(onward, rest.ending))
@@ -285,7 +285,7 @@ def _address_note(chain: _Chain) -> str:
     proxy = lost.earlier[-1]
     if proxy.exchange.dialogue.is_for_proxy or proxy.is_resolver:  # the client asked it to connect in its own name
         return ""
-    udp = " --udp" * (last.exchange.first.transport == "udp")
+    udp = " --udp" if last.exchange.first.transport == "udp" else ""
     target = shlex.quote(last.target)
     is_here = last.is_taken and not any(packet.place for packet in last.exchange.requests)
     command = UNWRAP_HERE if is_here else UNWRAP_THERE

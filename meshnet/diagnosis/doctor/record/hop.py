@@ -128,7 +128,8 @@ class RecordedHop(Leg):
             exchange = whole.first_request_only() if is_single else whole
             if exchange.first.place == self._end_place and not self._is_for_another_client(exchange):
                 hop = RecordedHop(self._recording, self._snapshot, self._packets, exchange, len(line))
-                hop.earlier, hop.client = line, self.program
+                hop.earlier = line
+                hop.client = self.program
                 if not self._is_too_late(hop) and (link := self._weigh(hop)):
                     yield link
 
@@ -295,7 +296,9 @@ class RecordedHop(Leg):
 
     def reply_port_holder(self) -> str:
         """Name the socket that keeps a transparent proxy from binding the address that it must reply from."""
-        for socket in self._recording.places[self._end_place].sockets if self.is_intercepted() else ():
+        if not self.is_intercepted():
+            return ""
+        for socket in self._recording.places[self._end_place].sockets:
             is_same_port = (socket.transport, socket.port, socket.address) == ("udp", self._first.port, None)
             if is_same_port and self._first.family in socket.families and socket.process != self._taker():
                 return f"{socket.process or 'another program'} holds {self._endpoint((0, socket.port))}"

@@ -90,9 +90,11 @@ class Judge:
     # Any protocol
 
     def _lost_data(self) -> Ending | None:
+        if self._first.transport != "tcp":
+            return None
         client, server = self._dialogue.client, self._dialogue.server
         directions = ((client, server, self._client, self._server), (server, client, self._server, self._client))
-        for sender, receiver, source, target in directions if self._first.transport == "tcp" else ():
+        for sender, receiver, source, target in directions:
             lost = sender.unacknowledged(receiver)
             if not lost or not self._is_stuck(lost, receiver):
                 continue
@@ -232,7 +234,7 @@ class Judge:
         if request.time > self._dialogue.answers[-1].time and self._has_waited(request.packet):
             return self._unanswered(request)
         if unfinished := self._unfinished(statuses[-1], text):
-            return replace(unfinished, outcome=outcome * (unfinished.end == "no-fault"))
+            return replace(unfinished, outcome=outcome if unfinished.end == "no-fault" else "")
         if code >= 400:
             return Ending("no-fault", f"{text}, which is no network fault", outcome=outcome, is_proven=True)
         return replace(ANSWERED, is_proven=True)

@@ -82,7 +82,7 @@ class Leg(Passage):
         if departure := self._departure:
             is_translated = (departure.sender, departure.receiver) != (self._first.sender, self._first.receiver)
             owner = f", which belongs to {self._tun_owner}," if self._tun_owner else ""
-            change = f" as {self._flow(departure)}" * is_translated
+            change = f" as {self._flow(departure)}" if is_translated else ""
             self._step(f"it left by {departure.link}{owner}{change}".rstrip(","))
             if self._is_written_back():
                 self._step(f"it came back on {self._last.link} as {self._flow(self._last)}")
@@ -109,7 +109,7 @@ class Leg(Passage):
             if self._departure and any(reply.point == "in" and reply.place == self._place for reply in replies):
                 return Ending("refused-beyond", f"{how} came back from {server}, or from the way there")
             is_closed = refusal.error in ("", PORT_UNREACHABLE) and not self._listener_owners()
-            reason = f": nothing listens on {server}" * (is_closed and self._is_own(self._target()[0]))
+            reason = f": nothing listens on {server}" if is_closed and self._is_own(self._target()[0]) else ""
             return Ending("refused-here", f"this host answered with {how}{reason}")
         if full := self._not_accepted():
             return full
@@ -146,7 +146,9 @@ class Leg(Passage):
 
     def _silent_next_hop(self, destination: int, routed_to: Collection[str] = ()) -> str:
         """Name the neighbour that doesn't answer: the destination, or a gateway on an interface in ``routed_to``."""
-        for neighbour in self._recording.silent_neighbours if not self._place else ():
+        if self._place:
+            return ""
+        for neighbour in self._recording.silent_neighbours:
             routes = self._snapshot.network.routes
             is_gateway = neighbour.link in routed_to and any(
                 route.gateway == self._address(neighbour.address) for route in routes
@@ -305,7 +307,7 @@ class Leg(Passage):
     def _drop(self, packets: Sequence[Sighting], subject: str, end: End) -> Ending | None:
         for packet in packets:
             for hit in (hit for hit in packet.rules if hit.drops):
-                route = f" on its way to {packet.link}" * (packet.link not in ("", "lo"))
+                route = f" on its way to {packet.link}" if packet.link not in ("", "lo") else ""
                 text = f"{subject} was stopped{route} by {self._describe_rule(hit)}{self._why_tproxy_drops(hit)}"
                 return Ending(end, text, self._locate(hit))
         return None

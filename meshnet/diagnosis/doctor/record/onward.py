@@ -19,8 +19,9 @@ MAX_EXAMINED = 400
 FIRST_KEPT = 12
 LAST_KEPT = 8
 HEADER_BYTES = 1000
+"""How much a proxy may add to an answer."""
 SEAL_BYTES = (16, 17, 24)
-"""How much a proxy may add to an answer, and what the usual ciphers add to a TLS record."""
+"""What the usual ciphers add to a TLS record."""
 
 TRACE_DELAY_MILLISECONDS = 500
 """A packet that only the trace saw has the time at which doctor read it."""
