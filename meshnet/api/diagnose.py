@@ -66,7 +66,7 @@ def explain(
                 raise UsageError("a snapshot already holds its network", hint="omit --network")
             require_no_overrides(pod, "a snapshot")
             packet = _from_container(
-                packet, (one for owner in source.container_host.containers for one in owner.devices)
+                packet, (device for owner in source.container_host.containers for device in owner.devices)
             )
         elif files:
             from meshnet.diagnosis.saved_network import with_saved_network
@@ -94,8 +94,8 @@ def explain(
     return explain_name(
         packet,
         specs_of(source, packet.name) if specs is None else specs,
-        lambda one, admission=None: _explain(
-            admission.assumed_in(source) if admission else source, one, pod, conversation
+        lambda resolved, admission=None: _explain(
+            admission.assumed_in(source) if admission else source, resolved, pod, conversation
         ),
     )
 

@@ -37,7 +37,7 @@ def status(*, netns: File | None = None, pid: int | None = None, container: str 
             return result
         entries = read_store(session.namespace).specs
         passed = relay_warnings(
-            session, [one.spec for one in entries], lambda: stored_policy(session.namespace, entries)
+            session, [entry.spec for entry in entries], lambda: stored_policy(session.namespace, entries)
         )
         return dataclasses.replace(result, warnings=(*result.warnings, *passed))
 

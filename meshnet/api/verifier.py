@@ -114,9 +114,9 @@ class Verifier:
     def _find_unproven(self, first_packets: tuple[ProbeResult, ...]) -> tuple[UntouchedRule, ...]:
         """Return the spec's rules, and those that it shares, that could be missing without failing a probe."""
         is_istio = self._subject.intent.sidecar.profile == "istio"  # its rules have no ids
-        sent = (one for one in (*first_packets, *self._answered) if not one.route)
-        passed = {one: one in self._answered for one in sent if one.ok and not one.blocked_by}
-        clashes = {(one.family, CLASH_PROBE_NEEDS) for one in passed if one.name == CLASH_PROBE}
+        sent = (probe for probe in (*first_packets, *self._answered) if not probe.route)
+        passed = {probe: probe in self._answered for probe in sent if probe.ok and not probe.blocked_by}
+        clashes = {(probe.family, CLASH_PROBE_NEEDS) for probe in passed if probe.name == CLASH_PROBE}
         try:
             loaded, _ = read_namespace(self._session.namespace)
             proof = Proof(loaded.rules, lambda rule: is_istio or bool(rule.id))
@@ -139,7 +139,8 @@ class Verifier:
             return ()
         plans = session.compile(self._specs), session.installed_plan()
         planned, installed = (Counter(find_rule_ids("\n".join(plan.rules()))) for plan in plans)
-        return tuple(one for one in planned - installed if one.base in stored.rule_ids and self._serves_spec(one))
+        missing = planned - installed
+        return tuple(rule_id for rule_id in missing if rule_id.base in stored.rule_ids and self._serves_spec(rule_id))
 
     def _serves_spec(self, rule_id: RuleId) -> bool:
         return rule_id.spec_name in ("", self._spec.name)
@@ -148,10 +149,12 @@ class Verifier:
         """Leave out the rules that Host specs share, which are mostly for later packets, and the seal's, for faults."""
         host_name = self._spec.name if isinstance(self._spec, HostSpec) else ""
         specs = (spec for spec in self._subject.intent.captures if spec.name == host_name)
-        captures = (one for spec in specs for one in (*spec.proxy, *spec.captures))
+        captures = (capture for spec in specs for capture in (*spec.proxy, *spec.captures))
         # The nat table repeats these only for connections that the mangle table hasn't judged.
         repeated = {
-            RuleId.in_table("nat", decision_id(one, host_name)) for one in captures if one.action not in ACTIONS["nat"]
+            RuleId.in_table("nat", decision_id(capture, host_name))
+            for capture in captures
+            if capture.action not in ACTIONS["nat"]
         }
         for rule in rules:
             rule_id = RuleId(rule.id)
@@ -169,18 +172,21 @@ class Verifier:
         spec = self._spec
         facts = self._session.facts_of(self._specs)
         intent = without_cgroups(translate(self._specs, facts), facts.missing_cgroups)
-        has_hosts = any(isinstance(one, HostSpec) for one in self._specs)
+        has_hosts = any(isinstance(active, HostSpec) for active in self._specs)
         for path in filter(facts.missing_cgroups.__contains__, spec.cgroup_paths):
             self._notices.append(f"the cgroup {path} does not exist, so it is not probed")
-        self._notices += (text for one in facts.containers if one.name in spec.container_names for text in one.problems)
+        for container in facts.containers:
+            if container.name in spec.container_names:
+                self._notices += container.problems
         if isinstance(spec, Spec):
             resolved, families = resolve(spec, facts)
             return Subject(spec.name, intent, families, resolved, has_hosts)
-        self._notices += [f"IPv{one} is disabled, so it is not probed" for one in {4, 6}.difference(facts.families)]
+        disabled = {4, 6}.difference(facts.families)
+        self._notices += [f"IPv{family} is disabled, so it is not probed" for family in disabled]
         groups = (
-            (name, one) for name in self._policy.proxies for one in groups_with_rules(self._policy, name, spec.name)
+            (name, group) for name in self._policy.proxies for group in groups_with_rules(self._policy, name, spec.name)
         )
-        ports = tuple((name, one.port) for name, one in groups)
+        ports = tuple((name, group.port) for name, group in groups)
         live = with_admitted(intent, read_admitted)
         return Subject(spec.name, intent, facts.families, None, has_hosts, ports, None if live == intent else live)
 
@@ -201,11 +207,11 @@ class Verifier:
         result, stand_ins = self._trace(self._progress)
         used = {(probe.family, probe.flow.transport, probe.port) for probe in result.probes}
         missing: dict[int, list[str]] = {}
-        for one in stand_ins:
-            if (one.family, one.transport, one.port) in used:
-                missing.setdefault(one.port, []).append(f"{one.transport.upper()} over IPv{one.family}")
+        for stand_in in stand_ins:
+            if (stand_in.family, stand_in.transport, stand_in.port) in used:
+                missing.setdefault(stand_in.port, []).append(f"{stand_in.transport.upper()} over IPv{stand_in.family}")
         for port, kinds in sorted(missing.items()):
-            detail = "" if len(kinds) == sum(port == one[2] for one in used) else f" for {', '.join(sorted(kinds))}"
+            detail = "" if len(kinds) == sum(port == key[2] for key in used) else f" for {', '.join(sorted(kinds))}"
             self._notices.append(f"no proxy listens on port {port}{detail}, so a test listener stood in")
         return self._with_dry_runs(result)
 
@@ -214,8 +220,12 @@ class Verifier:
         parts = [self._ask_proxy(server, traced.probes) for server in self._subject.servers]
         self._notices += (notice for part in parts for notice in part.notices)
         dry_runs = [probe for part in parts for probe in part.probes]
-        tested = {SkippedInterface("", UNREACHED, one.spec_field) for one in dry_runs if one.spec == self._spec.name}
-        skipped = (one for part in (traced, *parts) for one in part.not_probed if one not in tested)
+        tested = {
+            SkippedInterface("", UNREACHED, dry_run.spec_field)
+            for dry_run in dry_runs
+            if dry_run.spec == self._spec.name
+        }
+        skipped = (skip for part in (traced, *parts) for skip in part.not_probed if skip not in tested)
         return Verification((*traced.probes, *dry_runs), tuple(dict.fromkeys(skipped)))
 
     def _ask_proxy(self, server: str, traced: tuple[ProbeResult, ...]) -> Verification:
@@ -274,12 +284,12 @@ class Verifier:
 
     def _attribute_losses(self, result: Verification) -> Verification:
         """Trace the probes that the host's firewall may have stopped. A listener can't tell why nothing arrived."""
-        inbound = (one for one in result.probes if (one.flow.direction, one.predicted) == ("in", "direct"))
+        inbound = (probe for probe in result.probes if (probe.flow.direction, probe.predicted) == ("in", "direct"))
         lost = {probe for probe in inbound if probe.observed in ("dropped", "rejected")}
         if not lost or self._subject.intent.sidecar.inbound.active:
             return result
         blocked = {probe.flow: probe for probe in self._trace()[0].probes if probe.blocked_by}
-        probes = (blocked.get(one.flow, one) if one in lost else one for one in result.probes)
+        probes = (blocked.get(probe.flow, probe) if probe in lost else probe for probe in result.probes)
         return replace(result, probes=tuple(probes))
 
     def _probe_clashes(self, has_clash_rules: bool) -> list[ProbeResult]:

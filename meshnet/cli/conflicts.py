@@ -47,7 +47,7 @@ def reject_with(flag: str, names: Container[str], hint: str) -> None:
 
 def spec_beside_flags(arguments: Sequence[str]) -> UsageError:
     """Return the error for arguments of ``up`` beside its flags. One that is no file is probably a flag's value."""
-    stray = [printable(one) for one in arguments if not _looks_like_spec(one)]
+    stray = [printable(argument) for argument in arguments if not _looks_like_spec(argument)]
     if not stray:
         message = f"a SPEC cannot be combined with the flags that make one ({printable(arguments[0])})"
         return UsageError(message, hint="put them in the spec")

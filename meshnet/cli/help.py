@@ -63,7 +63,7 @@ def command_name(context: click.Context) -> str:
 
 def visible_options(parameters: list[click.Parameter], command: str) -> list[click.Option]:
     """Return copies of the options that help shows, without their earlier spellings."""
-    options = [copy(one) for one in parameters if isinstance(one, click.Option) and not one.hidden]
+    options = [copy(option) for option in parameters if isinstance(option, click.Option) and not option.hidden]
     for option in options:
         option.opts = [flag for flag in option.opts if flag not in RENAMED_FLAGS.get(command, {})]
     return options

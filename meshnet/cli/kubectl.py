@@ -211,7 +211,9 @@ def normalise_arguments(arguments: list[str]) -> list[str]:
         word = re.sub(r"^(--dry-run|--all-namespaces|--insecure-skip-tls-verify|-A)=(true|client)$", r"\1", word)
         words += word.split("=", 1) if re.match("-[nlos]=", word) else [word]
     options = (option for command in plugin.commands.values() for option in command.params)
-    takes_value = {name for one in options if isinstance(one, click.Option) and not one.is_flag for name in one.opts}
+    takes_value = {
+        name for option in options if isinstance(option, click.Option) and not option.is_flag for name in option.opts
+    }
     for index, word in enumerate(words):
         if word in plugin.commands and (index == 0 or words[index - 1] not in takes_value):
             return [word, *words[:index], *words[index + 1 :]]

@@ -85,8 +85,8 @@ class LazyGroup(click.Group):
         module, name, _ = COMMANDS[cmd_name]
         command: click.Command = getattr(import_module(module), name)
         add_deprecated_flags(command, cmd_name)
-        for one in (command, *getattr(command, "commands", {}).values()):
-            one.context_class = HelpContext
+        for member in (command, *getattr(command, "commands", {}).values()):
+            member.context_class = HelpContext
         if ctx.resilient_parsing:  # the shell asks for completions
             from meshnet.cli.completions import add_completions
 

@@ -89,12 +89,12 @@ class Update(Transaction):
         usable = (usable_part(session, entry.spec) for entry in self.kept)
         self.specs: tuple[AnySpec, ...] = tuple(sorted((*usable, *self.new), key=lambda spec: spec.name))
         self._choose_backend()
-        containers = tuple(one for entry in before.specs for one in entry.facts.containers)
+        containers = tuple(container for entry in before.specs for container in entry.facts.containers)
         session.remembered = replace(_remembered(self.kept, self.new), containers=containers)
         # A reader that comes or goes is no drift, so only ``apply`` asks the kernel for the readers.
         self._use_log_groups(_log_groups(before.rule_ids))
         self.facts = session.facts_of(self.specs)
-        session.warn(*(problem for one in self.facts.containers for problem in one.problems))
+        session.warn(*(problem for container in self.facts.containers for problem in container.problems))
         if self.new:
             self._avoid_ipsets()
 
@@ -193,7 +193,7 @@ class Update(Transaction):
     def run(self, plan: Plan, change_rules: Callable[[], None]) -> None:
         entries = (
             *(_refreshed(entry, self.facts) for entry in self.kept),
-            *(as_entry(one, self.facts) for one in self.new),
+            *(as_entry(spec, self.facts) for spec in self.new),
         )
         specs = tuple(sorted(entries, key=lambda entry: entry.name))
         stored = Stored(specs, self.session.backend, rule_ids(plan), self._probe_packets) if specs else Stored()
@@ -398,7 +398,7 @@ def _refreshed(entry: StoredSpec, facts: Facts) -> StoredSpec:
     own = Facts(
         uids=tuple(pair for pair in facts.uids if pair[0] in users),
         gids=tuple(pair for pair in facts.gids if pair[0] in groups),
-        containers=tuple(one for one in facts.containers if one.name in spec.container_names),
+        containers=tuple(container for container in facts.containers if container.name in spec.container_names),
     )
     if isinstance(spec, Spec):
         resolvers = facts.resolvers if spec.dns.capture == "resolvers" and not spec.dns.resolvers else ()

@@ -74,7 +74,7 @@ class CombinedSpecs:
     @cached_property
     def own(self) -> Addresses:
         addresses = links.addresses(self.namespace)
-        return Addresses.of(Cidr(one.family, one.number, ADDRESS_BITS[one.family]) for one in addresses)
+        return Addresses.of(Cidr(address.family, address.number, ADDRESS_BITS[address.family]) for address in addresses)
 
     @cached_property
     def listeners(self) -> set[ListeningSocket]:

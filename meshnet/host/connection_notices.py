@@ -39,7 +39,10 @@ def end_proxied(read: Callable[[], OpenConnections]) -> int:
     """Reset the proxied TCP connections while the rules can still bring that to their clients. Return how many."""
     try:
         connections = read()
-        return connections.end([one for one in connections.stragglers() if one.way == "proxied" and one.inodes])
+        proxied = [
+            straggler for straggler in connections.stragglers() if straggler.way == "proxied" and straggler.inodes
+        ]
+        return connections.end(proxied)
     except (MeshnetError, OSError):  # ``with_connections`` reports it
         return 0
 

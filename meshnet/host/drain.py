@@ -62,8 +62,9 @@ def drain(
 
 def require_only_spec(update: applied_specs.Update, name: str) -> None:
     if update.specs:
+        others = ", ".join(spec.name for spec in update.specs)
         raise UsageError(
-            f"cannot drain only {name}, because other specs are applied: {', '.join(one.name for one in update.specs)}",
+            f"cannot drain only {name}, because other specs are applied: {others}",
             hint="remove it without draining, or drain all specs",
         )
     update.preview()  # refuses if rules of unknown specs would go too

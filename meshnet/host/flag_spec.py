@@ -148,10 +148,10 @@ def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: li
     yield from _each(deny, {"action": "reject"})
     yield from _each(named_direct, unproxied)
     if remote_direct:
-        yield from _each([one for one in allow if one.host != "*"], allowed)
+        yield from _each([rule for rule in allow if rule.host != "*"], allowed)
         yield from _rejection(closed + metadata)
         yield from _each(remote_direct, unproxied)
-        yield from _each([one for one in allow if one.host == "*"], allowed)
+        yield from _each([rule for rule in allow if rule.host == "*"], allowed)
         closed = metadata = []
     else:
         yield from _each(allow, allowed)
@@ -191,8 +191,8 @@ def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:
     private = [rule for rule in entries if rule.is_from_keyword]
     if not flags.is_confined:
         return named, private
-    listed = [one for one in allow if one.host != "*"]
-    everything = [one for one in allow if one.host == "*"]
+    listed = [rule for rule in allow if rule.host != "*"]
+    everything = [rule for rule in allow if rule.host == "*"]
     return list(common_rules(named + private, listed)), list(common_rules(named + private, everything))
 
 

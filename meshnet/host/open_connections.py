@@ -63,7 +63,7 @@ class OpenConnections:
         self._route_to = cache(route_to)
         self._sender_mac = cache(sender_mac)
         specs = intent.captures if intent else ()
-        self._selectors = [one.selector for spec in specs for one in (*spec.proxy, *spec.captures)]
+        self._selectors = [capture.selector for spec in specs for capture in (*spec.proxy, *spec.captures)]
 
     @property
     def entry_count(self) -> int:
@@ -88,8 +88,11 @@ class OpenConnections:
 
     def end(self, stragglers: list[Straggler]) -> int:
         """Reset the connections, and return how many of them ended."""
-        destroyed = sockets.destroy_sockets(self._session.namespace, {n for one in stragglers for n in one.inodes})
-        return sum(bool(destroyed.intersection(one.inodes)) or self._end_entry(one) for one in stragglers)
+        inodes = {n for straggler in stragglers for n in straggler.inodes}
+        destroyed = sockets.destroy_sockets(self._session.namespace, inodes)
+        return sum(
+            bool(destroyed.intersection(straggler.inodes)) or self._end_entry(straggler) for straggler in stragglers
+        )
 
     def _end_entry(self, straggler: Straggler) -> bool:
         entry = straggler.entry
@@ -101,8 +104,12 @@ class OpenConnections:
             return True
         (client, _), _ = entry.original
         route = self._route_to(entry.family, client)
-        own = (one for one in self._addresses if one.family == entry.family and route and one.link == route.device)
-        address = client if self._is_own(entry.family, client) else next((one.number for one in own), None)
+        own = (
+            address
+            for address in self._addresses
+            if address.family == entry.family and route and address.link == route.device
+        )
+        address = client if self._is_own(entry.family, client) else next((address.number for address in own), None)
         can_translate = self._intent is not None  # NAT goes off with the last rule
         return can_translate and address is not None and conntrack_create.send_to_closed_port(entry, address)
 
@@ -118,7 +125,7 @@ class OpenConnections:
             if client and client[1].transparent:  # a proxy's connection in its client's name
                 continue
             is_proxied = self._is_proxied(entry, server[1] if server else None)
-            inodes = tuple(one[0] for one in (client, server) if one and entry.protocol == TCP)
+            inodes = tuple(side[0] for side in (client, server) if side and entry.protocol == TCP)
             if is_proxied and (inodes or entry.protocol == UDP):
                 verdict = self._predict(*key)
                 if not _goes_to(entry, verdict):
@@ -127,7 +134,9 @@ class OpenConnections:
                 yield Straggler("direct", verdict, entry, inodes)
 
     def _untracked(self) -> Iterator[Straggler]:
-        known = {(one.family, one.protocol, ends) for one in self._entries for ends in (one.original, one.reply)}
+        known = {
+            (entry.family, entry.protocol, ends) for entry in self._entries for ends in (entry.original, entry.reply)
+        }
         for key, (inode, connection) in self._sockets.items():
             family, protocol, (own, peer) = key
             other = self._sockets.get((family, protocol, (peer, own)))
@@ -166,8 +175,8 @@ class OpenConnections:
         flow = Flow("out" if is_local else "in", family, transport, source[0], *destination, interface)
         if is_local:
             return predict_intent(self._intent, self._with_owner(flow, (family, protocol, (source, destination))))
-        mac = self._sender_mac(family, source[0]) if any(one.macs for one in self._selectors) else None
-        if any(one.exits for one in self._selectors):
+        mac = self._sender_mac(family, source[0]) if any(selector.macs for selector in self._selectors) else None
+        if any(selector.exits for selector in self._selectors):
             flow = replace(flow, exit=sender_routes.forwarding_interface(flow))
         return predict_intent(self._intent, replace(flow, forwarded=not is_for_host, mac=mac))
 
@@ -186,11 +195,11 @@ class OpenConnections:
 
     @cached_property
     def _addresses(self) -> list[InterfaceAddress]:
-        return sorted(links.addresses(self._session.namespace), key=lambda one: not one.is_global)
+        return sorted(links.addresses(self._session.namespace), key=lambda address: not address.is_global)
 
     @cached_property
     def _own(self) -> set[tuple[Family, int]]:
-        return {(one.family, one.number) for one in self._addresses}
+        return {(address.family, address.number) for address in self._addresses}
 
     @cached_property
     def _matcher(self) -> ConnectionMatcher:
@@ -200,24 +209,23 @@ class OpenConnections:
     def _listeners(self) -> dict[tuple[int, int], tuple[int, ListeningSocket]]:
         """The listeners and unconnected UDP sockets with their inodes, by protocol and port."""
         found = sockets.read_listeners(self._session.namespace)
-        return {(PROTOCOLS[one.transport], one.port): (inode, one) for inode, one in found.items()}
+        return {(PROTOCOLS[listener.transport], listener.port): (inode, listener) for inode, listener in found.items()}
 
     @cached_property
     def _sockets(self) -> dict[SocketKey, tuple[int, Connection]]:
-        found = sockets.read_connections(self._session.namespace, (one for _, one in self._listeners.values()))
-        return {
-            (one.family, PROTOCOLS[one.transport], ((one.address, one.port), (one.peer_address, one.peer_port))): (
-                inode,
-                one,
-            )
-            for inode, one in found.items()
-        }
+        listeners = (listener for _, listener in self._listeners.values())
+        found = sockets.read_connections(self._session.namespace, listeners)
+        by_key: dict[SocketKey, tuple[int, Connection]] = {}
+        for inode, sock in found.items():
+            ends = ((sock.address, sock.port), (sock.peer_address, sock.peer_port))
+            by_key[sock.family, PROTOCOLS[sock.transport], ends] = (inode, sock)
+        return by_key
 
     @cached_property
     def _owners(self) -> dict[int, Process]:
         """Only a process tells its group and cgroup. The search is slow, and most ``Host`` specs need neither."""
         has_sidecar = self._intent is not None and self._intent.sidecar.intercepts_anything
-        if not has_sidecar and not any(one.groups or one.cgroups for one in self._selectors):
+        if not has_sidecar and not any(selector.groups or selector.cgroups for selector in self._selectors):
             return {}
         inodes = {inode for inode, _ in (*self._sockets.values(), *self._listeners.values())}
         return sockets.find_all_owners(inodes, (), OWNER_SEARCH_SECONDS)
@@ -230,7 +238,7 @@ def describe(stragglers: list[Straggler]) -> Iterator[str]:
         "proxied": ("may hang, because its proxy no longer gets", "may hang, because their proxy no longer gets"),
     }
     for way, (singular, plural) in states.items():
-        if count := sum(one.way == way for one in stragglers):
+        if count := sum(straggler.way == way for straggler in stragglers):
             subject, them = (f"connection {singular}", "it") if count == 1 else (f"connections {plural}", "them")
             yield f"{count} open {subject} new ones. `--reset-connections` ends {them}"
 

@@ -85,15 +85,15 @@ def format_counts(proxies: Sequence[ProxyCounts]) -> str:
 
 
 def _samples(proxy: ProxyCounts) -> Iterator[tuple[str, dict[str, str], int]]:
-    for one in proxy.traffic:
-        labels = {"rule": one.rule, "upstream": one.upstream}
-        if one.refused:
-            yield "refused_connections_total", {"rule": one.rule}, one.refused
-        if one.rule and one.connections:
-            yield "relayed_connections_total", labels, one.connections
-            yield "failed_connections_total", labels, one.failed
-            yield "relayed_bytes_total", {**labels, "sender": "client"}, one.sent
-            yield "relayed_bytes_total", {**labels, "sender": "server"}, one.received
+    for traffic in proxy.traffic:
+        labels = {"rule": traffic.rule, "upstream": traffic.upstream}
+        if traffic.refused:
+            yield "refused_connections_total", {"rule": traffic.rule}, traffic.refused
+        if traffic.rule and traffic.connections:
+            yield "relayed_connections_total", labels, traffic.connections
+            yield "failed_connections_total", labels, traffic.failed
+            yield "relayed_bytes_total", {**labels, "sender": "client"}, traffic.sent
+            yield "relayed_bytes_total", {**labels, "sender": "server"}, traffic.received
     for lookups in proxy.lookups:
         yield "lookups_total", {"result": lookups.result}, lookups.count
     for use in proxy.tables:

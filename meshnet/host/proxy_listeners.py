@@ -15,8 +15,10 @@ def proxy_problem(combined: CombinedSpecs, captures: CaptureList, capture: Captu
     """Say why no proxy would get a capture's traffic in a family that is in use, or return ""."""
     in_use = {address.family for address in combined.addresses} or {4}
     families = {family for family in in_use if family in captures.families and may_match(capture, family)}
-    listeners = [one for one in combined.listeners if (one.transport, one.port) == (transport, capture.port)]
-    missing = {family for family in families if not any(serves(one, capture, family) for one in listeners)}
+    listeners = [
+        listener for listener in combined.listeners if (listener.transport, listener.port) == (transport, capture.port)
+    ]
+    missing = {family for family in families if not any(serves(listener, capture, family) for listener in listeners)}
     if not missing:
         return ""
     problem = listener_problem(listeners, missing, transparent=capture.action == "tproxy")
@@ -42,7 +44,7 @@ def serves(listener: ListeningSocket, capture: Capture, family: Family) -> bool:
 
 def listener_problem(listeners: Iterable[ListeningSocket], families: set[Family], *, transparent: bool) -> str:
     """Say what is wrong with the listeners on the proxy's port."""
-    other = next((one for one in listeners if families & set(one.families)), None)
+    other = next((listener for listener in listeners if families & set(listener.families)), None)
     if other is None:
         return NO_PROXY
     lacks_option = transparent and not other.transparent

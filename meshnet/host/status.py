@@ -59,17 +59,18 @@ def read_status(session: Session, file_problems: FileProblems = lambda _: ()) ->
     proxies = read_health(session.namespace, stored)
     counts = tuple(read_counts(session.namespace, proxies))
     status = replace(status, counts=counts, lost_events=read_lost_events(session.namespace) if stored.specs else None)
-    return replace(status, health=tuple(one for one in proxies if one.program != "sidecar" or ports & set(one.ports)))
+    relevant = tuple(proxy for proxy in proxies if proxy.program != "sidecar" or ports & set(proxy.ports))
+    return replace(status, health=relevant)
 
 
 def _with_bypasses(status: Status, bypasses: Sequence[LookupBypass]) -> Status:
     """A service that libc uses is a problem of the spec. One that programs must ask on purpose is a warning."""
-    faults = [one for one in bypasses if one.is_fault]
+    faults = [bypass for bypass in bypasses if bypass.is_fault]
     specs = tuple(
-        replace(spec, problems=(*spec.problems, *(str(one) for one in faults if one.spec == spec.name)))
+        replace(spec, problems=(*spec.problems, *(str(fault) for fault in faults if fault.spec == spec.name)))
         for spec in status.specs
     )
-    warnings = (str(one) for one in bypasses if not one.is_fault)
+    warnings = (str(bypass) for bypass in bypasses if not bypass.is_fault)
     return replace(status, specs=specs, warnings=(*status.warnings, *warnings))
 
 
@@ -98,7 +99,9 @@ def _read_rules(session: Session, file_problems: FileProblems) -> Status:
 def _seal_status(drops: Mapping[str, int], needed_ids: Iterable[str] = ()) -> tuple[SealStatus, ...]:
     """Return the kinds that the kernel counts, and those that it should count."""
     kinds = {*drops, *map(drop_kind, needed_ids)}
-    return tuple(SealStatus(one, drops.get(one), MEANINGS[one], CAUSES[one]) for one in SEAL_DROPS if one in kinds)
+    return tuple(
+        SealStatus(kind, drops.get(kind), MEANINGS[kind], CAUSES[kind]) for kind in SEAL_DROPS if kind in kinds
+    )
 
 
 class _Counts:
@@ -116,7 +119,7 @@ class _Counts:
 
     def of(self, spec: CaptureList, captures: list[Capture], *, is_host: bool) -> int | None:
         found = []
-        for capture in {one.selector.direction: one for one in captures}.values():
+        for capture in {capture.selector.direction: capture for capture in captures}.values():
             # A ``direct`` rule may stand in both tables. The other actions count where they take effect.
             tables = [name for name, actions in ACTIONS.items() if capture.action in (*actions, "direct")]
             ids = [RuleId.in_table(name, decision_id(capture, spec.name)) for name in tables]
@@ -135,7 +138,7 @@ def _spec_status(
     file_problems: FileProblems,
 ) -> SpecStatus:
     spec = entry.spec
-    captures = next(one for one in update.combined.lists if one.name == entry.name)
+    captures = next(spec for spec in update.combined.lists if spec.name == entry.name)
     groups: dict[tuple[str, str], list[Capture]] = {}
     problems: dict[tuple[int, str], str] = {}
     for capture in captures.captures:
@@ -154,8 +157,8 @@ def _spec_status(
         entry.name,
         "Host" if entry.is_host else "Interception",
         entry.path,
-        summarise(next(one for one in update.specs if one.name == entry.name), update.facts),
-        None if differences is None else not any(_concerns(one, entry.name) for one in differences),
+        summarise(next(spec for spec in update.specs if spec.name == entry.name), update.facts),
+        None if differences is None else not any(_concerns(difference, entry.name) for difference in differences),
         tuple(ProxyStatus(transport, port, problem) for (port, transport), problem in sorted(problems.items())),
         tuple(_with_names(update, spec, rules) if isinstance(spec, HostSpec) and spec.uses_own_proxy else rules),
         (
@@ -170,7 +173,7 @@ def _spec_status(
 def _with_names(update: applied_specs.Update, spec: HostSpec, compiled: list[RuleStatus]) -> Iterator[RuleStatus]:
     """Yield the rules as they were written. Only the proxy knows which of them took a connection to a name."""
     seen = read_names(update.session.namespace, spec.name, update.combined.hosts)
-    by_address = {one.origin: one for one in reversed(compiled)}  # for ``proxy``, the redirect comes first
+    by_address = {status.origin: status for status in reversed(compiled)}  # for ``proxy``, the redirect comes first
     for index, rule in enumerate(spec.rules):
         origin = f"rules[{index}]"
         names = (seen or {}).get(origin, RuleNames())
@@ -201,7 +204,7 @@ def _without_specs(session: Session) -> Status:
     session.changes(())  # raises if rules may hide where they can't be read
     plan = session.installed_plan()
     count = sum(1 for _ in plan.rules()) + len(plan.routing)
-    listening = {(one.port, one.transport) for one in read_listeners(session.namespace).values()}
+    listening = {(listener.port, listener.transport) for listener in read_listeners(session.namespace).values()}
     proxies = tuple(
         ProxyStatus(transport, port, "" if (port, transport) in listening else NO_PROXY)
         for port, transport in sorted(set(_proxy_ports(plan)))

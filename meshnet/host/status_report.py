@@ -150,7 +150,7 @@ class Status:
         if self.seal:
             parts.append("\n".join(_seal_lines(self.seal)))
         if self.differences:
-            shown = [printable(str(one), 120) for one in self.differences[:MAX_DIFFERENCES]]
+            shown = [printable(str(difference), 120) for difference in self.differences[:MAX_DIFFERENCES]]
             hidden = len(self.differences) - len(shown)
             lines = [*shown, f"and {hidden:,} more differences"] if hidden else shown
             parts.append(
@@ -218,8 +218,9 @@ def _health_lines(proxy: ProxyHealth) -> Iterator[str]:
         yield paragraph(fault.fix, "  fix: ")
     for client in proxy.validating_clients:
         yield paragraph(f"{VALIDATION.format(client)}; {VALIDATION_FIX}", "  ")
-    for one in proxy.limited_clients:
-        yield paragraph(f"{one.client} reached its share of the {one.resource}: {one.count} refused or ended", "  ")
+    for limited in proxy.limited_clients:
+        warning = f"{limited.client} reached its share of the {limited.resource}: {limited.count} refused or ended"
+        yield paragraph(warning, "  ")
 
 
 def _seal_lines(seal: tuple[SealStatus, ...]) -> Iterator[str]:
@@ -248,7 +249,9 @@ def _rule_lines(rules: tuple[RuleStatus, ...]) -> Iterator[str]:
         yield table(("rule", "action", "connections"), rows, "  ")
     for rule in rules:
         for label, names, limit in (("busiest", rule.busiest, MAX_BUSIEST), ("refused", rule.refused, MAX_REFUSED)):
-            shown = [f"{one.name} ({one.connections:,})" if one.connections else one.name for one in names[:limit]]
+            shown = [
+                f"{count.name} ({count.connections:,})" if count.connections else count.name for count in names[:limit]
+            ]
             more = [f"and {len(names) - limit:,} more (see -o json)"] if len(names) > limit else []
             if names:
                 yield paragraph(", ".join([*shown, *more]), f"  {rule.origin}, {label}: ")

@@ -204,4 +204,7 @@ def is_private(directory: Path | None = None) -> bool:
         statuses = [path.lstat() for path in (DIRECTORY.parent, directory or DIRECTORY)]
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
-    return all(stat.S_ISDIR(one.st_mode) and one.st_uid == os.geteuid() and not one.st_mode & 0o022 for one in statuses)
+    return all(
+        stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o022
+        for status in statuses
+    )

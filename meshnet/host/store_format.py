@@ -103,7 +103,7 @@ def encode(owner: Owner, stored: Stored) -> bytes:
 def _encode_containers(senders: tuple[NamedSender, ...]) -> dict[str, object]:
     links = {
         sender.name: [
-            [one.engine, one.bridge, one.mac, [cidr.address for cidr in one.addresses]] for one in sender.links
+            [link.engine, link.bridge, link.mac, [cidr.address for cidr in link.addresses]] for link in sender.links
         ]
         for sender in senders
     }
@@ -137,7 +137,7 @@ def decode(data: Content) -> Stored:
         end = _line_end(data, start) if has_appendix else len(data)
         body, appendix = json.loads(data[start:end]), memoryview(data)[end:]
         specs = tuple(_decode_spec(record, appendix) for record in _typed(body["specs"], list))
-        rule_ids = frozenset(RuleId(_typed(one, str)) for one in _typed(body["rule_ids"], list))
+        rule_ids = frozenset(RuleId(_typed(rule_id, str)) for rule_id in _typed(body["rule_ids"], list))
         probe_packets = {rule_id: _typed(count, int) for rule_id, count in body.get("probe_packets", {}).items()}
         stored = Stored(specs, body["backend"], rule_ids, probe_packets)
     except DAMAGE as error:
@@ -172,7 +172,9 @@ def _decode_spec(record: Any, appendix: memoryview) -> StoredSpec:
         raise ValueError("invalid id")
     resolvers, node = (tuple(map(parse_cidr, _typed(record[key], list))) for key in ("resolvers", "node"))
     links = record.get("containers", {})
-    containers = tuple(NamedSender(name, tuple(map(_decode_link, _typed(one, list)))) for name, one in links.items())
+    containers = tuple(
+        NamedSender(name, tuple(map(_decode_link, _typed(encoded, list)))) for name, encoded in links.items()
+    )
     facts = Facts(uids=uids, gids=gids, resolvers=resolvers, node=node, containers=containers)
     return StoredSpec(from_record(record, "spec", appendix), _typed(record["path"], str), facts)
 

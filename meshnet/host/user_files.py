@@ -170,7 +170,8 @@ def with_absolute_lists(spec: AnySpec) -> AnySpec:
         return spec
     directory = spec_directory(spec.source.file).absolute()
     upstreams = (
-        replace(one, password_file=one.password_file and str(directory / one.password_file)) for one in spec.upstreams
+        replace(upstream, password_file=upstream.password_file and str(directory / upstream.password_file))
+        for upstream in spec.upstreams
     )
     spec = replace(spec, upstreams=tuple(upstreams))
     return map_lists(spec, lambda entry: replace(entry, path=str(directory / entry.path)))

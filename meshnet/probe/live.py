@@ -49,7 +49,10 @@ def verify_by_tracing(
         groups = [[proxy] for proxy in proxies] if subject.has_hosts else [proxies]
         stand_ins = [proxy for group in groups if _listen(pod, group, stack) for proxy in group]
         judge = Judge(
-            {family: next((one for one in rules if one.family == family), RuleSet(family)) for family in (4, 6)},
+            {
+                family: next((rule_set for rule_set in rules if rule_set.family == family), RuleSet(family))
+                for family in (4, 6)
+            },
             listening_sockets(pod),
             proxies,
             frozenset(_forwarding(testbed)),

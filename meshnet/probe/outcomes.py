@@ -130,7 +130,9 @@ class Judge:
     def _receiver(self, probe: Probe, port: int) -> str:
         flow = probe.flow
         key = (flow.transport, port)
-        listeners = [one for one in self.sockets if (one.transport, one.port) == key and flow.family in one.families]
+        listeners = [
+            sock for sock in self.sockets if (sock.transport, sock.port) == key and flow.family in sock.families
+        ]
         if not listeners:
             return f"refused: nothing listens on port {port}"
         if self.is_shared and not any(_can_receive(listener, flow) for listener in listeners):
@@ -157,7 +159,10 @@ def _is_own(matched: MatchedRule) -> bool:
 
 def _own_forward(rules: RuleSet, events: list[Event]) -> Translate | None:
     targets = (find_target(rules, rule) for rule in matched_rules(events, rules) if _is_own(rule))
-    return next((one for one in targets if isinstance(one, Translate) and one.kind == "DNAT" and one.addresses), None)
+    for target in targets:
+        if isinstance(target, Translate) and target.kind == "DNAT" and target.addresses:
+            return target
+    return None
 
 
 def _is_hairpinned(rules: RuleSet, events: list[Event]) -> bool:

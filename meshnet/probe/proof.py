@@ -66,15 +66,15 @@ class Proof:
         self._switches: list[_Switch] = []
         self._proven: set[_Switch] = set()
         self._rule_sets = [
-            replace(one, tables=tuple(self._with_switches(one.family, table) for table in one.tables))
-            for one in rule_sets
+            replace(rule_set, tables=tuple(self._with_switches(rule_set.family, table) for table in rule_set.tables))
+            for rule_set in rule_sets
         ]
 
     def _with_switches(self, family: Family, table: Table) -> Table:
         def convert(chain: Chain) -> Chain:
             switches = [_Switch(family, table.name, chain.name, rule) for rule in filter(self._is_own, chain.rules)]
             self._switches += switches
-            rules = tuple(replace(one.rule, matches=(*one.rule.matches, one)) for one in switches)
+            rules = tuple(replace(switch.rule, matches=(*switch.rule.matches, switch)) for switch in switches)
             return replace(chain, rules=rules, policy=chain.policy and "ACCEPT")
 
         return replace(table, chains=tuple(map(convert, table.chains)))
@@ -82,10 +82,10 @@ class Proof:
     def add_rules(self, rule_ids: Collection[tuple[Family, str]]) -> None:
         """Count these rules as proven, and each jump that is the only way to one."""
         jumps = defaultdict(list)
-        for one in self._switches:
-            if isinstance(one.rule.target, Jump):
-                jumps[one.family, one.table, one.rule.target.chain].append(one)
-        pending = [one for one in self._switches if (one.family, one.rule.id) in rule_ids]
+        for switch in self._switches:
+            if isinstance(switch.rule.target, Jump):
+                jumps[switch.family, switch.table, switch.rule.target.chain].append(switch)
+        pending = [switch for switch in self._switches if (switch.family, switch.rule.id) in rule_ids]
         while pending:
             self._proven.add(switch := pending.pop())
             callers = jumps.pop((switch.family, switch.table, switch.chain), [])
@@ -122,7 +122,8 @@ class Proof:
     def unproven(self) -> tuple[UntouchedRule, ...]:
         """Return the other rules. One in an inet table is proven if either family needs it."""
         proven = {switch.place for switch in self._proven}
-        return tuple({one.place: one.describe() for one in self._switches if one.place not in proven}.values())
+        by_place = {switch.place: switch.describe() for switch in self._switches if switch.place not in proven}
+        return tuple(by_place.values())
 
 
 def _simulate(namespace: SimulatedNamespace, flow: Flow, has_reply: bool) -> tuple[_Outcome, set[_Switch]]:

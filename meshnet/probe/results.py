@@ -103,7 +103,9 @@ class Verification:
             subject, expected = (probe.name, probe.route) if probe.route else (probe.flow, probe.predicted)
             lines.append(f"failed: {subject}: expected {expected}{port}, got {probe.observed}{place}")
             lines.append(f"        expected because of {probe.spec_field}{probe.spec and f' in {probe.spec}'}")
-        blocked = Counter((one.blocked_by, one.port is None) for one in self.probes if one.blocked_by and one.ok)
+        blocked = Counter(
+            (probe.blocked_by, probe.port is None) for probe in self.probes if probe.blocked_by and probe.ok
+        )
         for (chain, is_direct), count in blocked.items():
             start = "not intercepted" if is_direct else "intercepted on the temporary interface"
             lines.append(f"{start}, but blocked by the firewall in {chain}: {count} of the probes")

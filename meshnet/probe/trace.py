@@ -318,7 +318,9 @@ def _read_answer(raw_socket: socket.socket, flow: Flow, peer: Namespace) -> bool
         if segment and (segment.source, segment.source_port, segment.destination, segment.port) == reply:
             return "S" in segment.flags
     _, lost_frames = struct.unpack("II", raw_socket.getsockopt(SOL_PACKET, PACKET_STATISTICS, 8))
-    is_from_peer = any((one.family, one.number) == (flow.family, flow.source) for one in links.addresses(peer))
+    is_from_peer = any(
+        (address.family, address.number) == (flow.family, flow.source) for address in links.addresses(peer)
+    )
     return False if is_from_peer and not lost_frames else None
 
 

@@ -98,7 +98,7 @@ class SenderRouting:
             self._exits.clear()
         if self._rules is None:
             with _as_os_error():
-                self._rules = [one for family in FAMILIES for one in rtnetlink.policy_rules(family) if _selects(one)]
+                self._rules = [rule for family in FAMILIES for rule in rtnetlink.policy_rules(family) if _selects(rule)]
         return self._rules
 
     def _local_origin(
@@ -163,11 +163,12 @@ class SenderRouting:
             return origin
         sources = _sources(self._rules or ())
         twins = other_addresses(sender.family, origin.source, family) if origin.arrival else []
-        subnets = [one.subnet for one in rtnetlink.addresses(family) if one.link == origin.arrival and one.is_global]
+        addresses = rtnetlink.addresses(family)
+        subnets = [address.subnet for address in addresses if address.link == origin.arrival and address.is_global]
         candidates = twins or [subnet.last - step for subnet in subnets for step in (1, 2)]
-        own = {one.number for one in rtnetlink.addresses(family)}
-        candidates = [one for one in candidates if one not in own]
-        selected = [one for one in candidates if any(cidr.contains(family, one) for cidr in sources)]
+        own = {address.number for address in rtnetlink.addresses(family)}
+        candidates = [address for address in candidates if address not in own]
+        selected = [address for address in candidates if any(cidr.contains(family, address) for cidr in sources)]
         if not (selected or twins) and any(cidr.contains(sender.family, origin.source) for cidr in sources):
             raise OSError(f"a policy rule routes it by its address, and its IPv{family} address is unknown")
         return origin._replace(source=(*selected, *candidates, DUMMY_SOURCE[family])[0] if origin.arrival else None)

@@ -67,7 +67,9 @@ class KernelRefusals(Task):
         return min(self._paused_until or math.inf, self._retry_at if self._unbound else math.inf)
 
     def readers(self) -> Mapping[int, Callable[[], None]]:
-        return {} if self._paused_until else {one.socket.fileno(): partial(self._read, one) for one in self._readers}
+        if self._paused_until:
+            return {}
+        return {reader.socket.fileno(): partial(self._read, reader) for reader in self._readers}
 
     def step(self) -> None:
         now = time.monotonic()

@@ -41,7 +41,7 @@ def apply_set(
         update = _patient_update(session, before, specs, gone)
     else:
         update = applied_specs.add_specs(session, *specs, gone=gone)
-    session.warn(*(one.message for _, entries in checked for one in entries))
+    session.warn(*(entry.message for _, entries in checked for entry in entries))
     listen_early(update)
     changes = describe_changes(session, apply(update), summary=summarise_all(specs, update.facts))
     return with_connections(changes, update.open_connections, reset=reset_connections)

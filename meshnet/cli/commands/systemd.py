@@ -221,7 +221,7 @@ def _early_order(firewalls: str) -> list[str]:
 
 def _required_mounts(folder: Path) -> str:
     paths = (folder, sys.prefix, packed.command() or PACKAGE_PARENT)
-    mounts = dict.fromkeys(_quote(os.path.realpath(one)) for one in paths)
+    mounts = dict.fromkeys(_quote(os.path.realpath(path)) for path in paths)
     return f"RequiresMountsFor={' '.join(mounts)}"
 
 
@@ -277,7 +277,7 @@ def _folder_warnings(folder: Path) -> Iterator[str]:
 def _place_warnings(path: Path) -> Iterator[str]:
     if any(path.is_relative_to(directory) for directory in TEMPORARY_DIRECTORIES):
         yield f"{path} may be gone after a reboot. Move it to /etc/meshnet"
-    elif any(one.stat().st_uid or writable_warning(one) for one in (path, path.parent)):
+    elif any(checked.stat().st_uid or writable_warning(checked) for checked in (path, path.parent)):
         remedy = "Let only root write to it and its folder" if path.parent == Path(FOLDER) else f"Move it to {FOLDER}"
         yield f"other users than root can change {path}, and with it this host's rules. {remedy}"
 

@@ -45,7 +45,7 @@ def verify(spec: str | None, output_format: str, verbose: bool, **options: Any) 
       meshnet verify pod.yaml --netns pod
     """
     specs = applied_specs(options) if spec is None else (meshnet.load(spec),)
-    results = {one.name: _verify(one, options) for one in specs}
+    results = {spec.name: _verify(spec, options) for spec in specs}
     result = _combine(results)
     output.print_notes(result.notices)
     output.print_result(result, output_format, result.text(verbose=verbose), is_report=True)
@@ -74,7 +74,7 @@ def _combine(results: dict[str, Verification]) -> Verification:
     return replace(
         first,
         probes=tuple(probe for part in parts for probe in part.probes),
-        not_probed=tuple(dict.fromkeys(one for part in parts for one in part.not_probed)),
+        not_probed=tuple(dict.fromkeys(skipped for part in parts for skipped in part.not_probed)),
         rules_untouched=tuple(rule for part in parts for rule in part.rules_untouched),
         rules_unproven=tuple(unproven),
         rules_missing=tuple(dict.fromkeys(rule_id for part in parts for rule_id in part.rules_missing)),

@@ -72,7 +72,7 @@ def _target_faults(
     program: str, group: list[Target], listeners: Sequence[ListeningSocket], *, has_reached_any: bool
 ) -> Iterator[Fault]:
     history = _merge(target.history for target in group)
-    target = min(group, key=lambda one: _last_failure(one.history))
+    target = min(group, key=lambda member: _last_failure(member.history))
     is_refused = target.errno == errno.ECONNREFUSED
     has_listener = target.is_local and any(_serves(listener, target) for listener in listeners)
     if is_refused and has_listener:  # the application has started since

@@ -77,7 +77,7 @@ def read_bypasses(namespace: Namespace, stored: Stored) -> tuple[LookupBypass, .
 def find_bypasses(namespace: Namespace, policy: Policy) -> Iterator[LookupBypass]:
     """Yield each service for each spec that has rules for the names of local senders. Raises OSError."""
     groups = {
-        name: [one for one in proxy.groups() if one.is_local and one.uses_names]
+        name: [group for group in proxy.groups() if group.is_local and group.uses_names]
         for name, proxy in policy.proxies.items()
     }
     for service in _running_services() if any(groups.values()) else ():
@@ -112,7 +112,7 @@ def _selects_services(policy: Policy, spec: str) -> bool:
     flows = (Flow("out", 4, "udp", 0, 0, DNS_PORT, "eth0", uid, uid) for uid in SYSTEM_UIDS)
     has_one_group = sum(group.is_local for group in proxy.groups()) == 1
     has_exemptions = bool(exempt.users or exempt.groups or exempt.cgroups)
-    return has_one_group and not has_exemptions and all(any(selects(one, flow) for one in local) for flow in flows)
+    return has_one_group and not has_exemptions and all(any(selects(group, flow) for group in local) for flow in flows)
 
 
 def _running_services() -> Iterator[Service]:

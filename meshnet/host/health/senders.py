@@ -16,7 +16,7 @@ def read_missing_senders(stored: Stored) -> tuple[MissingSender, ...]:
     """Look up each name again. Call this inside the namespace. Hidden cgroups don't count as missing."""
     names = sorted({name for entry in stored.specs for name in entry.spec.container_names})
     earlier = {sender.name: sender for entry in stored.specs for sender in entry.facts.containers}
-    senders = [one.keeping(earlier.get(one.name, one)) for one in look_up_senders(names)] if names else []
+    senders = [sender.keeping(earlier.get(sender.name, sender)) for sender in look_up_senders(names)] if names else []
     missing: list[MissingSender] = []
     for entry in stored.specs:
         paths = [path for path in entry.spec.cgroup_paths if _sees_all_cgroups() and cgroups.cgroup_id(path) is None]

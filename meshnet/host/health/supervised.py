@@ -158,7 +158,7 @@ def _find_faults(policy: Policy, spec: HostSpec, reports: Sequence[Any]) -> tupl
     """Return the faults that clients meet, and those of the upstreams that others have replaced."""
     upstreams = {name: upstream for name, (_, upstream) in policy.upstreams(spec.name).items()}
     failing = upstream_faults(upstreams, reports)
-    rules = (rule for group in policy.proxies[spec.name].groups() for one in group.specs for rule in one.rules)
+    rules = (rule for group in policy.proxies[spec.name].groups() for member in group.specs for rule in member.rules)
     needed = without_replacement(failing, upstreams, rules)
     faults = (*(fault for name, fault in failing.items() if name in needed), *lookup_faults(reports, failing))
     return faults, tuple(fault for name, fault in failing.items() if name not in needed)

@@ -35,7 +35,8 @@ def with_lab_interfaces(spec: HostSpec) -> HostSpec:
         return "lan-" + re.sub(r"[^\w+]", "-", pattern, flags=re.ASCII)[-11:]
 
     senders = (replace(rule.senders, interfaces=tuple(map(rename, rule.senders.interfaces))) for rule in spec.rules)
-    return replace(spec, rules=tuple(replace(rule, senders=one) for rule, one in zip(spec.rules, senders, strict=True)))
+    rules = tuple(replace(rule, senders=renamed) for rule, renamed in zip(spec.rules, senders, strict=True))
+    return replace(spec, rules=rules)
 
 
 def fit_layout(intent: Intent) -> Layout:

@@ -79,14 +79,15 @@ def select_scenarios(names: Sequence[str]) -> tuple[tuple[Scenario, ...], dict[s
     skip_reasons = {scenario.name: reason for scenario in selected if (reason := skip_reason(scenario))}
     if names and skip_reasons:
         raise UnsupportedError([f"cannot run scenario {name}: {reason}" for name, reason in skip_reasons.items()])
-    return tuple(_for_this_kernel(one) for one in selected if one.name not in skip_reasons), skip_reasons
+    return tuple(_for_this_kernel(scenario) for scenario in selected if scenario.name not in skip_reasons), skip_reasons
 
 
 def _for_this_kernel(scenario: Scenario) -> Scenario:
     """Return the scenario without its IPv6 runs if the kernel was booted without IPv6."""
     if 6 in kernel_families():
         return scenario
-    return replace(scenario, variants=tuple(_ipv4_only(one) for one in scenario.variants if 4 in one.families))
+    variants = tuple(_ipv4_only(variant) for variant in scenario.variants if 4 in variant.families)
+    return replace(scenario, variants=variants)
 
 
 def _ipv4_only(variant: Variant) -> Variant:

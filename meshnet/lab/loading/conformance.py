@@ -71,8 +71,8 @@ def _describe_symptom(outcomes_by_uid: dict[int, list[str]]) -> str:
     """Say what goes wrong, and for which uid of the proxy if that matters."""
     symptoms = {}
     for uid, outcomes in outcomes_by_uid.items():
-        wrong = dict.fromkeys(one for one in outcomes if one != ADDRESSES["client"][4])
-        symptoms[uid] = ", or ".join(FAILURES.get(one, f"the application sees {one}") for one in wrong)
+        wrong = dict.fromkeys(outcome for outcome in outcomes if outcome != ADDRESSES["client"][4])
+        symptoms[uid] = ", or ".join(FAILURES.get(outcome, f"the application sees {outcome}") for outcome in wrong)
     if len(set(symptoms.values())) == 1:
         return f"{symptoms.popitem()[1].capitalize()}."
     return " ".join(f"If the proxy has uid {uid}, {text}." for uid, text in symptoms.items() if text)

@@ -70,7 +70,12 @@ class Network:
         links.bring_up(host, "lo")
         return host
 
-    def connect(self, interface: str, one: tuple[Namespace, Addresses], other: tuple[Namespace, Addresses]) -> None:
+    def connect(
+        self,
+        interface: str,
+        one: tuple[Namespace, Addresses],  # public name
+        other: tuple[Namespace, Addresses],
+    ) -> None:
         """Join two hosts with a veth pair that is called ``interface`` on both."""
         links.add_veth(one[0], interface, other[0], interface)
         for host, addresses in (one, other):

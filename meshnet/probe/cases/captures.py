@@ -72,7 +72,10 @@ def client_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
 def exit_interfaces(intent: Intent, name: str) -> tuple[str, ...]:
     """Return the ``to.interfaces`` of the spec called ``name``, for local and for forwarded traffic."""
     selectors = (capture.selector for spec in intent.captures if spec.name == name for capture in spec.captures)
-    return (*selected_interfaces(intent, name, "out"), *(one for selector in selectors for one in selector.exits or ()))
+    return (
+        *selected_interfaces(intent, name, "out"),
+        *(interface for selector in selectors for interface in selector.exits or ()),
+    )
 
 
 def _without(intent: Intent, capture: Capture) -> Intent:
@@ -97,7 +100,9 @@ class _Generator:
         self._family = family
         self._captures = [capture for spec in intent.captures for capture in (*spec.proxy, *spec.captures)]
         # By identity, because hashing a capture would hash its list of addresses.
-        self._conditions = {id(one): find_conditions(one.selector, layout, family) for one in self._captures}
+        self._conditions = {
+            id(capture): find_conditions(capture.selector, layout, family) for capture in self._captures
+        }
         ids = range(FIRST_APP_ID, FIRST_APP_ID + VALUES_PER_KEY)
         ordinary: dict[Key, Any] = {
             "link": [MAIN_LINK],
@@ -197,7 +202,9 @@ class _Generator:
             conditions: list[Condition] = [
                 self._conditions[id(capture)][key] for capture in captures if key in self._conditions[id(capture)]
             ]
-            accepted = (value for value in self._candidates[key] if all(one.accepts(value) for one in conditions))
+            accepted = (
+                value for value in self._candidates[key] if all(condition.accepts(value) for condition in conditions)
+            )
             choices.append(list(enumerate(islice(accepted, VALUES_PER_KEY))))
         nearest_first = sorted(product(*choices), key=lambda combination: sum(rank for rank, _ in combination))
         for combination in nearest_first[:MAX_ATTEMPTS]:

@@ -40,7 +40,7 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
     if selector.exits is not None:
         conditions["exit"] = _on_links(selector.exits, layout)
     if selector.sources is not None:
-        conditions["source"] = _within(selector.sources.ranges(family), lambda one: layout.is_free(family, one))
+        conditions["source"] = _within(selector.sources.ranges(family), lambda address: layout.is_free(family, address))
     if selector.macs is not None:
         conditions["mac"] = _one_of(selector.macs, [*map(_next_mac, selector.macs[:1]), OTHER_MAC])
     if selector.users is not None:
@@ -59,7 +59,7 @@ def find_conditions(selector: Selector, layout: NetworkLayout, family: Family) -
 
 
 def _one_of(values: Sequence[Any], others: Iterable[Any]) -> Condition:
-    return Condition(set(values).__contains__, sample(values), [one for one in others if one not in values][:1])
+    return Condition(set(values).__contains__, sample(values), [value for value in others if value not in values][:1])
 
 
 def _on_links(patterns: Sequence[str], layout: NetworkLayout) -> Condition:

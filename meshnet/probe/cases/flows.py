@@ -373,7 +373,8 @@ class FlowGenerator:
     def _sample_addresses(self, cidrs: Sequence[Cidr]) -> Iterator[tuple[Cidr, int]]:
         """Pick a few of the CIDRs, and yield (CIDR, test address) for each one that contains a usable address."""
         for cidr in sample([cidr for cidr in cidrs if cidr.family == self.family]):
-            address = next((one for one in candidate_addresses(cidr) if self.layout.is_free(self.family, one)), None)
+            free = (address for address in candidate_addresses(cidr) if self.layout.is_free(self.family, address))
+            address = next(free, None)
             if address is not None:
                 yield cidr, address
 

@@ -162,7 +162,7 @@ class GroupCases:
 
 def _question(group: SenderGroup, flow: Flow) -> Question:
     assert flow.transport != "icmp"
-    client, address = (format_address(flow.family, one) for one in (flow.source, flow.destination))
+    client, address = (format_address(flow.family, address) for address in (flow.source, flow.destination))
     arrival = "" if group.is_local else flow.interface
     return Question(group.port, client, flow.uid or 0, arrival, address, flow.port, flow.transport)
 

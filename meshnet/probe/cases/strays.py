@@ -34,7 +34,9 @@ def stray_probes(
         is_stopped = predicted.disposition == "dropped" and predicted.reason == probe.predicted.reason
         if is_direct or (is_stopped and probe.predicted.disposition != "dropped"):
             examples.setdefault((flow.family, flow.direction, probe.predicted.disposition), (probe, flow, predicted))
-    sealed = {(flow.family, flow.direction) for _, flow, one in examples.values() if one.disposition == "dropped"}
+    sealed = {
+        (flow.family, flow.direction) for _, flow, predicted in examples.values() if predicted.disposition == "dropped"
+    }
     return _invalid_arrivals(probes, predict) + tuple(
         stray
         for probe, flow, predicted in examples.values()

@@ -63,7 +63,9 @@ class Subject:
         if self.interception:
             return ProbeTestbed(pod, self.interception, self.families, peer)
         sidecar = replace(self.intent.sidecar, interfaces=Interfaces())
-        clients = tuple(one for name in (self.name, *self.servers) for one in client_interfaces(self.intent, name))
+        clients = tuple(
+            interface for name in (self.name, *self.servers) for interface in client_interfaces(self.intent, name)
+        )
         return ProbeTestbed(pod, sidecar, self.families, peer, clients, exit_interfaces(self.intent, self.name))
 
     def probes(self, layout: NetworkLayout) -> tuple[tuple[Probe, ...], tuple[str, ...]]:
@@ -71,7 +73,7 @@ class Subject:
         if self.interception is None:
             probes, unreached = capture_probes(self.intent, self.name, layout)
             flows = {probe.flow for probe in probes}
-            probes += tuple(one for one in self._to_other_proxies(layout) if one.flow not in flows)
+            probes += tuple(case for case in self._to_other_proxies(layout) if case.flow not in flows)
             return tuple(filterfalse(self._is_admitted, probes)), unreached
         probes = generate_probes(self.interception, layout)
         return (tuple(self._beside_hosts(probe, layout) for probe in probes) if self.has_hosts else probes), ()

@@ -84,7 +84,7 @@ class _Pair:
         self._peer = testbed.peer
         self._family = family
         self._sockets = sockets
-        self.client, self.server = (format_address(family, one[family]) for one in (link.peer, link.pod))
+        self.client, self.server = (format_address(family, addresses[family]) for addresses in (link.peer, link.pod))
         self._listener = self._bind(testbed.pod, self.server, 0)
         self._listener.listen()
         port = self._listener.getsockname()[1]

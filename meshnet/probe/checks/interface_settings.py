@@ -48,8 +48,14 @@ def _failure(intent: Intent, interface: str, family: Family, outcome: str) -> Pr
     flow = Flow("in", family, "tcp", address, address + 1, 80, printable(interface))
     expected: tuple[Disposition, str] = ("direct", "routing.returnPath")
     if receives_tproxy(intent, interface, family):
-        arriving = (one for one in acting_captures(intent) if (one.action, one.selector.direction) == ("tproxy", "in"))
-        origins = (one.origin for one in arriving if matches_interface(one.selector.interfaces or "+", interface))
+        arriving = (
+            capture
+            for capture in acting_captures(intent)
+            if (capture.action, capture.selector.direction) == ("tproxy", "in")
+        )
+        origins = (
+            capture.origin for capture in arriving if matches_interface(capture.selector.interfaces or "+", interface)
+        )
         origin = next(origins, "")
         expected = ("outbound-proxy", origin) if origin else ("inbound-proxy", "inbound.mode")
     return ProbeResult(f"settings of {flow.interface}", flow, *expected, outcome)

@@ -29,7 +29,11 @@ MAX_TEXT = 300
 def groups_with_rules(policy: Policy, server: str, name: str) -> list[SenderGroup]:
     """Return the groups of one spec's proxy to which some rule of the spec called ``name`` applies."""
     groups = policy.proxies[server].groups()
-    return [one for one in groups if name == server or any(rule.spec == name for rules in one.others for rule in rules)]
+    return [
+        group
+        for group in groups
+        if name == server or any(rule.spec == name for rules in group.others for rule in rules)
+    ]
 
 
 def check_proxy(
@@ -44,13 +48,13 @@ def check_proxy(
         worker.settimeout(ANSWER_SECONDS)
         worker.recv(MAX_MESSAGE_BYTES)  # the reasons for its recent failures, which follow its report
     for group in groups_with_rules(policy, server, name):
-        arrived = [one.flow for one in traced if one.ok and (one.spec, one.port) == (server, group.port)]
+        arrived = [probe.flow for probe in traced if probe.ok and (probe.spec, probe.port) == (server, group.port)]
         if not arrived:
             skipped.append(SkippedInterface("", "no probe of its senders got there", f"the proxy on port {group.port}"))
         for flows in filter(None, ([flow for flow in arrived if flow.family == family] for family in FAMILIES)):
             for run in GroupCases(group, flows, upstreams, policy.hosts[server].names.cidrs, locate).dry_runs():
                 answers = [_ask(worker, run) for worker in workers]
-                answer = next((one for one in answers if _fault(run, one)), answers[0])
+                answer = next((answer for answer in answers if _fault(run, answer)), answers[0])
                 results.append(_result(run, answer, server))
                 skipped += _gaps(run, answer, group, upstreams.get(run.via))
                 if answer.refusal and run.route != REJECTED:

@@ -165,7 +165,9 @@ def check_reply_links(intent: Intent, reply_links: Iterable[ReplyLink], *, has_d
     """Ask the kernel where it would send the replies for each of these interfaces, in each family that they have."""
     slots = assign_slots(intent.reply_interfaces)
     for link in reply_links:
-        own = {one.family: one.number for family in intent.families for one in _addresses_on(link.name, family)}
+        own = {
+            address.family: address.number for family in intent.families for address in _addresses_on(link.name, family)
+        }
         for family, source in (own or {4: 0}).items():
             client = first_outside_address(family)
             mark = slots[link.name].packet_mark.number

@@ -79,9 +79,11 @@ class Admissions:
         with self._locked():
             now = int(self._clock())
             needed = now + 1 + min(ttl, MAX_TTL) + MARGIN_SECONDS
-            missing = [one for one in filter(self._has_rules, elements) if not self._lasts(one, name, needed)]
+            missing = [
+                element for element in filter(self._has_rules, elements) if not self._lasts(element, name, needed)
+            ]
             if missing:
-                self._make_room(sum(name not in self._expiries.get(one, ()) for one in missing), now)
+                self._make_room(sum(name not in self._expiries.get(element, ()) for element in missing), now)
             for element in missing:
                 self._append([self._put(element, name, needed, now)])
             return missing
@@ -151,7 +153,12 @@ class Admissions:
             raise OSError(errno.ENOSPC, f"the limit of {MAX_ADMITTED:,} admitted addresses is reached")
 
     def _entries(self, now: int) -> Iterator[Entry]:
-        return ((one, name, end) for one, names in self._expiries.items() for name, end in names.items() if end > now)
+        return (
+            (element, name, end)
+            for element, names in self._expiries.items()
+            for name, end in names.items()
+            if end > now
+        )
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:

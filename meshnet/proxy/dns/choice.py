@@ -75,7 +75,7 @@ class Asker:
 
 def direct_source(asker: Asker, way: WayOut) -> ServerGroup:
     """Return where to look up a name that the proxy connects to directly. Raises OSError."""
-    transports = [one for one in TRANSPORTS if way != OWN_WAY and asker.may_use(one)]
+    transports = [transport for transport in TRANSPORTS if way != OWN_WAY and asker.may_use(transport)]
     if asker.resolver is None or not transports:
         return running_resolver().source(_host_servers(way), way, host_files().transport)
     transport: Transport = "udp" if "udp" in transports else "tcp"

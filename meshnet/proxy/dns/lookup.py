@@ -171,7 +171,7 @@ async def _search(ask: Ask, short_name: str, names: Sequence[str]) -> NameAddres
             return answer if name == short_name else answer._replace(aliases=(wire.ptr_record(name), *answer.aliases))
     if failure:
         raise failure
-    return NameAddresses((), any(one.exists for one in answers), min(one.expires for one in answers))
+    return NameAddresses((), any(answer.exists for answer in answers), min(answer.expires for answer in answers))
 
 
 def _literal(host: str) -> tuple[str, ...]:
@@ -183,8 +183,8 @@ def _literal(host: str) -> tuple[str, ...]:
 
 
 def _by_preference(addresses: Sequence[str], way: WayOut) -> tuple[str, ...]:
-    ipv4 = [one for one in addresses if ":" not in one]
-    ipv6 = [one for one in addresses if ":" in one]
+    ipv4 = [address for address in addresses if ":" not in address]
+    ipv6 = [address for address in addresses if ":" in address]
     return (*ipv6, *ipv4) if ipv4 and ipv6 and _prefers_ipv6(ipv6[0], way) else (*ipv4, *ipv6)
 
 

@@ -33,8 +33,8 @@ class Parents:
 
     def __init__(self, group: SenderGroup) -> None:
         self._group = group
-        lists = (one for rule in group.rules_with_domains if not rule.refuses for one in _lists(rule.domains))
-        self._parents = [(one, _parents(one)) for one in dict.fromkeys(lists)]
+        lists = (domains for rule in group.rules_with_domains if not rule.refuses for domains in _lists(rule.domains))
+        self._parents = [(domains, _parents(domains)) for domains in dict.fromkeys(lists)]
         self._allowed: dict[str, str | None] = {}
 
     def allowed_below(self, name: str) -> str | None:
@@ -49,7 +49,7 @@ class Parents:
     def _find_allowed(self, parent: str) -> str | None:
         """Prefer a public name that is looked up directly, because the parent's keys will take its route."""
         fallbacks: dict[bool, str] = {}
-        for domains in (one for one, parents in self._parents if parent in parents):
+        for domains in (domains for domains, parents in self._parents if parent in parents):
             for pattern in islice(_patterns_below(domains, parent), MAX_CANDIDATES):
                 name = pattern.replace("*", UNLISTED_LABEL)
                 treatment = decide_query(self._group, name).treatment

@@ -111,7 +111,7 @@ class Question(Responder):
         addresses = host_files().hosts.get(self.name)
         if not addresses or group.is_sandbox or self.query.record_type not in FAMILY_OF_TYPE:
             return ()
-        usable = [one for one in addresses if group.is_local or not Endpoint(one, 0).is_loopback]
+        usable = [address for address in addresses if group.is_local or not Endpoint(address, 0).is_loopback]
         return usable if self._bypasses_proxy(usable) else ()
 
     def _bypasses_proxy(self, addresses: Sequence[str]) -> bool:
@@ -119,7 +119,7 @@ class Question(Responder):
         group = self.asker.group
         if group.is_sandbox or not all(map(choice.is_on_this_host, addresses)) or group.listing(self.name):
             return False
-        return all(leaves_to_kernel(group, locate(one)) for one in addresses)
+        return all(leaves_to_kernel(group, locate(address)) for address in addresses)
 
     def _reply_to_reverse(self, address: str) -> None:
         # With several clients, the answer would show one of them another's names.
@@ -218,7 +218,7 @@ class Question(Responder):
 
     def _pass_on_if_direct(self, result: Result) -> None:
         addresses = () if isinstance(result, LookupFailed) else wire.record_addresses(result.message, result.answers)
-        if all(leaves_to_kernel(self.asker.group, locate(one)) for one in addresses):
+        if all(leaves_to_kernel(self.asker.group, locate(address)) for address in addresses):
             self._pass_on_direct(result)
         else:
             self._relay_instead(result)
@@ -369,11 +369,11 @@ class Question(Responder):
         seconds = answer.expires - time.monotonic()
         group = self.asker.group
         may_be_real = is_direct and addresses
-        if may_be_real and group.is_local and all(Endpoint(one, 0).is_loopback for one in addresses):
+        if may_be_real and group.is_local and all(Endpoint(address, 0).is_loopback for address in addresses):
             self._reply_with(LOOPBACK if group.is_sandbox else addresses, seconds, answer.aliases)
         elif may_be_real and self._bypasses_proxy(addresses):
             self._reply_with(addresses, seconds, answer.aliases)
-        elif (self.query.record_type == wire.AAAA) in [":" in one for one in addresses]:
+        elif (self.query.record_type == wire.AAAA) in [":" in address for address in addresses]:
             self._reply_with_synthetic(seconds, answer.aliases)
         else:
             self._reply_without_records(wire.NO_ERROR if answer.exists else wire.NO_SUCH_NAME, seconds)

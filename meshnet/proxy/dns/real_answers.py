@@ -64,7 +64,7 @@ class RealAnswers:
     def admit(self, name: str, elements: list[Element], reply: Reply) -> bool:
         """Return whether the kernel has the elements now. Raises BlockingIOError if it is too early to say."""
         try:
-            self._recent += ((one, name) for one in self.admissions.admit(name, elements, _ttl(reply)))
+            self._recent += ((element, name) for element in self.admissions.admit(name, elements, _ttl(reply)))
         except BlockingIOError:
             raise
         except (OSError, MeshnetError) as error:
@@ -78,7 +78,11 @@ class RealAnswers:
 
     def _revise_recent(self) -> None:
         groups = self._groups.values()
-        stale = {one: keys for one in self._recent if one[0].key not in (keys := allowed_keys(groups, *one))}
+        stale = {
+            admission: keys
+            for admission in self._recent
+            if admission[0].key not in (keys := allowed_keys(groups, *admission))
+        }
         try:
             if stale:
                 self.admissions.revise(lambda element, name: stale.get((element, name), (element.key,)))

@@ -153,8 +153,8 @@ class Resolver:
             return channels[-1]
         # Each client has its own connections, so that its slow names delay no other.
         channels = self._channels.setdefault((source, server, client, routes), [])
-        streams = [one for one in channels if isinstance(one, StreamChannel) and not one.is_spent(now)]
-        if flowing := next((one for one in streams if not one.is_stalled(now)), None):
+        streams = [channel for channel in channels if isinstance(channel, StreamChannel) and not channel.is_spent(now)]
+        if flowing := next((stream for stream in streams if not stream.is_stalled(now)), None):
             return flowing
         if len(streams) >= MAX_STREAMS_PER_CLIENT:
             return streams[-1]
@@ -189,7 +189,7 @@ class Resolver:
                     self.on_trouble(exchange.source, exchange.message, None)
                 exchange.on_delay(now)
         for key, channels in list(self._channels.items()):
-            for channel in [one for one in channels if not one.pending and one.is_spent(now)]:
+            for channel in [channel for channel in channels if not channel.pending and channel.is_spent(now)]:
                 channels.remove(channel)
                 channel.close()
             if not channels:

@@ -138,7 +138,7 @@ class Responder:
 
     def _reply_with(self, addresses: Sequence[str], seconds: float, aliases: Sequence[bytes] = ()) -> None:
         kind = self.query.record_type
-        plain = (one.partition("%")[0] for one in addresses)
+        plain = (address.partition("%")[0] for address in addresses)
         if kind in FAMILY_OF_TYPE and (records := wire.address_records(kind, plain)):
             self.send(self._with_aliases(records, aliases, _ttl(seconds)))
         else:

@@ -183,7 +183,7 @@ class NameTable:
     def write_alias(self, key: str, name: str, seconds: float) -> None:
         """Let all processes find a name under a key for some seconds, unless later aliases crowd it out."""
         digest, start, places = self._read_aliases(key)
-        index = min(range(ALIAS_PLACES), key=lambda one: (places[one][0] != digest, places[one][1]))
+        index = min(range(ALIAS_PLACES), key=lambda position: (places[position][0] != digest, places[position][1]))
         os.pwrite(self._fd, ALIAS.pack(digest, int(time.time() + seconds), name.encode()), start + index * ALIAS.size)
 
     def read_alias(self, key: str) -> str | None:
@@ -269,7 +269,7 @@ class NameTable:
             candidates.append((ages[oldest], first + oldest, step))
         if self._hold_minutes:
             raise TableFull("the table of names is full")
-        _, slot, step = max(candidates, key=lambda one: one[0])
+        _, slot, step = max(candidates, key=lambda candidate: candidate[0])
         return slot, step, False
 
     def _read_bucket(self, digest: int, step: int) -> tuple[int, bytes]:
@@ -278,7 +278,8 @@ class NameTable:
         size = self._bucket_size * RECORD_BYTES
         if step:
             count = self.capacity // self._bucket_size
-            stride = next(one for one in itertools.count(digest // self.capacity % count) if math.gcd(one, count) == 1)
+            strides = itertools.count(digest // self.capacity % count)
+            stride = next(number for number in strides if math.gcd(number, count) == 1)
             bucket = (bucket + step * stride) % count
         return bucket * self._bucket_size, os.pread(self._fd, size, bucket * size).ljust(size, b"\0")
 

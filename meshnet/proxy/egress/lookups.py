@@ -61,7 +61,9 @@ class Lookups(Site):
         rules = (rule for group in plan.groups.values() for spec in group.specs for rule in spec.rules)
         answered = self.through_upstream.answered
         answered.table, answered.protects_rule = self.names, any(map(_rejects_some_addresses, rules))
-        self.upstream_names = frozenset(one.host for one in plan.upstreams.values() if isinstance(one, ProxyAddress))
+        self.upstream_names = frozenset(
+            upstream.host for upstream in plan.upstreams.values() if isinstance(upstream, ProxyAddress)
+        )
         self._askers: Cache[object, Asker] = Cache(MAX_CLIENTS * ENTRY_BYTES)
 
     def takes(self, group: SenderGroup, destination: Endpoint) -> bool:
@@ -176,7 +178,7 @@ class Lookups(Site):
                 source = choice.direct_source(asker, way)
                 addresses = await self.direct.resolve(name, way, asker.client, source)
                 usable = self._credible(route, source.servers[0], source.transport, addresses)
-                has_own_family = any((":" in one) == (route.destination.family == 6) for one in usable)
+                has_own_family = any((":" in address) == (route.destination.family == 6) for address in usable)
                 if has_own_family or (usable and usable == addresses):
                     return usable
                 other_family = other_family or usable  # a trusted resolver may still confirm the rest
@@ -205,7 +207,8 @@ class Lookups(Site):
         The last is for a client that asks from its address in the other family.
         """
         own, latest = map(self._noted_resolver, _note_keys(route.group, route.client.host, way.sender, name))
-        return [Asker(route.group, route.client.host, one, "udp") for one in dict.fromkeys((own, None, latest))]
+        resolvers = dict.fromkeys((own, None, latest))
+        return [Asker(route.group, route.client.host, resolver, "udp") for resolver in resolvers]
 
     def _noted_resolver(self, key: str) -> Endpoint | None:
         note = self.names.read_note(key)
@@ -220,7 +223,7 @@ class Lookups(Site):
         is_named = server in host_files().servers or server in self._router.plan.resolvers.values()
         if is_named or (asker.direct_resolver() and not asker.chose_resolver(None)):
             return addresses
-        return tuple(one for one in addresses if not _is_opened_by_name(route, one))
+        return tuple(address for address in addresses if not _is_opened_by_name(route, address))
 
 
 def _rejects_some_addresses(rule: NameRule) -> bool:

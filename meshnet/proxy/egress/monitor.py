@@ -77,7 +77,7 @@ class Monitor:
         upstreams = self._router.upstreams
         resolvers = [
             {
-                "servers": [one.host for one in source.servers],
+                "servers": [server.host for server in source.servers],
                 "via": self._upstreams_of(source),
                 "reason": trouble.reason,
             }
@@ -162,7 +162,10 @@ class Monitor:
             if not source.heard_at and source.transport != host_files().transport:
                 return False  # a client chose this transport, which the resolver may never have served
             named = (*host_files().servers, *self._router.plan.resolvers.values())
-            return all(one in named or (one in source.heard_at and is_on_this_host(one.host)) for one in source.servers)
+            return all(
+                server in named or (server in source.heard_at and is_on_this_host(server.host))
+                for server in source.servers
+            )
         except OSError:
             return False
 

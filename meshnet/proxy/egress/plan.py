@@ -34,7 +34,7 @@ class EgressPlan:
         """Return the content of a file for ``map``: the sizes of its parts, the plan, and then each list of domains."""
         lists: list[pickle.PickleBuffer] = []
         data = pickle.dumps(self, protocol=5, buffer_callback=lists.append)
-        parts = [memoryview(data), *(one.raw() for one in lists)]
+        parts = [memoryview(data), *(domains.raw() for domains in lists)]
         return b"".join((" ".join(str(len(part)) for part in parts).encode(), b"\n", *parts))
 
     @staticmethod

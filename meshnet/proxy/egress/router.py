@@ -82,14 +82,14 @@ class BaseRouter(RoutingState, abc.ABC):
                 raise NotAllowed(f"{route.decision.refusal}, unless names.resolver shows that its address is allowed")
             return route, ()
         decisions = {host: self._decide_routed_address(route, host) for host in addresses}
-        allowed = {host: one for host, one in decisions.items() if one.verdict is Verdict.RELAY}
+        allowed = {host: decision for host, decision in decisions.items() if decision.verdict is Verdict.RELAY}
         host, decision = next(iter((allowed or decisions).items()))
         if not allowed:
             raise NotAllowed(decision.refusal, decision.rejected_by)
         if decision.via:  # given the name, the upstream might find an address that wasn't checked
             final = route._replace(host=host, decision=decision, way=indirect)
             return final.through(route.via) if final.upstreams == route.upstreams else final, ()
-        return route, tuple(host for host, one in allowed.items() if not one.via)
+        return route, tuple(host for host, decision in allowed.items() if not decision.via)
 
     def _decide_routed_address(self, route: Route, host: str) -> Decision:
         decision = self.decide_address(route, host)

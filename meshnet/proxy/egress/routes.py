@@ -46,9 +46,9 @@ class Router(BaseRouter):
         self.lookups.follow_plan()
         groups = plan.groups.values()
         lists = {rule.upstreams for group in groups for spec in group.specs for rule in spec.rules if rule.via}
-        self.upstreams.follow({name: plan.upstreams[name] for one in lists for name in one if name in plan.upstreams})
-        self._replaceable = {name for one in lists for name in one} - {one[-1] for one in lists}
-        self._lists_addresses = {one.port for one in groups if any(map(_proxies_listed_addresses, one.rules))}
+        self.upstreams.follow({name: plan.upstreams[name] for via in lists for name in via if name in plan.upstreams})
+        self._replaceable = {name for via in lists for name in via} - {via[-1] for via in lists}
+        self._lists_addresses = {group.port for group in groups if any(map(_proxies_listed_addresses, group.rules))}
         rules = [(group.port, rule) for group in groups for spec in group.specs_with_names for rule in spec.rules]
         self._rejects_names = {port for port, rule in rules if rule.action == "reject" and _takes_names(rule)}
 
@@ -69,8 +69,8 @@ class Router(BaseRouter):
 
         An IPv6 client would fall back to IPv4, but can't, because the proxy has already accepted its connection.
         """
-        ipv4 = [one for one in addresses if ":" not in one]
-        ipv6 = [one for one in addresses if ":" in one]
+        ipv4 = [address for address in addresses if ":" not in address]
+        ipv6 = [address for address in addresses if ":" in address]
         family = route.destination.family
         sender = route.way.sender
         own, other = (ipv4, ipv6) if family == 4 else (ipv6, ipv4)

@@ -97,8 +97,8 @@ class Usage:
 
     def report(self, open_events: Iterable[OpenEvent] = ()) -> dict[str, Any]:
         """Return the traffic, the limited clients, and as many of each rule's busiest names as fit in one message."""
-        usages = defaultdict(RuleUsage, {label: RuleUsage(one) for label, one in self.rules.items()})
-        traffic = defaultdict(Traffic, {key: replace(one) for key, one in self._traffic.items()})
+        usages = defaultdict(RuleUsage, {label: RuleUsage(usage) for label, usage in self.rules.items()})
+        traffic = defaultdict(Traffic, {key: replace(counts) for key, counts in self._traffic.items()})
         for event, byte_counts in open_events:
             if event.rule and event.started >= self._rules_since:
                 _count_name(usages, event, 1)
@@ -107,12 +107,16 @@ class Usage:
                 total.connections += 1
                 total.sent += byte_counts[0]
                 total.received += byte_counts[1]
-        rows = [(*key, *astuple(one)) for key, one in traffic.items() if key[0] or one.refused]
+        rows = [(*key, *astuple(counts)) for key, counts in traffic.items() if key[0] or counts.refused]
         now = time.monotonic()
         share = (MAX_REPORTED_BYTES - len(str(rows))) // max(1, 2 * len(usages))
         rules = {
-            origin: {"by_name": one.by_name, "allowed": _top(one.allowed, share), "refused": _top(one.refused, share)}
-            for origin, one in usages.items()
+            origin: {
+                "by_name": usage.by_name,
+                "allowed": _top(usage.allowed, share),
+                "refused": _top(usage.refused, share),
+            }
+            for origin, usage in usages.items()
         }
         limited = [(*key, count, now - at) for key, (count, at) in self._limited.items()]
         validating = {client: now - at for client, at in self._validating.items()}

@@ -32,7 +32,9 @@ def envoyfilter(spec: Spec) -> dict[str, Any]:
         # The header precedes the TLS handshake, and original_dst must overwrite the destination that it names.
         patches.append(_patch("LISTENER_FILTER", "INSERT_FIRST", header_filter()))
         network_filters = trust_filters(spec.inbound.trusted_peers)
-        patches += [_patch("NETWORK_FILTER", "INSERT_FIRST", one) for one in reversed(network_filters)]
+        patches += [
+            _patch("NETWORK_FILTER", "INSERT_FIRST", network_filter) for network_filter in reversed(network_filters)
+        ]
     return {
         "apiVersion": "networking.istio.io/v1alpha3",
         "kind": "EnvoyFilter",

@@ -125,16 +125,21 @@ class LearnedPolicy:
             allow, deny = parse_policy(content, self._path)
             listed = RuleIndex((*allow, *deny))
             # Any entry for a name allows its lookups.
-            hosts = {one.host for one in self._targets if one.port != DNS_PORT} | {
-                one.host for one in allow if one.ports and not one.covers(DNS_PORT)
+            hosts = {target.host for target in self._targets if target.port != DNS_PORT} | {
+                rule.host for rule in allow if rule.ports and not rule.covers(DNS_PORT)
             }
-            needless = {one for one in self._targets if one.is_name and one.port == DNS_PORT and one.host in hosts}
-            obsolete = {f"allow {one}" for one in needless & self._added}
+            needless = {
+                target
+                for target in self._targets
+                if target.is_name and target.port == DNS_PORT and target.host in hosts
+            }
+            obsolete = {f"allow {target}" for target in needless & self._added}
             lines = [line for line in _lines(content) if line not in obsolete]
-            all_ports = {one.host for one in self._unsaved if not one.port}
-            new = [one for one in sorted(self._unsaved - needless) if not (one.port and one.host in all_ports)]
-            new = self._fitting([one for one in new if not one.find_in(listed)], len(listed.rules), lines)
-            lines = _sorted(lines, [f"allow {one}" for one in new])
+            all_ports = {target.host for target in self._unsaved if not target.port}
+            unsaved = sorted(self._unsaved - needless)
+            new = [target for target in unsaved if not (target.port and target.host in all_ports)]
+            new = self._fitting([target for target in new if not target.find_in(listed)], len(listed.rules), lines)
+            lines = _sorted(lines, [f"allow {target}" for target in new])
             if new or obsolete:
                 self._write(file.fileno(), _encode(lines))
         self._added = (self._added - needless).union(new)

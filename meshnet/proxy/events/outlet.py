@@ -65,7 +65,7 @@ class Outlet:
     _asking: TokenBucket = field(default_factory=lambda: TokenBucket(ASKING_SHARE, ASKING_BURST_SECONDS))
 
     def fds(self) -> list[int]:
-        return [one.fileno() for one in (self.writer, self.records, self.questions, self.lost, self.unsent) if one]
+        return [file.fileno() for file in (self.writer, self.records, self.questions, self.lost, self.unsent) if file]
 
     def open_stream(self, spec: str = "", warnings: LimitedLog | None = None) -> EventStream:
         """Return a stream that leads to the log."""

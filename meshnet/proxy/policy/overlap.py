@@ -13,14 +13,14 @@ from meshnet.proxy.policy.access import Rule
 
 def common_rules(some: Sequence[Rule], others: Sequence[Rule]) -> Iterator[Rule]:
     """Yield entries that match exactly what both lists match. A name and a CIDR have nothing in common."""
-    for one, other in product(some, others):
-        wider, narrower = (one, other) if _covers(one.host, other.host) else (other, one)
+    for rule, other in product(some, others):
+        wider, narrower = (rule, other) if _covers(rule.host, other.host) else (other, rule)
         if not _covers(wider.host, narrower.host):
             continue
-        if one.ports is None or other.ports is None:
-            yield Rule(one.label, narrower.host, one.ports or other.ports)
-        elif (first := max(one.ports.first, other.ports.first)) <= (last := min(one.ports.last, other.ports.last)):
-            yield Rule(one.label, narrower.host, PortRange(first, last))
+        if rule.ports is None or other.ports is None:
+            yield Rule(rule.label, narrower.host, rule.ports or other.ports)
+        elif (first := max(rule.ports.first, other.ports.first)) <= (last := min(rule.ports.last, other.ports.last)):
+            yield Rule(rule.label, narrower.host, PortRange(first, last))
 
 
 def _covers(wider: str | Cidr, narrower: str | Cidr) -> bool:

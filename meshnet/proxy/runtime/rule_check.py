@@ -104,7 +104,8 @@ class RuleCheck:
         """Return a source address and a destination for each family that the pod uses."""
         targets = []
         for family in sorted(self._settings.families):
-            own = [one.number for one in rtnetlink.addresses(family) if one.is_global and not one.on_loopback]
+            addresses = rtnetlink.addresses(family)
+            own = [address.number for address in addresses if address.is_global and not address.on_loopback]
             is_first_family = family == min(self._settings.families)
             if self._settings.checks_passthrough and (own or is_first_family):
                 targets.append((LOOPBACK[family], Endpoint(Passthrough().for_family(family).address, self._port)))

@@ -70,8 +70,11 @@ class UdpProxy:
                 for family in settings.families:
                     self.raw[family] = stack.enter_context(sockets.create_raw_socket(family, settings.outbound_mark))
         for direction, bindings in groupby(udp_bindings(settings), lambda binding: binding.direction):
-            listeners = (inherited[one] if inherited else open_udp_listener(settings, one) for one in bindings)
-            self._relays[InterceptedRelay(self, direction, report)] = [stack.enter_context(one) for one in listeners]
+            listeners = (
+                inherited[binding] if inherited else open_udp_listener(settings, binding) for binding in bindings
+            )
+            opened = [stack.enter_context(listener) for listener in listeners]
+            self._relays[InterceptedRelay(self, direction, report)] = opened
 
     async def serve(self) -> None:
         async with asyncio.TaskGroup() as tasks:

@@ -93,9 +93,9 @@ def listen_endpoints(ranges: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
     """Return an endpoint for each port of each range."""
     return tuple(
         dict.fromkeys(
-            to_endpoint(one.address.family, one.address.network, port)
-            for one in ranges
-            for port in (range(one.ports.first, one.ports.last + 1) if one.ports else ())
+            to_endpoint(listen_range.address.family, listen_range.address.network, port)
+            for listen_range in ranges
+            for port in (range(listen_range.ports.first, listen_range.ports.last + 1) if listen_range.ports else ())
         )
     )
 
@@ -103,9 +103,9 @@ def listen_endpoints(ranges: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
 def target_endpoints(targets: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
     """Return the endpoints, with localhost for the wildcard address, as Linux would connect."""
     return tuple(
-        to_endpoint(one.address.family, one.address.network or LOCALHOST[one.address.family].network, port)
-        for one in targets
-        for port in (one.ports.first if one.ports and one.ports.is_single else 0,)
+        to_endpoint(target.address.family, target.address.network or LOCALHOST[target.address.family].network, port)
+        for target in targets
+        for port in (target.ports.first if target.ports and target.ports.is_single else 0,)
     )
 
 

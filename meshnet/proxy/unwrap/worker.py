@@ -78,7 +78,7 @@ class Worker:
         with namespace.entered():
             health = self._health_socket = open_health_socket(self._name)
         with health or contextlib.nullcontext():
-            fds = [one.fileno() for one in (*self._files, health) if one]
+            fds = [file.fileno() for file in (*self._files, health) if file]
             return start_worker(namespace, [*fds, *self._outlet.fds()], self._serve)
 
     async def _serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:

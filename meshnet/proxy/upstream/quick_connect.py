@@ -69,7 +69,7 @@ class QuickConnects:
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             oldest = time.monotonic() - self._timeout
-            for attempt in [one for connection, one in self._attempts.items() if connection.started < oldest]:
+            for attempt in [attempt for connection, attempt in self._attempts.items() if connection.started < oldest]:
                 attempt.finish(TimeoutError())
 
 

@@ -70,7 +70,7 @@ def listen_early(update: Update) -> None:
         owners: list[str | Path] = [name, *([Path(files[name]).parent] if files.get(name) else [])]
         ports = [Port(group.port, group.is_local) for group in proxy.groups()]
         with contextlib.suppress(OSError), _datagram_socket() as sender:
-            if store.is_private(store.DIRECTORY.parent) and any(_connect(sender, namespace, one) for one in owners):
+            if store.is_private(store.DIRECTORY.parent) and any(_connect(sender, namespace, owner) for owner in owners):
                 for start in range(0, len(ports), PORTS_PER_MESSAGE):
                     _send_ports(sender, namespace, ports[start : start + PORTS_PER_MESSAGE])
 

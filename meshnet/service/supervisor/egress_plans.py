@@ -45,7 +45,7 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
             upstreams[key] = upstream_address(upstream, directories[owner.name], passwords if owner is spec else {})
         except UsageError as error:
             upstreams[key] = error.message
-    counted = {name, *(rule.spec for group in groups for one in group.specs_with_names for rule in one.rules)}
+    counted = {name, *(rule.spec for group in groups for spec in group.specs_with_names for rule in spec.rules)}
     rules = [host_document(host).get("rules") for host in policy.hosts.values() if host.name in counted]
     revision = hashlib.sha256(json.dumps(rules).encode()).hexdigest()
     by_source = any(rule.senders.cidrs for host in policy.hosts.values() for rule in host.rules)
@@ -68,4 +68,6 @@ def pack_plan(policy: Policy, name: str, directories: Mapping[str, Path], passwo
 
 def _resolvers(policy: Policy, name: str) -> dict[str, Endpoint]:
     owners = {"": policy.hosts[name]} | {key: owner for key, (owner, _) in policy.upstreams(name).items()}
-    return {key: Endpoint(one.names.resolver.address, DNS_PORT) for key, one in owners.items() if one.names.resolver}
+    return {
+        key: Endpoint(owner.names.resolver.address, DNS_PORT) for key, owner in owners.items() if owner.names.resolver
+    }

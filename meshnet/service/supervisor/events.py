@@ -129,8 +129,8 @@ class EventHub(Task):
         self.has_failed = bool(self._learned and not self._learned.finish())
         if self._loss_file:
             self._loss_file.close()
-        for one in (self._records, self._questions, outlet.records, outlet.questions, outlet.lost, outlet.unsent):
-            one.close()
+        for file in (self._records, self._questions, outlet.records, outlet.questions, outlet.lost, outlet.unsent):
+            file.close()
 
     def _report_losses(self) -> None:
         lost = self._reported_losses = self.lost

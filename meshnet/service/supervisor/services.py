@@ -102,7 +102,8 @@ class Supervisor:
             for task in tasks:
                 task.after_step()
             report_dropped()
-            if any(one.is_finished for one in tasks) or any(one.is_finished for one in self.services.values()):
+            has_finished_task = any(task.is_finished for task in tasks)
+            if has_finished_task or any(service.is_finished for service in self.services.values()):
                 return []
             readers = {fd: read for task in tasks for fd, read in task.readers().items()}
             due = min([self._services_due if self.services else math.inf, *(task.due for task in tasks)])
@@ -152,7 +153,7 @@ class Supervisor:
         """
         services = self.services.values()
         deadline = time.monotonic() + max((service.drain_seconds for service in services), default=0)
-        while any(task.awaits_successor() for task in tasks) and any(one.is_busy() for one in services):
+        while any(task.awaits_successor() for task in tasks) and any(service.is_busy() for service in services):
             if not self._pause_before(deadline, tasks):
                 return
         for service in services:

@@ -66,7 +66,7 @@ class SidecarService(Service):
         take_ports(all_ports(self._settings))
         missing = [binding for binding in bindings if binding not in self._sockets]
         self._sockets |= self.open_when_free(partial(_listen, self._settings, missing))
-        fds = [one.fileno() for one in (*self._sockets.values(), self._writer) if one]
+        fds = [file.fileno() for file in (*self._sockets.values(), self._writer) if file]
         return Workers(1, lambda _: start_worker(self._namespace, fds, self._work))
 
     def announce_ready(self) -> None:
@@ -152,7 +152,9 @@ def _listen(settings: Settings, bindings: Iterable[Binding]) -> dict[Binding, so
     def open_all() -> dict[Binding, socket.socket]:
         set_socket_owner(settings.uid, settings.gid)
         with contextlib.ExitStack() as stack:
-            sockets = {one: stack.enter_context(OPENERS[one.transport](settings, one)) for one in bindings}
+            sockets = {
+                binding: stack.enter_context(OPENERS[binding.transport](settings, binding)) for binding in bindings
+            }
             stack.pop_all()
         return sockets
 

@@ -151,9 +151,11 @@ class StoredProxies(Task):
             needs = run_apart(self._read_needs, private_fd=-1)
             if isinstance(needs, str):  # what can't be read changes nothing
                 raise MeshnetError(needs)
-            self._files = {path: known for one in needs for path, known in one.files.items()}
-            served = [one for one in needs if self._take_lock(one.name, problems)]
-            problems += (f"{one.name}: {problem}" for one in served if one.plan for problem in one.plan.problems)
+            self._files = {path: known for spec_needs in needs for path, known in spec_needs.files.items()}
+            served = [spec_needs for spec_needs in needs if self._take_lock(spec_needs.name, problems)]
+            for spec_needs in served:
+                if spec_needs.plan:
+                    problems += (f"{spec_needs.name}: {problem}" for problem in spec_needs.plan.problems)
             self._update_services(served)
             self._followed = changed
         except (MeshnetError, OSError) as error:
@@ -167,7 +169,7 @@ class StoredProxies(Task):
         """Return the needs, or the reason why they are unknown. This runs apart, because lists can be long."""
         try:
             entries = store.read_store(self._namespace).specs
-            specs = [one.spec for one in entries if self._is_wanted(one) and isinstance(one.spec, HostSpec)]
+            specs = [entry.spec for entry in entries if self._is_wanted(entry) and isinstance(entry.spec, HostSpec)]
             policy = stored_policy(self._namespace, entries if any(spec.uses_own_proxy for spec in specs) else ())
             directories = {entry.name: Path(entry.path).parent for entry in entries}
             return [self._needs_of(spec, policy, directories) for spec in specs if spec.needs_supervisor]
@@ -180,7 +182,9 @@ class StoredProxies(Task):
         if not spec.uses_own_proxy:
             return Needs(spec.name, None, spec.unwrap, {})
         upstreams = policy.upstreams(spec.name).values()
-        paths = (directories[owner.name] / one.password_file for owner, one in upstreams if one.password_file)
+        paths = (
+            directories[owner.name] / upstream.password_file for owner, upstream in upstreams if upstream.password_file
+        )
         files: dict[Path, object] = {path: signature(path) for path in paths}
         return Needs(spec.name, pack_plan(policy, spec.name, directories, self._options.passwords), spec.unwrap, files)
 
@@ -204,14 +208,14 @@ class StoredProxies(Task):
 
     def _update_services(self, needs: list[Needs]) -> None:
         services = self._supervisor.services
-        wanted = dict(service for one in needs for service in self._services_of(one))
+        wanted = dict(service for spec_needs in needs for service in self._services_of(spec_needs))
         for new in [key for key in wanted if isinstance(key, UnwrapKey) and key not in services]:
             if earlier := next((old for old in services if old not in wanted and new.continues(old)), None):
                 services[new] = services.pop(earlier)
         self._supervisor.close(key for key in services if key not in wanted)
         for key, update in wanted.items():
             services[key] = update(services.get(key))
-        for name in self._locks.keys() - {one.name for one in needs} - self._held:
+        for name in self._locks.keys() - {spec_needs.name for spec_needs in needs} - self._held:
             self._locks.pop(name).close()
 
     def _services_of(self, needs: Needs) -> Iterator[tuple[Hashable, Callable[[Service | None], Service]]]:

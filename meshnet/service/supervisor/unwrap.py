@@ -252,7 +252,7 @@ class UnwrapService(Service):
                     text = f"{namespace.ref} has no IPv{target.family} address"
                     self._log(f"warning: {text}, so {_describe_target(target)} is unreachable")
                     continue
-                ports = {self._unwrap.target_port(target, one.port) for one in self._unwrap.listen}
+                ports = {self._unwrap.target_port(target, listener.port) for listener in self._unwrap.listen}
                 if any(port in ports and _has_address(target, host) for host, port in bound):
                     raise UsageError(
                         f"--to {_describe_target(target)} is the address of --listen", hint="give them different ports"

@@ -67,11 +67,11 @@ def fill_sessions(
 def _local_links(namespace: Namespace, listeners: Sequence[socket.socket]) -> Iterator[Link]:
     """Yield the sockets in the namespace that are connected to a listener's port."""
     ports = {listener.getsockname()[1] for listener in listeners}
-    for one in read_connections(namespace, ()).values():
-        if one.transport == "udp" and one.peer_port in ports:
+    for connection in read_connections(namespace, ()).values():
+        if connection.transport == "udp" and connection.peer_port in ports:
             yield (
-                to_endpoint(one.family, one.address, one.port),
-                to_endpoint(one.family, one.peer_address, one.peer_port),
+                to_endpoint(connection.family, connection.address, connection.port),
+                to_endpoint(connection.family, connection.peer_address, connection.peer_port),
             )
 
 

@@ -28,7 +28,7 @@ USE_CONTAINER = "use --container NAME, with --to 127.0.0.1 and the port inside t
 def target_warnings(namespace: Namespace, transport: Transport, targets: Sequence[Endpoint]) -> list[str]:
     """Return the warnings for targets that are reached from ``namespace``."""
     try:
-        sockets = [one for one in listening_sockets(namespace) if one.transport == transport]
+        sockets = [listener for listener in listening_sockets(namespace) if listener.transport == transport]
         warnings = dict.fromkeys(text for target in targets for text in _check(namespace, target, sockets))
         return list(warnings)
     except (MeshnetError, OSError) as error:
@@ -50,8 +50,12 @@ def _check(namespace: Namespace, target: Endpoint, sockets: Sequence[ListeningSo
         )
     elif target.family == 4 and not target.is_loopback:
         is_published = program in PORT_HOLDERS  # DNAT then leads to one of the bridges
-        entries = (one for one in interfaces if (one.kind == "bridge" if is_published else one.name == route.device))
-        links = (read_link(namespace, one) for one in entries if one.name != "lo")
+        entries = (
+            interface
+            for interface in interfaces
+            if (interface.kind == "bridge" if is_published else interface.name == route.device)
+        )
+        links = (read_link(namespace, interface) for interface in entries if interface.name != "lo")
         if names := [link.name for link in links if link.src_valid_mark and Stop.SOURCE_CHECK in tproxy_stops(link, 4)]:
             yield (
                 f"src_valid_mark makes the kernel drop the replies from {target} on {printable(', '.join(names))}, so "
@@ -62,7 +66,7 @@ def _check(namespace: Namespace, target: Endpoint, sockets: Sequence[ListeningSo
 
 def _listening_program(target: Endpoint, sockets: Sequence[ListeningSocket]) -> str:
     addresses = (None, int.from_bytes(target.packed))
-    for one in sockets:
-        if one.process and one.port == target.port and target.family in one.families and one.address in addresses:
-            return one.process.name
+    for sock in sockets:
+        if sock.process and sock.port == target.port and target.family in sock.families and sock.address in addresses:
+            return sock.process.name
     return ""

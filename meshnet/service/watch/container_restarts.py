@@ -46,7 +46,7 @@ def carry_over(stored: Stored, namespace: Namespace, log: Log) -> None:
     with Session(namespace.ref, stored.backend or "auto") as session:
         before = store.read_store(session.namespace)
         if stored.specs and not before.specs:
-            entries = (StoredSpec(one.spec, one.path, replace(one.facts, resolvers=())) for one in stored.specs)
+            entries = (StoredSpec(entry.spec, entry.path, replace(entry.facts, resolvers=())) for entry in stored.specs)
             combine(session, before, entries).apply()
             names = ", ".join(entry.name for entry in stored.specs)
             log(Entry("applied", f"applied {names} to {namespace.ref}", ["it started again"]))

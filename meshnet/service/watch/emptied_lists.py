@@ -19,7 +19,7 @@ def previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> dict[str, Lis
     """Return the applied content of each list that ``spec`` would empty, by the list's location."""
     if not isinstance(spec, HostSpec):
         return {}
-    emptied = {one.path: _location(spec, one) for _, one in list_files(spec) if one.looks_failed}
+    emptied = {file.path: _location(spec, file) for _, file in list_files(spec) if file.looks_failed}
     previous: dict[str, ListFile] = {}
     for entry in sorted(stored, key=lambda entry: entry.name != spec.name) if emptied else ():
         for old, old_location in _applied_lists(entry):
@@ -36,7 +36,7 @@ def with_previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> tuple[An
     previous = previous_lists(spec, stored)
     if not (previous and isinstance(spec, HostSpec)):
         return spec, []
-    kept = map_lists(spec, lambda one: one.with_content(previous.get(_location(spec, one), one)))
+    kept = map_lists(spec, lambda file: file.with_content(previous.get(_location(spec, file), file)))
     return kept, [keeping(location, lists.emptied_error(location)) for location in previous]
 
 
@@ -76,9 +76,9 @@ def _applied_lists(entry: StoredSpec) -> list[tuple[ListFile, str]]:
     if not isinstance(entry.spec, HostSpec):
         return []
     locations = lists.locations(entry)
-    by_path = {one.path: one for _, one in list_files(entry.spec)}
-    return [(one, locations.get(path, "")) for path, one in by_path.items()]
+    by_path = {file.path: file for _, file in list_files(entry.spec)}
+    return [(file, locations.get(path, "")) for path, file in by_path.items()]
 
 
-def _location(spec: AnySpec, one: ListFile) -> str:
-    return str(spec_directory(spec.source.file).absolute() / one.path)
+def _location(spec: AnySpec, file: ListFile) -> str:
+    return str(spec_directory(spec.source.file).absolute() / file.path)

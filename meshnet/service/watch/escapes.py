@@ -26,13 +26,13 @@ def can_escape(stored: Stored) -> bool:
 
 def end_escapes(update: Update, last: Unchecked | None) -> tuple[Unchecked, int]:
     """Return the value for the next call, and how many connections ended. Raises MeshnetError or OSError."""
-    entries = {_hash(one): one for one in update.session.kernel.connections() if not one.has_label(labels.SEEN)}
+    entries = {_hash(entry): entry for entry in update.session.kernel.connections() if not entry.has_label(labels.SEEN)}
     if last is None or entries.keys() <= last:
         return frozenset(entries), 0
     connections = update.open_connections()
-    direct = (one for one in connections.stragglers() if one.way == "direct")
+    direct = (straggler for straggler in connections.stragglers() if straggler.way == "direct")
     new = entries.keys() - last
-    escaped = {key: one for one in direct if one.entry and (key := _hash(one.entry)) in new}
+    escaped = {key: straggler for straggler in direct if straggler.entry and (key := _hash(straggler.entry)) in new}
     undecided = {key for key in new if not entries[key].status & SEEN_REPLY}
     return frozenset(entries).difference(escaped, undecided), connections.end(list(escaped.values()))
 

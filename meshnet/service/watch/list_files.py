@@ -71,7 +71,9 @@ def _is_on_local_file_system(path: str) -> bool:
     """NFS and SMB refuse a lease in the same way for a file that nobody writes."""
     device = Path(path).stat().st_dev
     mounts = (line.split() for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines())
-    types = {one[one.index("-") + 1] for one in mounts if one[2] == f"{os.major(device)}:{os.minor(device)}"}
+    types = {
+        fields[fields.index("-") + 1] for fields in mounts if fields[2] == f"{os.major(device)}:{os.minor(device)}"
+    }
     return types.isdisjoint(("nfs", "nfs4", "cifs", "smb3"))
 
 
@@ -79,23 +81,23 @@ def locations(entry: StoredSpec) -> dict[str, str]:
     """Return the absolute path of each list, by its path in the spec. A spec from no file has no relative lists."""
     if not isinstance(entry.spec, HostSpec):
         return {}
-    paths = {one.path: Path(entry.path).parent / one.path for _, one in list_files(entry.spec)}
+    paths = {file.path: Path(entry.path).parent / file.path for _, file in list_files(entry.spec)}
     return {name: str(path) for name, path in paths.items() if path.is_absolute()}
 
 
 def has_domains(entries: Iterable[StoredSpec], path: str) -> bool:
     """Return whether the specs use the list at an absolute path for domains."""
-    return any(one.domains is not None for one in uses(entries, path))
+    return any(file.domains is not None for file in uses(entries, path))
 
 
 def uses(entries: Iterable[StoredSpec], path: str) -> list[ListFile]:
     """Return each use that the specs make of the list at an absolute path."""
     return [
-        one
+        file
         for entry in entries
         if isinstance(entry.spec, HostSpec)
-        for _, one in list_files(entry.spec)
-        if locations(entry).get(one.path) == path
+        for _, file in list_files(entry.spec)
+        if locations(entry).get(file.path) == path
     ]
 
 

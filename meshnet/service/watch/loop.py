@@ -268,10 +268,10 @@ class Watcher(Task):
         if not state.interest.containers:
             self._follow_up_due = math.inf
             return
-        if any(last.get(one) != state.readings.get(one) for one in (CONTAINER_LINKS, DOCKER)):
+        if any(last.get(subject) != state.readings.get(subject) for subject in (CONTAINER_LINKS, DOCKER)):
             self._follow_up_due, self._follow_ups = math.inf, iter(FOLLOW_UP_SECONDS)
         if self._follow_up_due == math.inf:
-            is_unknown = any(one.is_worth_retrying for one in state.containers)
+            is_unknown = any(container.is_worth_retrying for container in state.containers)
             self._follow_up_due = time.monotonic() + next(self._follow_ups, ENGINE_SECONDS if is_unknown else math.inf)
 
     def _retry_load(self) -> None:

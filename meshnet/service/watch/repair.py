@@ -171,7 +171,8 @@ class Check:
     def _late_causes(self) -> Iterator[str]:
         """Name each reading that has changed by now. The loop can't see what changes and is repaired in one check."""
         last = self._last.readings
-        for subject, reading in survey(self._namespace, self._state.interest, last, lambda one: one in last).items():
+        readings = survey(self._namespace, self._state.interest, last, lambda subject: subject in last)
+        for subject, reading in readings.items():
             if reading not in (last[subject], list_files.Unfinished.RECENT):
                 yield subject.cause
 
@@ -197,7 +198,8 @@ class Check:
         """A repair of flushed rules shouldn't wait for the engines."""
         last = self._last.readings
         now = self._state.readings
-        if self._last.containers and all(last.get(one) == now.get(one) for one in (STORE, CONTAINER_LINKS, DOCKER)):
+        subjects = (STORE, CONTAINER_LINKS, DOCKER)
+        if self._last.containers and all(last.get(subject) == now.get(subject) for subject in subjects):
             return self._last.containers
         with self._namespace.entered():
             return look_up_senders(self._state.interest.containers)
@@ -246,7 +248,7 @@ class Check:
     def _with_list(self, entries: tuple[StoredSpec, ...], path: str) -> tuple[StoredSpec, ...]:
         """Return the entries with a list's current content, or () if they have it."""
         state = self._state.list_states[path] = self._state.readings.get(list_subject(path))
-        if all(is_unchanged(one, path) for one in list_files.uses(entries, path)):
+        if all(is_unchanged(file, path) for file in list_files.uses(entries, path)):
             return ()
         content = list_files.read_finished(path, state, of_domains=list_files.has_domains(entries, path))
         changed = tuple(list_files.with_list(entry, path, content) for entry in entries) if content else entries

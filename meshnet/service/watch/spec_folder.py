@@ -174,7 +174,7 @@ class Load:
         winners = [entry for entry in stored if entry.path in files - valid]
         applied = {(entry.path, entry.name) for entry in stored}
         for entry in sorted(entries, key=lambda entry: (entry.path, entry.name) not in applied):
-            if rival := next((one for one in winners if _replaces(entry, one)), None):
+            if rival := next((winner for winner in winners if _replaces(entry, winner)), None):
                 problem = f"has the name {entry.name}" if rival.name == entry.name else "is an Interception"
                 hint = "give each spec its own `name`, and use at most one Interception"
                 self._fail(f"skipped {entry.path}", SpecError(f"{rival.path} also {problem}", hint))
