@@ -153,7 +153,9 @@ def _question(source: str | int | None, to: str | None, udp: bool, **namespace: 
     """Return the options that ask about this connection again, or "" if there is none."""
     options = {**namespace, "from": source, "to": to}
     words = [word for name, value in options.items() if value is not None for word in (f"--{name}", str(value))]
-    return shlex.join([*words, *["--udp"] * udp]) if to else ""
+    if udp:
+        words.append("--udp")
+    return shlex.join(words) if to else ""
 
 
 def _check_save(save: File | None, rules: Rules | None) -> str | None:

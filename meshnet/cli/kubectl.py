@@ -167,7 +167,9 @@ def _join_type(references: tuple[str, ...]) -> tuple[str, ...]:
 
 def _connect(options: dict[str, Any]) -> Kubectl:
     flags = [f"--{name}={value}" for name in FLAGS for value in options[name.replace("-", "_")]]
-    kubectl = Kubectl(flags + ["--insecure-skip-tls-verify"] * options["insecure_skip_tls_verify"])
+    if options["insecure_skip_tls_verify"]:
+        flags.append("--insecure-skip-tls-verify")
+    kubectl = Kubectl(flags)
     kubectl.log_in()
     return kubectl
 

@@ -50,7 +50,8 @@ def _server_fields(server: str) -> dict[str, Any]:
     if match := HOST_AND_PORT.fullmatch(server):
         reject_with("--to HOST:PORT", ("dport",), hint="name the port only once")
         try:
-            server, fields["dport"] = match[1].strip("[]"), PORT(int(match[2]))
+            server = match[1].strip("[]")
+            fields["dport"] = PORT(int(match[2]))
         except (ValueError, click.BadParameter):
             raise UsageError(f"--to: invalid port ({printable(match[2])})", "use 1 to 65535") from None
     if not normalise_host_name(server):

@@ -48,4 +48,5 @@ def end_proxied(read: Callable[[], OpenConnections]) -> int:
 
 
 def _count(number: int) -> str:
-    return f"{number} open connection{'s' * (number != 1)}"
+    noun = "connection" if number == 1 else "connections"
+    return f"{number} open {noun}"

@@ -171,7 +171,12 @@ class OpenConnections:
         is_local = self._is_own(family, source[0])
         is_for_host = self._is_own(family, destination[0])
         route = self._route_to(family, destination[0] if is_local else source[0])
-        interface = "lo" if is_local and is_for_host else route.device if route else ""
+        if is_local and is_for_host:
+            interface = "lo"
+        elif route:
+            interface = route.device
+        else:
+            interface = ""
         flow = Flow("out" if is_local else "in", family, transport, source[0], *destination, interface)
         if is_local:
             return predict_intent(self._intent, self._with_owner(flow, (family, protocol, (source, destination))))

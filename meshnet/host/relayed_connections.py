@@ -40,4 +40,5 @@ def with_relayed_reset(changes: Changes, namespace: Namespace) -> Changes:
 
 
 def describe_reset(ended: int) -> str:
-    return f"reset {ended} relayed connection{'s' * (ended != 1)}"
+    noun = "connection" if ended == 1 else "connections"
+    return f"reset {ended} relayed {noun}"

@@ -145,9 +145,10 @@ def _spec_status(
         is_listed = capture.origin != NAMES_ORIGIN if entry.is_host else capture.action != "direct"
         if is_listed:
             groups.setdefault((capture.origin, capture.action), []).append(capture)
-        for transport in (capture.selector.transports or ()) if capture.is_proxied else ():
-            problem = proxy_problem(update.combined, captures, capture, transport)
-            problems[capture.port, transport] = problems.get((capture.port, transport)) or problem
+        if capture.is_proxied:
+            for transport in capture.selector.transports or ():
+                problem = proxy_problem(update.combined, captures, capture, transport)
+                problems[capture.port, transport] = problems.get((capture.port, transport)) or problem
     rules = [
         RuleStatus(*key, group[0].port or None, counts.of(captures, group, is_host=entry.is_host) if counts else None)
         for key, group in groups.items()

@@ -164,10 +164,11 @@ class Status:
         """Return the text that node_exporter's textfile collector reads. What is unknown has no sample."""
         proxies = [(spec, proxy) for spec in self.specs for proxy in spec.proxies]
         rules = [(spec, rule) for spec in self.specs for rule in spec.rules]
+        unstored_count = self.unstored.count if self.unstored else 0
         families: dict[tuple[str, Kind, str], list[Sample]] = {
             ("up", "gauge", "Whether the store and the rules could be read."): [({}, not self.unknown)],
             ("unstored_rules", "gauge", "Rules and routes without a stored spec."): [
-                ({}, None if self.unknown else self.unstored.count if self.unstored else 0)
+                ({}, None if self.unknown else unstored_count)
             ],
             ("spec_in_sync", "gauge", "Whether the kernel has the rules of the spec."): [
                 ({"spec": spec.name}, spec.in_sync) for spec in self.specs

@@ -44,7 +44,8 @@ def read_store(namespace: Namespace) -> Stored:
     if data is None:
         return Stored()
     try:
-        owner, current = store_format.decode_owner(data), _owner(namespace)
+        owner = store_format.decode_owner(data)
+        current = _owner(namespace)
         has_rebooted = bool(owner.boot and current.boot) and owner.boot != current.boot
         if has_rebooted or owner.cookie != current.cookie:
             return Stored()  # left by a dead namespace with the same inode number
@@ -153,7 +154,8 @@ def forget_dead_namespaces(alive: Namespace | None = None) -> None:
     """Delete the files of namespaces that are certainly gone. Nothing depends on this, so it never fails."""
     with contextlib.suppress(OSError):
         files = [file for file in _files() if alive is None or file.inode != alive.inode]
-        sees_all, own = netns_life.sees_all_namespaces(), netns_life.pid_namespace()
+        sees_all = netns_life.sees_all_namespaces()
+        own = netns_life.pid_namespace()
         if sees_all:
             searched = [file for file in files if not file.owner.handle]
             dead = [file for file in files if file.owner.handle and netns_life.is_stale(file.owner.handle)]
@@ -172,7 +174,9 @@ class _File(NamedTuple):
 
 
 def _files() -> Iterator[_File]:
-    for path in DIRECTORY.iterdir() if is_private() else ():
+    if not is_private():
+        return
+    for path in DIRECTORY.iterdir():
         if name := FILE_NAME.fullmatch(path.name):
             with contextlib.suppress(OSError, ValueError, store_format.NewerVersion):
                 yield _File(path, int(name[1]), _read_owner(path))

@@ -121,7 +121,8 @@ def decode_owner(data: Content) -> Owner:
     """Read the first line, which every version starts with. Raises ValueError if it is damaged."""
     try:
         header = json.loads(data[: _line_end(data)])
-        cookie, pid_namespace = _typed(header["cookie"], int), _typed(header["pid_namespace"], int)
+        cookie = _typed(header["cookie"], int)
+        pid_namespace = _typed(header["pid_namespace"], int)
         return Owner(_typed(header["boot"], str), cookie, pid_namespace, bytes.fromhex(header["handle"]))
     except DAMAGE as error:
         _require_known_version(data)
@@ -135,7 +136,8 @@ def decode(data: Content) -> Stored:
         start = _line_end(data)
         has_appendix = json.loads(data[:start])[VERSION_KEY] > 1
         end = _line_end(data, start) if has_appendix else len(data)
-        body, appendix = json.loads(data[start:end]), memoryview(data)[end:]
+        body = json.loads(data[start:end])
+        appendix = memoryview(data)[end:]
         specs = tuple(_decode_spec(record, appendix) for record in _typed(body["specs"], list))
         rule_ids = frozenset(RuleId(_typed(rule_id, str)) for rule_id in _typed(body["rule_ids"], list))
         probe_packets = {rule_id: _typed(count, int) for rule_id, count in body.get("probe_packets", {}).items()}

@@ -112,7 +112,9 @@ class Proof:
         outcome, path = _simulate(namespace, probe.flow, has_reply)
         if outcome.end != (probe.observed if probe.observed in UNINTERCEPTED else "intercepted"):
             return
-        for switch in path - self._proven if outcome.is_answered else ():
+        if not outcome.is_answered:
+            return
+        for switch in path - self._proven:
             switch.is_on = False
             changed, _ = _simulate(namespace, probe.flow, has_reply)
             switch.is_on = True

@@ -92,7 +92,8 @@ class Verification:
         """Only ``verbose`` lists the probes that passed, and the rules that none matched or proves."""
         failed = [probe for probe in self.probes if not probe.ok]
         rows = []
-        for probe in self.probes if verbose else failed:
+        listed_probes = self.probes if verbose else failed
+        for probe in listed_probes:
             predicted = f"port {probe.port}" if probe.port else probe.route or probe.predicted
             observed, verdict = (predicted, "yes") if probe.ok else (probe.observed, "NO")
             rows.append((probe.name, f"IPv{probe.family}", predicted, observed, verdict))

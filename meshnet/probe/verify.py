@@ -42,10 +42,11 @@ on an overloaded machine would make all pending probes count as dropped."""
 SILENCE_TIMEOUT_SECONDS = 0.25
 """The shorter timeout that applies when none of the pending probes expects a reply."""
 
+# The range of source ports.
 MIN_PORT = 20000
 MAX_PORT = 65000
 PORTS_PER_SECOND = 360
-"""The range of source ports, and how fast a run's first port advances with the clock.
+"""How fast a run's first port advances with the clock.
 
 Conntrack entries last two minutes (nf_conntrack_tcp_timeout_time_wait). A run that reused a port within that time would
 inherit the previous run's NAT. At this rate, the range takes more than two minutes to wrap around.

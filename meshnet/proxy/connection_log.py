@@ -83,7 +83,10 @@ class RecordWriter:
 
     def __init__(self, path: str, *, opens: bool = True) -> None:
         self._path = path
-        self._fd = STDERR_FD if path == "-" else os.open(path if opens else "/dev/full", OPEN_FLAGS, 0o600)
+        if path == "-":
+            self._fd = STDERR_FD
+        else:
+            self._fd = os.open(path if opens else "/dev/full", OPEN_FLAGS, 0o600)
         self._poll = select.poll()
         self._poll.register(self._fd, select.POLLOUT)
         self._unwritten = b""

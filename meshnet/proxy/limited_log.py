@@ -99,9 +99,11 @@ def report_dropped(program: str = "meshnet") -> None:
     if dropped <= _losses.reported or now < _losses.report_at:
         return
     count = dropped - _losses.reported
-    line = f"{program}: warning: dropped {count} line{'s' * (count != 1)}, because a log was full or closed"
+    noun = "line" if count == 1 else "lines"
+    line = f"{program}: warning: dropped {count} {noun}, because a log was full or closed"
     if _write_lines(STDERR_FD, f"{line}\n".encode()):
-        _losses.reported, _losses.report_at = dropped, now + INTERVAL_SECONDS
+        _losses.reported = dropped
+        _losses.report_at = now + INTERVAL_SECONDS
 
 
 def _write_lines(fd: int, lines: bytes) -> bool:

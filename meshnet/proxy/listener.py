@@ -13,10 +13,10 @@ from meshnet.core.model.ports import Transport
 from meshnet.proxy.ledger import Direction
 from meshnet.proxy.settings import Settings
 
+# From linux/in.h and linux/in6.h. The socket module lacks them before Python 3.14.
 IP_FREEBIND = 15
 IP_TRANSPARENT = 19
 IPV6_TRANSPARENT = 75
-"""From linux/in.h and linux/in6.h. The socket module lacks them before Python 3.14."""
 
 BACKLOG = 4096
 

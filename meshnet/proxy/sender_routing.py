@@ -94,7 +94,8 @@ class SenderRouting:
         """Return the rules that depend on the sender. The event loop could report a change after the next client."""
         if self._poll.poll(0):
             self._changes.discard()
-            self._rules, self._version = None, self._version + 1
+            self._rules = None
+            self._version = self._version + 1
             self._exits.clear()
         if self._rules is None:
             with _as_os_error():

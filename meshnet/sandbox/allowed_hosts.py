@@ -87,7 +87,13 @@ def _marker_hosts(item: pytest.Item) -> list[str]:
         return []
     from meshnet.core.model.arguments import as_tuple
 
-    return [host for entry in marker.args for host in ([entry] if isinstance(entry, str) else as_tuple(NAME, entry))]
+    hosts = []
+    for entry in marker.args:
+        if isinstance(entry, str):
+            hosts.append(entry)
+        else:
+            hosts.extend(as_tuple(NAME, entry))
+    return hosts
 
 
 def _has_project_list(item: Any) -> bool:

@@ -89,7 +89,11 @@ def apply(
 def _await_confirmation(
     changes: Changes, output_format: str, summary: str, seconds: int, netns: str | None, pid: int | None
 ) -> int:
-    target = f" --netns {shlex.quote(netns)}" if netns else f" --pid {pid}" if pid else ""
+    target = ""
+    if netns:
+        target = f" --netns {shlex.quote(netns)}"
+    elif pid:
+        target = f" --pid {pid}"
     output.print_stderr(f"rolling back in {seconds} s, unless you run `meshnet confirm{target}`, best from a new login")
     stays = confirm.ask(netns, pid) if confirm.has_terminal() else None
     state = {None: "waiting", True: "confirmed", False: "rolled back"}[stays]

@@ -18,9 +18,9 @@ PARENT_PREFIXES = (".", "+.")
 OWN_NAMES = frozenset(("localhost", "localhost.localdomain", "local", "broadcasthost", "0.0.0.0"))  # noqa: S104
 """Public hosts files start with these, and with names such as ip6-loopback. They are not part of the list."""
 
+# A shorter list was probably written by hand, for meshnet.
 MIN_WILDCARDS = 10
 MIN_BARE_NAMES = 20
-"""A shorter list was probably written by hand, for meshnet."""
 
 
 class PlainLines:

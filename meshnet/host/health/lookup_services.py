@@ -80,7 +80,9 @@ def find_bypasses(namespace: Namespace, policy: Policy) -> Iterator[LookupBypass
         name: [group for group in proxy.groups() if group.is_local and group.uses_names]
         for name, proxy in policy.proxies.items()
     }
-    for service in _running_services() if any(groups.values()) else ():
+    if not any(groups.values()):
+        return
+    for service in _running_services():
         is_inside = _listens_in(namespace, service.socket)
         shares_files = namespace.ref.kind in ("current", "name")  # a container has its own /etc and /run
         is_fault = service.use is not Use.ON_PURPOSE

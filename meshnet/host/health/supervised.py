@@ -111,8 +111,14 @@ def _egress_health(namespace: Namespace, policy: Policy, spec: HostSpec) -> Iter
         faults, replaced = (
             _find_faults(policy, spec, reports) if reports else ((_not_running(namespace, spec, "tcp"),), ())
         )
-        state = ("unhealthy" if faults else "healthy") if reports else "stopped"
-        limited, validating = _limited_clients(reports), _validating_clients(reports)
+        if not reports:
+            state = "stopped"
+        elif faults:
+            state = "unhealthy"
+        else:
+            state = "healthy"
+        limited = _limited_clients(reports)
+        validating = _validating_clients(reports)
     except TimeoutError:
         yield ProxyHealth("proxy", spec.name, ports, "unhealthy", (HUNG_WORKER,))
     except (OSError, MeshnetError, ValueError, TypeError, LookupError, AttributeError) as error:

@@ -39,7 +39,8 @@ class Entries:
         is_ipv6 = ":" in address
         try:
             first = int.from_bytes(inet_pton(AF_INET6 if is_ipv6 else AF_INET, address))
-            host_bits = (HOST_BITS6 if is_ipv6 else HOST_BITS4)[prefix] if slash else 0
+            bits_by_prefix = HOST_BITS6 if is_ipv6 else HOST_BITS4
+            host_bits = bits_by_prefix[prefix] if slash else 0
         except (OSError, ValueError, KeyError):
             return False
         if first & HOST_MASKS[host_bits]:

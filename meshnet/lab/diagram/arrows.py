@@ -20,9 +20,10 @@ SHOWN_KINDS = ("SYN", "SYN-ACK", "RST", "data", "datagram")
 """The packet kinds to draw. Plain ACKs and FINs are left out."""
 
 STEP = "step"
+
+# A long diagram keeps only this many arrows from its start and its end.
 ARROWS_BEFORE_GAP = 22
 ARROWS_AFTER_GAP = 4
-"""A long diagram keeps only this many arrows from its start and its end."""
 
 INBOUND_PORTS = range(15006, 15010)
 OUTBOUND_PORT = 15001

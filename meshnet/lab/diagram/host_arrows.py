@@ -50,7 +50,8 @@ def _step_arrows(segments: list[Segment], is_proxied: bool, origin_ns: int) -> I
     progress = {(leg, is_reply) for segment, leg, is_reply in packets if is_reply or segment.kind in ("ACK", "data")}
     drawn: set[tuple[int, str, str, str]] = set()
     for segment, leg, is_reply in packets:
-        ends = (SIDECAR, APPLICATION) if leg else (CLIENT, SIDECAR if is_proxied else APPLICATION)
+        first_hop = SIDECAR if is_proxied else APPLICATION
+        ends = (SIDECAR, APPLICATION) if leg else (CLIENT, first_hop)
         source, target = reversed(ends) if is_reply else ends
         problem = ""
         if leg and is_reply and segment.frame.is_outgoing:

@@ -63,7 +63,8 @@ def _devices(selector: Selector, main_interface: str) -> Iterator[Device]:
         mac = next(iter(selector.macs or ()), "")
         container = ""
         if mac.startswith(ABSENT):
-            mac, container = "02:42:" + zlib.crc32(mac.encode()).to_bytes(4).hex(":"), mac.removeprefix(ABSENT)
+            container = mac.removeprefix(ABSENT)
+            mac = "02:42:" + zlib.crc32(mac.encode()).to_bytes(4).hex(":")
         yield Device(mac, interface, _client(sources, 4), _client(sources, 6), container)
 
 

@@ -37,7 +37,8 @@ def rule_diff(scenario: Scenario) -> list[str]:
     if problem is None or fix is None:
         return []
     try:
-        before, after = _setup(problem, problem.family), _setup(fix, problem.family)
+        before = _setup(problem, problem.family)
+        after = _setup(fix, problem.family)
     except MeshnetError as error:  # a user's spec may need facts of the running lab, which must not cost the report
         return [f"# The rules can't be compared: {error.message}"]
     removed = [(f"- {line}", reason) for line, reason in before.items() if line not in after]

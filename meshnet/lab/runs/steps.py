@@ -76,7 +76,11 @@ def listeners_used(counts: Counts) -> str:
     """Return which sidecar listeners accepted connections, or ``direct`` if none did."""
     if counts.inbound and counts.outbound:
         return "both"
-    return "inbound" if counts.inbound else "outbound" if counts.outbound else "direct"
+    if counts.inbound:
+        return "inbound"
+    if counts.outbound:
+        return "outbound"
+    return "direct"
 
 
 def _step_endpoints(testbed: Testbed, step: Step) -> Endpoints:

@@ -27,8 +27,9 @@ SNAP_LENGTH = 65535
 ANCILLARY_BYTES = 256
 PCAP_VERSION = (2, 4)
 PCAP_NANOSECONDS = 0xA1B23C4D
+"""The magic number of classic pcap with nanosecond timestamps."""
 LINKTYPE_ETHERNET = 1
-"""The magic number of classic pcap with nanosecond timestamps, and the link type. lo also has Ethernet headers."""
+"""The link type. lo also has Ethernet headers."""
 
 
 @dataclass(frozen=True, slots=True)

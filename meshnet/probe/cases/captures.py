@@ -141,8 +141,10 @@ class _Generator:
                 continue
             base = next(iter(witnesses.values()))
             yield from self._variants(capture, transport, base, with_hits=is_first)
-            for other in ALL_TRANSPORTS if is_first else ():
-                yield from [self._probe(capture, other, base, "near miss")] if other not in transports else ()
+            if is_first:
+                for other in ALL_TRANSPORTS:
+                    if other not in transports:
+                        yield self._probe(capture, other, base, "near miss")
             is_first = False
 
     def _to_own_address(self, capture: Capture, transport: FlowTransport, base: Values, label: str) -> Iterator[Probe]:
@@ -188,7 +190,8 @@ class _Generator:
 
     def _rivals(self, spec: CaptureList, exemption: Capture, transport: FlowTransport) -> Iterator[Capture]:
         is_for_proxy = any(exemption is capture for capture in spec.proxy)
-        for capture in self._captures if is_for_proxy else spec.captures:
+        candidates = self._captures if is_for_proxy else spec.captures
+        for capture in candidates:
             selector = capture.selector
             has_transport = transport in (selector.transports or ALL_TRANSPORTS)
             if capture.action != "direct" and selector.direction == exemption.selector.direction and has_transport:

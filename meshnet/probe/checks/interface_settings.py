@@ -23,10 +23,14 @@ def check_settings(pod: Namespace, intent: Intent, families: tuple[Family, ...])
     for bridge in bridges_defeating_tproxy(pod, intent, tproxy_stops):
         if bridge.family in families:
             yield _failure(intent, bridge.name, bridge.family, "bypassed or lost: br_netfilter"), str(bridge)
-    for name in interfaces_rejecting_marks(pod, intent, tproxy_stops) if 4 in families else ():
+    if 4 not in families:
+        return
+    for name in interfaces_rejecting_marks(pod, intent, tproxy_stops):
         remedy = f"set src_valid_mark to 0 for {printable(name)} and for all interfaces"
         yield _failure(intent, name, 4, "dropped: src_valid_mark"), remedy
-    for name in _links_rejecting_clients(pod, intent.backend.routing) if 4 in families and intent.backend else ():
+    if not intent.backend:
+        return
+    for name in _links_rejecting_clients(pod, intent.backend.routing):
         failure = replace(_failure(intent, name, 4, "dropped: rp_filter"), spec_field="routing.replyVia")
         yield failure, f"set rp_filter to 2 for {printable(name)}: the route to the clients uses another interface"
 

@@ -112,10 +112,11 @@ class LaterPackets:
             steps(PortUser(self._testbed, listeners, case, self._testbed.prepare(case, self._low_ports), sockets))
 
         can_clash = preserves_source(spec) and spec.inbound.connect_to != "loopback"
-        for name, (steps, needs) in CASES.items() if can_clash and self._has_clash_rules else ():
-            predicted = Prediction("inbound-proxy", "inbound.originalSource")
-            case = replace(probe, name=f"reused port: {name}", predicted=predicted)
-            self._record(case, partial(play, steps, case), needs)
+        if can_clash and self._has_clash_rules:
+            for name, (steps, needs) in CASES.items():
+                predicted = Prediction("inbound-proxy", "inbound.originalSource")
+                case = replace(probe, name=f"reused port: {name}", predicted=predicted)
+                self._record(case, partial(play, steps, case), needs)
         if routed := self._route_through_pod(probe):
             self._record(routed, partial(play, converse, routed), ["mangle.in.tproxy.mark"])
 

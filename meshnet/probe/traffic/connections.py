@@ -17,7 +17,10 @@ from meshnet.probe.verify import POLL_SECONDS, REPLY_TIMEOUT_SECONDS
 
 Endpoint = tuple[str, int]
 
-TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ = 19, 20, 21  # linux/tcp.h
+# From linux/tcp.h.
+TCP_REPAIR = 19
+TCP_REPAIR_QUEUE = 20
+TCP_QUEUE_SEQ = 21
 REPAIR_ON = 1
 REPAIR_OFF = 0
 REPAIR_OFF_SILENTLY = -1

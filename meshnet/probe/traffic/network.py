@@ -210,7 +210,9 @@ class ProbeTestbed:
                 (table, flow.destination, flow.source, reply_ports),
             ]
         made_up = (veth.link.pod[family], veth.link.peer[family]) if veth.temporary else ()
-        for route_table, source, destination, port_pairs in routes if flow.interface != "lo" else ():
+        if flow.interface == "lo":
+            return
+        for route_table, source, destination, port_pairs in routes:
             if not (self._is_remote(family, destination) or (veth.is_strict and destination == flow.source)):
                 continue
             if source in made_up or destination in made_up:  # only probes use this pair of addresses

@@ -148,7 +148,8 @@ class Admissions:
             entries = [entry for entry in self._entries(now) if entry[0].key != REVOKED]
             if len(entries) < self._lines:
                 self._rewrite(entries)
-            self._cleaned_at, self._live_lines = now, self._lines
+            self._cleaned_at = now
+            self._live_lines = self._lines
         if count and self._count + count > MAX_ADMITTED:
             raise OSError(errno.ENOSPC, f"the limit of {MAX_ADMITTED:,} admitted addresses is reached")
 

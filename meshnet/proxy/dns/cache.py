@@ -23,7 +23,8 @@ class Cache(Generic[Key, Value]):
 
     def put(self, key: Key, value: Value, size: int = 0) -> None:
         self._free_bytes += self._sizes.pop(key, 0) - size - ENTRY_BYTES
-        self._values[key], self._sizes[key] = value, size + ENTRY_BYTES
+        self._values[key] = value
+        self._sizes[key] = size + ENTRY_BYTES
         while self._free_bytes < 0:
             for oldest in list(islice(self._sizes, len(self._sizes) // 8 + 1)):
                 self._free_bytes += self._sizes.pop(oldest)

@@ -23,9 +23,9 @@ from meshnet.proxy.wire.dns_records import Reply
 MAX_MESSAGE_BYTES = 65535
 ID_BYTES = LENGTH_BYTES = 2
 
+# A UDP port takes queries only briefly, so that a forger has to guess it as well as the id (RFC 5452).
 PORT_SECONDS = 0.1
 PORT_QUERIES = 64
-"""A UDP port takes queries only briefly, so that a forger has to guess it as well as the id (RFC 5452)."""
 
 IDLE_SECONDS = 2.0
 STALL_SECONDS = 0.5

@@ -16,8 +16,9 @@ from meshnet.proxy.dns.failures import LookupFailed
 from meshnet.proxy.original_destination import endpoint_from_sockaddr
 
 THREADS = 4
+"""The limit for each client."""
 MAX_THREADS = 64
-"""For each client, and for all."""
+"""The limit for all clients together."""
 
 _turns: weakref.WeakValueDictionary[object, asyncio.Semaphore] = weakref.WeakValueDictionary()
 

@@ -74,7 +74,8 @@ async def ask_both_families(ask: Ask, name: str) -> NameAddresses:
         await asyncio.wait((ipv6,), timeout=IPV6_WAIT_SECONDS if has_ipv4 else None)
     answers = []
     failure = None
-    for result in (first, ipv6.result()) if ipv6.done() else (first,):
+    results = (first, ipv6.result()) if ipv6.done() else (first,)
+    for result in results:
         try:
             answers.append(read_addresses(result))
         except LookupFailed as error:

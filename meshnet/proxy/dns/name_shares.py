@@ -20,8 +20,9 @@ CROWDED_SHARE = 64
 """This replaces ``CLIENT_SHARE`` in a network that already holds as much as one client may."""
 
 NETWORK_SHARES = 3
+"""How many shares of a client one network may hold."""
 ALL_NETWORKS_SHARES = 6
-"""How many shares of a client one network may hold, and all networks together."""
+"""How many shares of a client all networks together may hold."""
 
 ACCOUNT = struct.Struct("=II")
 """The number of places, and the minute in which a search for idle ones last found too few."""

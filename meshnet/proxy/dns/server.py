@@ -17,9 +17,9 @@ from meshnet.proxy.dns.channels import framed, receive_message
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.host_files import LOOPBACK as LOOPBACK
 
+# Limits on the open queries of a socket, and on a sandbox's connections. Further ones wait in the kernel's buffers.
 MAX_QUERIES = 256
 MAX_CONNECTIONS = 64
-"""Limits on the open queries of a socket, and on a sandbox's connections. Further ones wait in the kernel's buffers."""
 
 IDLE_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.05

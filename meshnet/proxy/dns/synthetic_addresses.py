@@ -32,9 +32,9 @@ FIRST_OFFSET = 256
 
 MAX_NAMES = (1 << 17) - FIRST_OFFSET
 
+# A record is a name, padded with zeros, and the minute of its last use.
 NAME_BYTES = 253
 STAMP_BYTES = 3
-"""A record is a name, padded with zeros, and the minute of its last use."""
 
 RECORD_BYTES = NAME_BYTES + STAMP_BYTES
 MINUTES = 1 << 8 * STAMP_BYTES
@@ -44,9 +44,9 @@ LAST_WORD = struct.Struct(f"!{RECORD_BYTES - 4}xI")
 BUCKET_SIZE = 16
 """A name may take any place of its bucket, which fills one page."""
 
+# If its bucket has no room, a name tries further ones. The first bucket fills at a third of the table.
 MAX_BUCKETS = 64
 MAX_BUCKETS_BEFORE_EVICTION = 8
-"""If its bucket has no room, a name tries further ones. The first bucket fills at a third of the table."""
 
 HOLD_MINUTES = 60
 """In a shared table, an address gets another name only after it was unused for this long, which is 60 times its TTL."""
@@ -58,10 +58,10 @@ MAX_NOTES = 1 << 15
 MAX_FLAGS = 1 << 18
 """Flags follow the notes, one byte each. They are never cleared, so no client can make the service forget one."""
 
+# Aliases follow the flags. Each has the hash of its key, its expiry and a name, and may take one of a few places.
 ALIAS = struct.Struct("!8sQ254p")
 MAX_ALIASES = 1 << 12
 ALIAS_PLACES = 4
-"""Aliases follow the flags. Each has the hash of its key, its expiry and a name, and may take one of a few places."""
 
 NOTES_START = MAX_NAMES * RECORD_BYTES
 FLAGS_START = NOTES_START + MAX_NOTES * NOTE.size
@@ -116,7 +116,8 @@ class NameTable:
         """
         fcntl.lockf(self._fd, fcntl.LOCK_EX)  # unlike flock, this separates processes that share the descriptor
         try:
-            digest, padded = int.from_bytes(self._hash(name)), _padded(name)
+            digest = int.from_bytes(self._hash(name))
+            padded = _padded(name)
             slot, _ = self._find_record(digest, name)
             if slot is None:
                 slot = self._add(digest, padded, holder)

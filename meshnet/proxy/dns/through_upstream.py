@@ -31,15 +31,16 @@ from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire import dns_message as wire
 
 PROBE_SECONDS = 1.0
+"""When to send ``PROBE`` to test a route that has never answered."""
 SILENCE_SECONDS = 3.5
-"""When to test a route that has never answered with ``PROBE``, and when to give it up. Clients wait for 5 seconds."""
+"""When to give up a route that has never answered. Clients wait for 5 seconds."""
 
 PROBE = wire.HEADER.pack(0, 0, 1, 0, 0, 0) + b"\0" + wire.QUESTION_FIELDS.pack(wire.NS, wire.CLASS_IN)
 """Asks for the root's servers without recursion, which a resolver answers or refuses at once."""
 
+# How long a route that has failed isn't tried. Trying a silent one makes a connection wait.
 RETRY_SECONDS = 5.0
 SILENT_RETRY_SECONDS = 30.0
-"""How long a route that has failed isn't tried. Trying a silent one makes a connection wait."""
 
 MAX_ROUTES = 1024
 HIDDEN_ZONES = ("onion", "i2p", "alt")
@@ -169,7 +170,8 @@ class _Route:
             done(NotCarried(self._problem))
             if time.monotonic() < self._retry_at:
                 return
-            self._retry_at, done = time.monotonic() + RETRY_SECONDS, lambda _: None
+            self._retry_at = time.monotonic() + RETRY_SECONDS
+            done = _ignore_result
         elif not self._has_answered and (self._test is None or self._test.done()):
             self._test = asyncio.create_task(self._test_silence())
         self._waiting[ticket := object()] = done
@@ -200,10 +202,8 @@ class _Route:
             self._give_up(f"{self._source.servers[0].host} doesn't answer on TCP port 53", is_silent=True)
 
     def _give_up(self, problem: str, *, is_silent: bool) -> None:
-        self._problem, self._retry_at = (
-            problem,
-            time.monotonic() + (SILENT_RETRY_SECONDS if is_silent else RETRY_SECONDS),
-        )
+        self._problem = problem
+        self._retry_at = time.monotonic() + (SILENT_RETRY_SECONDS if is_silent else RETRY_SECONDS)
         while self._waiting:
             self._waiting.popitem()[1](NotCarried(problem))
 
@@ -211,3 +211,7 @@ class _Route:
 def _is_forbidden(failure: LookupFailed) -> bool:
     """Return whether the sender may not reach the upstream now, as while its VPN is down."""
     return isinstance(failure.__cause__, NotAllowed)
+
+
+def _ignore_result(_result: object) -> None:
+    """Discard the result of a query that no client waits for."""

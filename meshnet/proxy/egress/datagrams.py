@@ -216,9 +216,10 @@ class EgressRelay(RoutedRelay):
 def _first_with_route(route: Route, addresses: tuple[str, ...]) -> Endpoint:
     """Choose among a name's addresses. UDP can't try several, and the client has no way to fall back."""
     targets = [Endpoint(address, route.destination.port) for address in addresses]
-    for target in targets if len(targets) > 1 else ():
-        with contextlib.suppress(OSError, NotAllowed), connect_datagrams(target, route.way):
-            return target
+    if len(targets) > 1:
+        for target in targets:
+            with contextlib.suppress(OSError, NotAllowed), connect_datagrams(target, route.way):
+                return target
     return targets[0]
 
 

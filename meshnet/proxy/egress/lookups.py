@@ -60,7 +60,8 @@ class Lookups(Site):
         self.configured_resolver = plan.resolvers.get("")
         rules = (rule for group in plan.groups.values() for spec in group.specs for rule in spec.rules)
         answered = self.through_upstream.answered
-        answered.table, answered.protects_rule = self.names, any(map(_rejects_some_addresses, rules))
+        answered.table = self.names
+        answered.protects_rule = any(map(_rejects_some_addresses, rules))
         self.upstream_names = frozenset(
             upstream.host for upstream in plan.upstreams.values() if isinstance(upstream, ProxyAddress)
         )

@@ -132,12 +132,13 @@ class Monitor:
         if isinstance(cause, NotAllowed) or message is self._own_query.get(source):
             return
         has_replied = result is not None and not isinstance(result, LookupFailed)
-        for name in () if has_replied else self._upstreams_of(source):
-            state = self._router.upstreams[name]
-            state.way = source.way
-            state.is_suspect = True
-            if isinstance(cause, UpstreamDown):
-                self._router.note_attempt(name, cause)
+        if not has_replied:
+            for name in self._upstreams_of(source):
+                state = self._router.upstreams[name]
+                state.way = source.way
+                state.is_suspect = True
+                if isinstance(cause, UpstreamDown):
+                    self._router.note_attempt(name, cause)
         if not self._is_relied_on(source):
             return
         now = time.monotonic()

@@ -56,7 +56,9 @@ class Route(NamedTuple):
     def describe(self, event: Event) -> None:
         """Give an event the route's name, rule and upstream."""
         decision = self.decision
-        event.host, event.rule, event.via = self.name, decision.rule.label if decision.rule else "", decision.via
+        event.host = self.name
+        event.rule = decision.rule.label if decision.rule else ""
+        event.via = decision.via
 
     def through(self, via: str) -> Route:
         return self if via == self.via else self._replace(decision=self.decision._replace(via=via))

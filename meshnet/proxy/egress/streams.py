@@ -61,7 +61,8 @@ class EgressAdmitter(Admitter):
         if route.name is not None:
             connection.address = None
         if route.refusal:
-            connection.refusal_reason, connection.rejected_by = route.refusal, route.decision.rejected_by
+            connection.refusal_reason = route.refusal
+            connection.rejected_by = route.decision.rejected_by
             router.find_owner(connection, group)
             self._open.close_with_reset(connection)
             return

@@ -41,10 +41,10 @@ from meshnet.proxy.settings import Settings
 from meshnet.proxy.tcp.server import Proxy
 from meshnet.proxy.udp.unreachable import Unreachable
 
+# Commands that come with descriptors. A plan follows its listeners, and comes with its file, the table of names
+# and any journal of admitted addresses.
 ADD_LISTENERS = b"l"
 USE_PLAN = b"p"
-"""Commands that come with descriptors. A plan follows its listeners, and comes with its file, the table of names
-and any journal of admitted addresses."""
 
 SETTINGS = Settings(inbound_mode="none", outbound_udp_port=1, guests=True)
 """Only its limits are used."""

@@ -48,9 +48,9 @@ LOOPBACK: dict[Family, str] = {4: "127.0.0.1", 6: "::1"}
 LOCALHOST = tuple(map(parse_cidr, ("127.0.0.0/8", "0.0.0.0/32", "::/127", "::ffff:0:0/96")))
 """The destinations with which a connection can reach a service on loopback."""
 
+# From linux/tcp.h. Envoy takes socket options by number.
 IPPROTO_TCP = 6
 TCP_MAXSEG = 2
-"""From linux/tcp.h. Envoy takes socket options by number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,13 +132,15 @@ class _Route:
     @property
     def chain_name(self) -> str:
         name = f"inbound-{self.declared.port}" if self.declared else "passthrough"
-        return f"{name}-ipv{self.family}" + "-from-pod" * self.is_from_pod
+        suffix = "-from-pod" if self.is_from_pod else ""
+        return f"{name}-ipv{self.family}{suffix}"
 
     @property
     def cluster_name(self) -> str:
         if self.declared:
             return self.chain_name
-        return f"InboundPassthroughClusterIpv{self.family}" + "FromPod" * self.is_from_pod
+        suffix = "FromPod" if self.is_from_pod else ""
+        return f"InboundPassthroughClusterIpv{self.family}{suffix}"
 
     @property
     def is_http(self) -> bool:

@@ -11,6 +11,7 @@ from meshnet.proxy.settings import Settings
 
 Config = dict[str, Any]
 
+# From asm-generic/socket.h and linux/in.h. Envoy takes socket options by number.
 SOL_SOCKET = 1
 SO_REUSEADDR = 2
 SO_RCVBUF = 8
@@ -18,7 +19,6 @@ SO_BINDTODEVICE = 25
 SO_MARK = 36
 IPPROTO_IP = 0
 IP_BIND_ADDRESS_NO_PORT = 24
-"""From asm-generic/socket.h and linux/in.h. Envoy takes socket options by number."""
 
 UNLIMITED = 2**32 - 1
 """A circuit breaker can't be turned off, and each defaults to 1,024."""

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from meshnet.core.model.cidr import Cidr
 from meshnet.proxy.envoy.filters import TYPE_URL_PREFIX, Config
 
+# Keys in a connection's filter state.
 PEER = "meshnet.peer"
 CLIENT = "meshnet.client"
 VERDICT = "meshnet.verdict"
-"""Keys in a connection's filter state."""
 
 
 def header_filter() -> Config:

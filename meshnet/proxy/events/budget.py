@@ -41,7 +41,8 @@ class RefusalBudget(TokenBucket):
             self.spend()
             return True
         if now >= self._reserve_until:
-            self._reserve, self._reserve_until = {}, now + 1
+            self._reserve = {}
+            self._reserve_until = now + 1
         client = (event.client.host, event.uid)
         destination = event.host or event.destination
         reported = self._reserve.get(client)

@@ -59,7 +59,8 @@ class LearnedPolicy:
                 raise UsageError(f"--learn and {flag} name the same file", hint=hint)
         try:
             # A client may be able to write there, and must not redirect later writes with a symbolic link.
-            self._folder, self._name = os.open(real_path.parent, os.O_RDONLY | os.O_DIRECTORY), real_path.name
+            self._folder = os.open(real_path.parent, os.O_RDONLY | os.O_DIRECTORY)
+            self._name = real_path.name
             self._first_fd = self._open(self._name, 0)  # ``run --user`` can't open it again
             self._merge(waits=True)
         except OSError as error:
@@ -106,7 +107,8 @@ class LearnedPolicy:
         os.close(self._folder)
         os.close(self._first_fd)
         count = len(self._unsaved or self._added)
-        destinations = f"{count:,} {'refused ' * self.collects_refusals}destination{'s' * (count != 1)}"
+        noun = "destination" if count == 1 else "destinations"
+        destinations = f"{count:,} refused {noun}" if self.collects_refusals else f"{count:,} {noun}"
         self._say(f"{'error: could not add' if self._unsaved else 'added'} {destinations} to {self._path}")
         return not self._unsaved
 

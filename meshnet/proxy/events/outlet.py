@@ -20,9 +20,10 @@ MAX_MESSAGE_BYTES = 8192
 COUNT_BYTES = 8
 MAX_REMEMBERED = 4096
 ANSWER_SECONDS = 0.05
+"""How long a worker waits for the name of one program."""
 ASKING_SHARE = 0.02
+"""How much of a worker's time all such waits may take."""
 ASKING_BURST_SECONDS = 0.2
-"""How long a worker waits for the name of one program, and how much of its time all such waits may take."""
 
 
 class SharedCount:
@@ -70,7 +71,8 @@ class Outlet:
     def open_stream(self, spec: str = "", warnings: LimitedLog | None = None) -> EventStream:
         """Return a stream that leads to the log."""
         stream = EventStream(self._write if self.writer else None, spec=spec, warnings=warnings)
-        stream.budget, stream.on_lost = RefusalBudget(), self.lost.add
+        stream.budget = RefusalBudget()
+        stream.on_lost = self.lost.add
         return stream
 
     def open_egress_stream(self, spec: str) -> EventStream:

@@ -84,7 +84,8 @@ class Terminal:
         size = len(self._counts)
         number = f"over {MAX_DESTINATIONS:,}" if self._has_forgotten else f"{size:,}"
         listed = ", ".join(f"{name} ({count:,})" for name, count in self._counts.most_common(MAX_LISTED))
-        self._say(
-            f"refused {self.total:,} attempt{'s' * (self.total > 1)} to reach {number} destination{'s' * (size > 1)}: "
-            f"{listed}{' and others' * (size > MAX_LISTED)}"
-        )
+        if size > MAX_LISTED:
+            listed += " and others"
+        attempts = "attempts" if self.total > 1 else "attempt"
+        destinations = "destinations" if size > 1 else "destination"
+        self._say(f"refused {self.total:,} {attempts} to reach {number} {destinations}: {listed}")

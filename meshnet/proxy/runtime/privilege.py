@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterable
 
 from meshnet.core.kernel import libc
 
+# From linux/capability.h. SO_MARK and IP_TRANSPARENT both require CAP_NET_ADMIN.
 CAP_DAC_OVERRIDE = 1
 CAP_KILL = 5
 CAP_NET_BIND_SERVICE = 10
 CAP_NET_ADMIN = 12
 CAP_SYS_PTRACE = 19
-"""From linux/capability.h. SO_MARK and IP_TRANSPARENT both require CAP_NET_ADMIN."""
 
 CAPABILITY_VERSION_3 = 0x20080522
 PR_SET_PDEATHSIG = 1

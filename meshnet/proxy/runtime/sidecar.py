@@ -128,5 +128,6 @@ def _open_events(writer: RecordWriter | None) -> EventStream:
     events = EventStream(warnings=LimitedLog())
     if writer is not None:
         # The sidecar's user can't see the sockets of other users' programs.
-        events.log, events.find_owner = write, Owners().identify
+        events.find_owner = Owners().identify
+        events.log = write
     return events

@@ -40,14 +40,15 @@ START_SECONDS = 0.001
 """Commands wait for this long, so that the relays have set themselves up."""
 
 ASK_SECONDS = 2.0
+"""How often a worker is asked for its counters."""
 HANG_SECONDS = 8.0
-"""How often a worker is asked for its counters, and how long it may take to answer."""
+"""How long a worker may take to answer."""
 
 MAX_FDS_PER_MESSAGE = 200
 MAX_DEFAULT_WORKERS = 4
 STABLE_SECONDS = 1.0
-MAX_PAUSE_SECONDS = 8.0
 """A worker that ends sooner after its start waits before the next one, and twice as long each time."""
+MAX_PAUSE_SECONDS = 8.0
 
 Commands = Mapping[bytes, Callable[[Sequence[int]], None]]
 """Further commands, each with a function that takes the descriptors that came with it."""
@@ -147,7 +148,8 @@ class Workers:
             if pid and slot.control:
                 slot.control.close()
                 is_stable = time.monotonic() - slot.started > STABLE_SECONDS
-                slot.control, slot.pause = None, 0 if is_stable else min(2 * slot.pause + 0.25, MAX_PAUSE_SECONDS)
+                slot.control = None
+                slot.pause = 0 if is_stable else min(2 * slot.pause + 0.25, MAX_PAUSE_SECONDS)
                 code = os.waitstatus_to_exitcode(status)
                 ending = f"was killed by signal {-code}" if code < 0 else f"ended with status {code}"
                 endings.append(f"has not answered for {HANG_SECONDS:g} s" if slot.is_hung else ending)
@@ -178,7 +180,8 @@ class Workers:
 
     def _ask(self, slot: _Slot) -> None:
         if slot.control:
-            slot.asked, slot.unanswered = time.monotonic(), slot.unanswered + 1
+            slot.asked = time.monotonic()
+            slot.unanswered = slot.unanswered + 1
             self.send(SEND_STATS, only=[slot.control])
 
     def send(self, command: bytes, fds: Sequence[int] = (), only: Collection[socket.socket] | None = None) -> None:
@@ -203,7 +206,9 @@ class Workers:
         self.await_answers()
         total: dict[str, Any] = {}
         for slot in self._slots:
-            for name, value in slot.stats.items() if slot.control and not slot.unanswered else ():
+            if not slot.control or slot.unanswered:
+                continue
+            for name, value in slot.stats.items():
                 with contextlib.suppress(TypeError):
                     total[name] = total.get(name, 0) + value if isinstance(value, int) else value or total.get(name, "")
         return total

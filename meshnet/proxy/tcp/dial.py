@@ -62,9 +62,9 @@ def upstream_params(
             return UpstreamParams(direction, destination, source, settings.outbound_mark, transparent=True)
         return UpstreamParams(direction, destination, mark=settings.outbound_mark)
     to_loopback = settings.connects_to_loopback(destination.port)
-    target = (
-        Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port) if to_loopback else destination
-    )
+    target = destination
+    if to_loopback:
+        target = Endpoint("127.0.0.1" if destination.family == 4 else "::1", destination.port)
     if settings.original_source and client.family == destination.family:
         # The client's port can be reused only if the destination changes to loopback. With the original destination,
         # this connection would have the same 4-tuple as the client's.

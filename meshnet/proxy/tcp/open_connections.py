@@ -105,7 +105,8 @@ class OpenConnections:
             self.relay.add(connection)
             self.events.announce(connection)
         except NotAllowed as refusal:
-            connection.refusal_reason, connection.rejected_by = refusal.rule, refusal.label
+            connection.refusal_reason = refusal.rule
+            connection.rejected_by = refusal.label
             self._reset_after_responses(connection)
         except OSError as error:
             self.fail(connection, error)

@@ -6,6 +6,7 @@ interface: the kernel reports eth0 for a local packet to eth0's address, and a r
 
 import socket
 
+# From linux/tcp.h.
 TCP_REPAIR = 19
 TCP_REPAIR_QUEUE = 20
 TCP_QUEUE_SEQ = 21
@@ -13,7 +14,6 @@ RECEIVE_QUEUE = 1
 SEND_QUEUE = 2
 REPAIR_ON = 1
 REPAIR_OFF_WITHOUT_PROBE = -1
-"""From linux/tcp.h."""
 
 
 def are_peers(accepted: socket.socket, upstream: socket.socket) -> bool:

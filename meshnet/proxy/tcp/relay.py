@@ -62,7 +62,8 @@ class Relay:
         self._on_finished = on_finished
         self._loop = asyncio.get_running_loop()
         self.poller = open_poller()
-        self._epoll, self._handlers = self.poller.epoll, self.poller.handlers
+        self._epoll = self.poller.epoll
+        self._handlers = self.poller.handlers
         self._sides: dict[int, Side] = {}  # the client side and upstream side of each connection, by file descriptor
         self._backlog: dict[Side, None] = {}  # ordered set of sides that were paused and may have more data to read
         self._buffer = memoryview(bytearray(CHUNK_BYTES))
@@ -91,7 +92,8 @@ class Relay:
         self._epoll.register(upstream.fd, READ_EVENTS)
         if connection.filter is None:
             return
-        client.is_filtered, upstream.is_filtered = True, connection.filter.watches_server
+        client.is_filtered = True
+        upstream.is_filtered = connection.filter.watches_server
         if upstream.is_filtered:
             try:
                 data = connection.filter.resume()
@@ -259,7 +261,8 @@ class Relay:
         )
 
     def _refuse(self, connection: Connection, refusal: NotAllowed) -> None:
-        connection.refusal_reason, connection.rejected_by = refusal.rule, refusal.label
+        connection.refusal_reason = refusal.rule
+        connection.rejected_by = refusal.label
         self._on_finished(connection, refusal.rule)
 
     def _apply_filter(self, source: Side, data: memoryview) -> memoryview:

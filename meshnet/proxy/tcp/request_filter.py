@@ -87,7 +87,9 @@ class RequestFilter(StreamFilter):
             self.paused = self.can_resume = True
             return b""
         head = self._consume(request.index(b"\r\n\r\n") + 4)
-        self._body, self._response = RequestBody(head), ResponseTracker(head)
+        body = RequestBody(head)
+        self._response = ResponseTracker(head)
+        self._body = body
         return head
 
     def _finish(self) -> bytes:

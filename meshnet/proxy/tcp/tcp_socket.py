@@ -14,11 +14,11 @@ from array import array
 from collections.abc import Callable
 from typing import Any
 
+# From include/net/tcp_states.h.
 ESTABLISHED = 1
 SYN_SENT = 2
 CLOSE = 7
 CLOSE_WAIT = 8
-"""From include/net/tcp_states.h."""
 
 SIOCOUTQNSD = 0x894B
 BYTES_ACKED = slice(120, 128)

@@ -32,9 +32,9 @@ FIRST_TUPLE_BYTES = 128
 MESSAGE_TYPE = slice(4, 6)
 ERROR_TYPE = struct.pack("=H", ERROR)
 
+# A request ends with the attributes for the two ports.
 SOURCE_PORT = slice(-12, -10)
 DESTINATION_PORT = slice(-4, -2)
-"""A request ends with the attributes for the two ports."""
 
 ORIGINAL_TUPLE = [struct.Struct(f"!{NFGENMSG_SIZE}x 12x{size}s 4x{size}s 16xH 6xH") for size in (4, 16)]
 """The addresses and ports with which a reply starts (see ctnetlink_fill_info). Walking the attributes is far slower."""
@@ -111,7 +111,8 @@ class Conntrack:
 
     def _request(self, message_type: int, source: Endpoint, destination: Endpoint, zone: int) -> bytes:
         request = bytearray(_request_without_ports(message_type, source.host, destination.host, zone))
-        request[SOURCE_PORT], request[DESTINATION_PORT] = source.port.to_bytes(2), destination.port.to_bytes(2)
+        request[SOURCE_PORT] = source.port.to_bytes(2)
+        request[DESTINATION_PORT] = destination.port.to_bytes(2)
         # This runs for every new flow. ``Netlink.request`` would make six system calls instead of two.
         self._socket.send(request)
         reply = self._socket.recv(MAX_REPLY_BYTES)  # the kernel has answered before send returns

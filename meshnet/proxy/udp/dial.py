@@ -99,7 +99,8 @@ def _candidate_ports(settings: Settings, path: Path, *, may_clash: bool) -> Iter
         yield path.source.port
     if not path.is_transparent:
         yield from (0,) * EPHEMERAL_ATTEMPTS
-    for choices, attempts in BELOW_CLIENTS if may_clash else ABOVE_SERVERS:
+    port_ranges = BELOW_CLIENTS if may_clash else ABOVE_SERVERS
+    for choices, attempts in port_ranges:
         for _ in range(attempts):
             port = secrets.choice(choices)
             if not any(ports.covers(port) for ports in settings.udp_ports):  # the application may want to bind those

@@ -196,7 +196,8 @@ class SocksPort(OutsidePort):
         # The proxy may look the name up again, so the answer to a new request may come from another address.
         if host != named.address and named.flow.sent == named.sent:
             return flow
-        named.address, named.sent = host, named.flow.sent
+        named.address = host
+        named.sent = named.flow.sent
         return named.flow
 
     def watch_closely(self) -> None:

@@ -126,7 +126,9 @@ class QueueingRelay(DatagramRelay):
             self.refuse(flow)(memoryview(b""))
             self.close(flow)  # the client's next datagram may find room
         except NotAllowed as refusal:
-            flow.refusal_reason, flow.rejected_by, flow.error = refusal.rule, refusal.label, None
+            flow.refusal_reason = refusal.rule
+            flow.rejected_by = refusal.label
+            flow.error = None
             flow.send = self.refuse(flow)
             flow.is_stopped = True
             if flow.uid is None and not flow.is_published:
@@ -134,7 +136,9 @@ class QueueingRelay(DatagramRelay):
             self.report(flow)
         except OSError as error:
             self.fail(flow, error)
-            flow.refusal_reason, flow.send, flow.is_stopped = None, self.refuse(flow), True
+            flow.send = self.refuse(flow)
+            flow.refusal_reason = None
+            flow.is_stopped = True
         else:
             if flow.is_stopped:  # the time without a connection gets a record of its own
                 self.report(flow)

@@ -111,7 +111,9 @@ class DatagramRelay(abc.ABC):
 
     def attach(self, flow: Flow, upstream: socket.socket) -> None:
         """Give a flow its connected socket, which the relay closes."""
-        flow.upstream, flow.send, flow.receive = upstream, upstream.send, upstream.recv_into
+        flow.upstream = upstream
+        flow.send = upstream.send
+        flow.receive = upstream.recv_into
         self.watch(upstream, partial(self._forward_replies, flow))
 
     def watch(self, sock: socket.socket, read: Callable[[float], None]) -> None:
@@ -208,7 +210,8 @@ class DatagramRelay(abc.ABC):
                 return
             if flow.replies and not flow.is_established:
                 self.table.establish(flow)
-            flow.last_used, flow.review_at = now, now + RECHECK_SECONDS
+            flow.last_used = now
+            flow.review_at = now + RECHECK_SECONDS
             flow.queue.move_to_end(flow)
             flow.sent += self.send_reviewed(flow, data)
         except OSError as error:

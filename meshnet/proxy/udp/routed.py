@@ -85,7 +85,8 @@ class RoutedRelay(QueueingRelay):
         for flow, carried in list(self._carried.items()):
             has_replies = flow.replies > carried.replies
             was_used = flow.last_used > carried.last_used
-            carried.last_used, carried.replies = flow.last_used, flow.replies
+            carried.last_used = flow.last_used
+            carried.replies = flow.replies
             if has_replies:
                 carried.silent_sweeps = 0
             elif was_used:

@@ -11,13 +11,13 @@ from meshnet.proxy.listener import LOOPBACK, set_transparent
 from meshnet.proxy.original_destination import SOCKADDR_IN, Endpoint, parse_sockaddr_in, parse_sockaddr_in6
 from meshnet.proxy.udp.flows import Send
 
+# From linux/in.h, linux/in6.h and asm-generic/socket.h.
 IP_PKTINFO = 8
 IP_MTU_DISCOVER = 10
 IP_RECVORIGDSTADDR = 20
 IPV6_RECVORIGDSTADDR = 74
 SO_SNDBUFFORCE = 32
 SO_RCVBUFFORCE = 33
-"""From linux/in.h, linux/in6.h and asm-generic/socket.h."""
 
 SHARED_BUFFER_BYTES = 4 << 20
 """For sockets that all clients share. The default holds three large datagrams, or one unreachable neighbour's queue."""

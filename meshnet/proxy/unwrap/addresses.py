@@ -20,9 +20,9 @@ from meshnet.proxy.wire.proxy_header import ProxyHeader
 UNTRUSTED = "the sender is not in --trust"
 RESERVED_CLIENT = "the header names a loopback, multicast or reserved client address"
 
+# 240.0.0.0/5, which no host has. It leaves out the broadcast address.
 PSEUDO_IPV4 = 240 << 24
 PSEUDO_IPV4_MASK = (1 << 27) - 1
-"""240.0.0.0/5, which no host has. It leaves out the broadcast address."""
 
 NAT64_PREFIX = socket.inet_pton(socket.AF_INET6, "64:ff9b::")[:12]
 

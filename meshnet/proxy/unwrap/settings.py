@@ -91,13 +91,13 @@ def parse_endpoint(text: str) -> Endpoint:
 
 def listen_endpoints(ranges: Iterable[SocketRange]) -> tuple[Endpoint, ...]:
     """Return an endpoint for each port of each range."""
-    return tuple(
-        dict.fromkeys(
-            to_endpoint(listen_range.address.family, listen_range.address.network, port)
-            for listen_range in ranges
-            for port in (range(listen_range.ports.first, listen_range.ports.last + 1) if listen_range.ports else ())
-        )
-    )
+    endpoints = []
+    for listen_range in ranges:
+        address, ports = listen_range.address, listen_range.ports
+        if not ports:
+            continue
+        endpoints += [to_endpoint(address.family, address.network, port) for port in range(ports.first, ports.last + 1)]
+    return tuple(dict.fromkeys(endpoints))
 
 
 def target_endpoints(targets: Iterable[SocketRange]) -> tuple[Endpoint, ...]:

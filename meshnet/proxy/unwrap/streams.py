@@ -49,7 +49,8 @@ class HeaderAdmitter(ConnectorAdmitter):
             self.ledger.outcomes.accept_header(time.monotonic())
         target = self._addresses.target(real_client or client, listener.port)
         connection = Connection("inbound", client, target, client_socket)
-        connection.real_client, connection.has_header = real_client or client, real_client is not None
+        connection.real_client = real_client or client
+        connection.has_header = real_client is not None
         if refusal is not None:
             self.ledger.headers_refused += 1
             connection.refusal_reason = refusal
@@ -125,7 +126,8 @@ class _Connector(DirectConnector):
             upstream = try_connect(target, source, None, transparent=source is not None)
         if upstream is None:
             upstream = _connect_from_any_port(source, target)
-        connection.upstream, connection.upstream_flow = upstream, (connection.real_client, target)
+        connection.upstream = upstream
+        connection.upstream_flow = (connection.real_client, target)
         return tcp_socket.is_connected(upstream)
 
 

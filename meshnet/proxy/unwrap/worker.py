@@ -66,7 +66,8 @@ class Worker:
         self._health_socket: socket.socket | None = None
         self._files: list[socket.socket | BinaryIO] = [*listeners, sessions]
         self._log = LimitedLog(program="unwrap")
-        self._outlet, self._events = outlet, outlet.open_stream(warnings=self._log)
+        self._outlet = outlet
+        self._events = outlet.open_stream(warnings=self._log)
 
     def trust(self, cidrs: tuple[Cidr, ...]) -> None:
         """Set the senders for the processes that start from now on."""

@@ -150,7 +150,8 @@ def _with_edns(query: Query, message: bytes) -> Query:
             position = _skip_name(message, position)
             record_type, size, ttl, length = RECORD_FIELDS.unpack_from(message, position)
             if record_type == OPT:
-                query.has_edns, query.edns_flags = True, ttl & DNSSEC_OK
+                query.has_edns = True
+                query.edns_flags = ttl & DNSSEC_OK
                 query.max_reply_bytes = max(size, PLAIN_REPLY_BYTES)
                 break
             position += RECORD_FIELDS.size + length
@@ -181,7 +182,9 @@ def _read_edns(query: Query, message: bytes, records: list[Record]) -> None:
         if query.has_edns or message[offset]:
             raise ValueError("a message may have one EDNS record, for the root")
         _, size, _, version, flags, _ = OPT_FIELDS.unpack_from(message, offset)
-        query.has_edns, query.edns_flags, query.options = True, flags & DNSSEC_OK, message[start:end]
+        query.has_edns = True
+        query.edns_flags = flags & DNSSEC_OK
+        query.options = message[start:end]
         query.max_reply_bytes = max(size, PLAIN_REPLY_BYTES)
         if version:
             query.error_rcode = BAD_VERSION

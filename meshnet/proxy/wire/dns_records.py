@@ -117,7 +117,8 @@ def read_name(message: bytes, offset: int) -> tuple[bytes, int]:
             if length <= MAX_LABEL_LENGTH:
                 position += 1 + length
                 continue
-            name, end = name + message[offset:position], end or position + 2
+            name = name + message[offset:position]
+            end = end or position + 2
             target = (length - wire.POINTER) << 8 | message[position + 1]
             if not 0 <= target < offset or len(name) >= MAX_NAME_BYTES:
                 raise ValueError("a name in the DNS message has an invalid pointer")
@@ -175,7 +176,8 @@ def _end_to_end_options(options: bytes) -> bytes:
     passed = b""
     try:
         while parser.remaining():
-            code, content = parser.get_uint16(), parser.get_counted_bytes(2)
+            code = parser.get_uint16()
+            content = parser.get_counted_bytes(2)
             passed += b"" if code in HOP_BY_HOP else _option(code, content)
     except dns.exception.FormError:
         raise ValueError("an EDNS option is malformed") from None

@@ -87,7 +87,9 @@ class RequestHosts:
                 return
             else:
                 self._read(self, self._line + data[position:end])
-                self._line, self._is_cut, position = b"", False, end + 1
+                self._line = b""
+                self._is_cut = False
+                position = end + 1
 
     def _keep(self, part: bytes) -> None:
         self._line += part
@@ -122,11 +124,14 @@ class RequestHosts:
         if not self._is_tunnel and (url := AUTHORITY_OF_URL.match(words[1])):
             self._report(url[1])
         self._may_switch = self._is_tunnel or words[0] == b"PRI"  # the start of HTTP/2
-        self._length, self._is_chunked, self._allows_chunks = None, False, words[-1] == b"HTTP/1.1"
+        self._length = None
+        self._is_chunked = False
+        self._allows_chunks = words[-1] == b"HTTP/1.1"
         self._read = RequestHosts._read_header
 
     def _read_after_inline_get(self, line: bytes) -> None:
-        self._read, self.finished = RequestHosts._read_any_line, not HEADER_START.match(line)
+        self._read = RequestHosts._read_any_line
+        self.finished = not HEADER_START.match(line)
         if not self.finished:
             self._read_any_line(line)
 

@@ -81,7 +81,9 @@ def handshake(
     if command == CONNECT:
         return None
     address = int.from_bytes(bound[:address_size])
-    relay = "" if address_type == DOMAIN_NAME else format_address(6 if address_type == IPV6 else 4, address)
+    relay = ""
+    if address_type != DOMAIN_NAME:
+        relay = format_address(6 if address_type == IPV6 else 4, address)
     return relay, int.from_bytes(bound[address_size:])
 
 

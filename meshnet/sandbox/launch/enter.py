@@ -20,10 +20,10 @@ from meshnet.sandbox.launch.interface import create_interface_to_proxy, create_i
 from meshnet.sandbox.launch.rules import DNS_PORT, TCP_PORT, UDP_PORT, sandbox_spec
 from meshnet.sandbox.launch.seccomp import restrict_system_calls
 
+# Message types on the channel between the child and the parent.
 MSG_MAP_IDS = b"m"
 MSG_READY = b"r"
 MSG_CONTINUE = b"g"
-"""Message types on the channel between the child and the parent."""
 
 MAX_SOCKETS = 250
 """Limit on the descriptors passed in one message (SCM_MAX_FD in linux/net/scm.h is 253)."""

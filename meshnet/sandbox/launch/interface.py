@@ -33,20 +33,21 @@ PROXY_ADDRESSES: dict[Family, str] = {4: "198.18.0.2", 6: "2001:2::2"}
 PREFIX_LENGTHS: dict[Family, int] = {4: 24, 6: 120}
 
 NEW_LINK = 16
+
+# linux/if_link.h and linux/veth.h.
 IFLA_IFNAME = 3
 IFLA_LINKINFO = 18
 IFLA_NET_NS_FD = 28
 INFO_KIND = 1
 INFO_DATA = 2
 VETH_PEER = 1
-"""linux/if_link.h and linux/veth.h."""
 
+# linux/rtnetlink.h.
 TABLE_MAIN = 254
 PROTOCOL_BOOT = 3
 SCOPE_GLOBAL = 0
 SCOPE_LINK = 253
 UNICAST = 1
-"""linux/rtnetlink.h."""
 
 NO_IPV6_ERRNOS = (errno.EAFNOSUPPORT, errno.EOPNOTSUPP, errno.EACCES)
 """Errors that mean IPv6 is unavailable or disabled."""

@@ -15,6 +15,7 @@ from meshnet.core.kernel.netns import CLONE_NEWNET, missing_capabilities, unshar
 from meshnet.core.kernel.process.userns import CLONE_NEWUSER
 from meshnet.core.model.errors import MeshnetError, PermissionMissing, UnsupportedError
 
+# linux/sched.h and linux/mount.h.
 CLONE_NEWNS = 0x00020000
 MS_NOSUID = 0x2
 MS_NODEV = 0x4
@@ -22,7 +23,6 @@ MS_NOEXEC = 0x8
 MS_BIND = 0x1000
 MS_REC = 0x4000
 MS_PRIVATE = 0x40000
-"""linux/sched.h and linux/mount.h."""
 
 MNT_DETACH = 2
 

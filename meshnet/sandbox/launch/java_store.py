@@ -17,8 +17,9 @@ VERSION = 2
 TRUSTED_CERT_TAG = 2
 PEM_END = "-----END CERTIFICATE-----"
 PASSWORD = "changeit"  # noqa: S105
+"""The default keystore password."""
 SALT = b"Mighty Aphrodite"
-"""The default keystore password, and the fixed salt of the JKS checksum."""
+"""The fixed salt of the JKS checksum."""
 
 
 def build_keystore(pem_text: str) -> bytes:

@@ -71,18 +71,18 @@ BLOCKED_IOCTLS = (0x5412, 0x541C)
 PR_SET_SECCOMP = 22
 SECCOMP_MODE_FILTER = 2
 
+# BPF_LD | BPF_W | BPF_ABS, BPF_JMP | BPF_JEQ | BPF_K, BPF_JMP | BPF_JGE | BPF_K and BPF_RET | BPF_K of
+# linux/bpf_common.h.
 LOAD = 0x20
 JUMP_EQ = 0x15
 JUMP_GE = 0x35
 RETURN = 0x06
-"""BPF_LD | BPF_W | BPF_ABS, BPF_JMP | BPF_JEQ | BPF_K, BPF_JMP | BPF_JGE | BPF_K and BPF_RET | BPF_K of
-linux/bpf_common.h."""
 
+# Offsets in struct seccomp_data (linux/seccomp.h). Argument offsets select the low 32 bits on little-endian CPUs.
 SYSCALL_NUMBER = 0
 ARCHITECTURE = 4
 FIRST_ARGUMENT = 16
 SECOND_ARGUMENT = 24
-"""Offsets in struct seccomp_data (linux/seccomp.h). Argument offsets select the low 32 bits on little-endian CPUs."""
 
 SOCK_FILTER = struct.Struct("=HBBI")
 

@@ -58,7 +58,9 @@ class EgressService(Service):
         """Let the workers decide by another plan, from the next ``step`` on."""
         if (outline := _outline(plan)) != self._plan:
             old_fd = self._plan_fd
-            self._plan, self._plan_fd, self._is_sent = outline, _plan_file(plan), False
+            self._plan_fd = _plan_file(plan)
+            self._plan = outline
+            self._is_sent = False
             os.close(old_fd)
 
     def start(self) -> Workers:
@@ -124,7 +126,8 @@ class EgressService(Service):
 
     def _send_plan(self, controls: list[socket.socket] | None) -> None:
         assert self.workers is not None
-        self._is_sent, was_sent = False, self._is_sent
+        was_sent = self._is_sent
+        self._is_sent = False
         if self._plan.synthetic not in self._tables:
             self._tables[self._plan.synthetic] = self._open_table()
         fds = [listener.fileno() for listeners in self._listeners.values() for listener in listeners]

@@ -25,9 +25,10 @@ from meshnet.service.task import Task
 
 SO_SNDBUFFORCE = 32
 QUEUE_BYTES = 8 << 20
+
+# Records are read in batches, because a turn of the supervisor's loop costs more than a record.
 BATCH_SIZE = 2000
 PAUSE_SECONDS = 0.1
-"""Records are read in batches, because a turn of the supervisor's loop costs more than a record."""
 
 
 def say(line: str) -> None:
@@ -73,7 +74,8 @@ class EventHub(Task):
         self.outlet = Outlet(writer, records, questions, bool(learned and not learned.collects_refusals))
         self._stream = self.outlet.open_stream()
         self._processes = ProcessSearch(None)
-        self._stream.refusals, self._stream.budget = self._read, None  # the reader of the kernel has its own limit
+        self._stream.refusals = self._read
+        self._stream.budget = None  # the reader of the kernel has its own limit
         self._paused_until: float | None = None
         self._reported_losses = 0
         self._report_at = 0.0
@@ -136,7 +138,8 @@ class EventHub(Task):
         lost = self._reported_losses = self.lost
         self._report_at = time.monotonic() + INTERVAL_SECONDS
         cause = "the log was full or refusals came too fast" if self.writer else "refusals came too fast"
-        say(f"warning: lost {lost:,} event{'s' * (lost > 1)} since the start, because {cause}")
+        noun = "events" if lost > 1 else "event"
+        say(f"warning: lost {lost:,} {noun} since the start, because {cause}")
 
     def _receive_and_pause(self) -> None:
         if not self._receive():

@@ -60,7 +60,9 @@ def await_followers(namespace: Namespace) -> Iterator[str]:
     changed = store_time(namespace)
     deadline = time.monotonic() + WAIT_SECONDS
     prefix = _prefix(namespace)
-    for path in store.DIRECTORY.parent.glob(f"{prefix}*") if changed and store.is_private() else ():
+    if not changed or not store.is_private():
+        return
+    for path in store.DIRECTORY.parent.glob(f"{prefix}*"):
         pid = path.name.removeprefix(prefix)
         while pid != str(os.getpid()) and _is_behind(path, changed) and store_time(namespace):
             if time.monotonic() > deadline:

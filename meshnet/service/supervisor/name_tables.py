@@ -27,9 +27,10 @@ def open_table(namespace: Namespace, cidrs: tuple[Cidr, Cidr], *, creates: bool 
             DIRECTORY.mkdir(0o700, exist_ok=True)
         if store.is_private(DIRECTORY):
             path = DIRECTORY / re.sub("[^0-9a-f.]", "-", f"{identify(namespace)} {cidrs[0]} {cidrs[1]}")
-            for other in DIRECTORY.iterdir() if creates else ():
-                if other != path and time.time() - other.stat().st_mtime > KEEP_SECONDS:
-                    other.unlink(missing_ok=True)
+            if creates:
+                for other in DIRECTORY.iterdir():
+                    if other != path and time.time() - other.stat().st_mtime > KEEP_SECONDS:
+                        other.unlink(missing_ok=True)
             return os.open(path, os.O_RDWR | os.O_NOFOLLOW | (os.O_CREAT if creates else 0), 0o600)
     return libc.memfd_create("names")
 

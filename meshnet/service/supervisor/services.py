@@ -44,7 +44,9 @@ class Supervisor:
         self.services: dict[Hashable, Service] = {}
         self.signals = -1
         self.events = events or EventHub()
-        self._warn, self._writer, self._needs_proxies = warn, self.events.writer, needs_proxies
+        self._warn = warn
+        self._writer = self.events.writer
+        self._needs_proxies = needs_proxies
         self._services_due = 0.0
         self._stack = contextlib.ExitStack()
 

@@ -88,7 +88,8 @@ class SidecarService(Service):
         has_same_owner = (settings.uid, settings.gid) == (self._settings.uid, self._settings.gid)
         for binding in set(self._sockets).difference(bindings if has_same_owner else ()):
             self._sockets.pop(binding).close()
-        self._settings, self._sockets = settings, self._sockets | added
+        self._settings = settings
+        self._sockets = self._sockets | added
         self.step()
 
     def send(self, command: bytes) -> None:
@@ -136,7 +137,8 @@ class _Answers(Task):
             self._service.use(self._read_again())
         except (MeshnetError, OSError) as error:
             _log("warning: cannot reload, so its settings stay as they are")
-            for line in error.lines() if isinstance(error, MeshnetError) else [describe_error(error)]:
+            lines = error.lines() if isinstance(error, MeshnetError) else [describe_error(error)]
+            for line in lines:
                 _log(line)
         else:
             _log("reloaded the spec")

@@ -119,7 +119,8 @@ class StoredProxies(Task):
         current = store_signature(self._namespace)
         has_new_password = any(signature(path) != known for path, known in self._files.items())
         if current != self._store or has_new_password or time.monotonic() >= self._retry_at:
-            self._store, self._retry_at = current, math.inf
+            self._store = current
+            self._retry_at = math.inf
             self._open_inbox()
             self._follow_store()
             self._supervisor.step_soon()
@@ -160,7 +161,8 @@ class StoredProxies(Task):
             self._followed = changed
         except (MeshnetError, OSError) as error:
             problems.append(f"cannot update the proxies: {describe_error(error)}")
-            self._files, self._retry_at = {}, time.monotonic() + RETRY_SECONDS
+            self._files = {}
+            self._retry_at = time.monotonic() + RETRY_SECONDS
         for problem in set(problems) - self._reported:
             self._log(Entry("warning", problem))
         self._reported = set(problems)

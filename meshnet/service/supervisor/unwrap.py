@@ -106,7 +106,9 @@ class UnwrapService(Service):
         if not self._is_listening:
             self._open_listeners()
         try:
-            ref, self._application = self._application, None if self._place.container else self._application
+            ref = self._application
+            if self._place.container:
+                self._application = None
             return self._serve(ref or namespace_ref(pid=container_pid(self._place.container)))
         except BaseException:
             self._set_accepting(accepts=False)
@@ -200,7 +202,9 @@ class UnwrapService(Service):
 
     def _set_accepting(self, *, accepts: bool) -> None:
         """Without an application, refuse connections, so that a health check fails. The port stays bound."""
-        for listener in self._listeners if self._unwrap.transport == "tcp" else ():
+        if self._unwrap.transport != "tcp":
+            return
+        for listener in self._listeners:
             if accepts:
                 listener.listen(BACKLOG)
             else:

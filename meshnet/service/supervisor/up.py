@@ -58,8 +58,9 @@ class SpecArguments:
         if len({spec.name for spec in specs}) < len(specs):
             raise UsageError("two of the specs have the same name", hint="give each its own `name`")
         for spec in specs:
-            for upstream in spec.upstreams if isinstance(spec, HostSpec) else ():
-                upstream_address(upstream, spec_directory(spec.source.file), self.passwords)
+            if isinstance(spec, HostSpec):
+                for upstream in spec.upstreams:
+                    upstream_address(upstream, spec_directory(spec.source.file), self.passwords)
         return specs
 
     def _read_flags(self, flags: flag_spec.Flags) -> HostSpec:
@@ -71,7 +72,9 @@ class SpecArguments:
     def open_events(self, specs: Sequence[AnySpec], log_path: str | None, learn_path: str | None) -> EventHub:
         """Return the readers of the events, with advice in the words of the command line. Raises UsageError."""
         flags = self._flags
-        for_ping = None if flags is None or flags.proxy else "" if flags.real_addresses else "--real-addresses"
+        for_ping = None
+        if flags is not None and not flags.proxy:
+            for_ping = "" if flags.real_addresses else "--real-addresses"
         advice = FlagAdvice(lambda: self._access, self.policy, for_ping)
         learned = None
         if learn_path is not None:

@@ -21,7 +21,9 @@ def previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> dict[str, Lis
         return {}
     emptied = {file.path: _location(spec, file) for _, file in list_files(spec) if file.looks_failed}
     previous: dict[str, ListFile] = {}
-    for entry in sorted(stored, key=lambda entry: entry.name != spec.name) if emptied else ():
+    if not emptied:
+        return previous
+    for entry in sorted(stored, key=lambda entry: entry.name != spec.name):
         for old, old_location in _applied_lists(entry):
             for path, location in emptied.items():
                 is_same_file = bool(old_location) and os.path.realpath(old_location) == os.path.realpath(location)

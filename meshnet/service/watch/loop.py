@@ -36,8 +36,9 @@ Source = Literal["files", "network"]
 POLL_SECONDS = 2.0
 MAX_POLL_SECONDS = 30.0
 IDLE_SHARE = 0.0005
+"""The part of a core that readings may take without events."""
 BUSY_SHARE = 0.05
-"""The part of a core that readings may take without events, and during a flood of them."""
+"""The part of a core that readings may take during a flood of events."""
 
 ENGINE_SECONDS = 60.0
 LOAD_RETRIES = 8
@@ -111,7 +112,8 @@ class Watcher(Task):
         self.is_finished = self._is_gone()
         if self.is_finished:
             return
-        self._lock_fd, self._standby_due = self._stack.enter_context(only_watcher(self._namespace)), math.inf
+        self._lock_fd = self._stack.enter_context(only_watcher(self._namespace))
+        self._standby_due = math.inf
         with self._namespace.entered():
             self._nft_events = self._stack.enter_context(contextlib.closing(events.subscribe_to_nftables()))
             self._routing_events = self._stack.enter_context(contextlib.closing(events.subscribe_to_routing()))
@@ -269,7 +271,8 @@ class Watcher(Task):
             self._follow_up_due = math.inf
             return
         if any(last.get(subject) != state.readings.get(subject) for subject in (CONTAINER_LINKS, DOCKER)):
-            self._follow_up_due, self._follow_ups = math.inf, iter(FOLLOW_UP_SECONDS)
+            self._follow_up_due = math.inf
+            self._follow_ups = iter(FOLLOW_UP_SECONDS)
         if self._follow_up_due == math.inf:
             is_unknown = any(container.is_worth_retrying for container in state.containers)
             self._follow_up_due = time.monotonic() + next(self._follow_ups, ENGINE_SECONDS if is_unknown else math.inf)
@@ -293,7 +296,8 @@ class Watcher(Task):
             self._log(Entry("error", f"cannot apply {self._folder.path}: {describe_error(error)}"))
             return
         self._state.reported |= loaded.warnings
-        self._pending, self._own_store = loaded.pending, loaded.store_signature
+        self._pending = loaded.pending
+        self._own_store = loaded.store_signature
         self._load_retries = self._load_retries + 1 if only else 0
         retries = self._pending and self._load_retries < LOAD_RETRIES
         self._load_due = time.monotonic() + (1 << self._load_retries) if retries else math.inf

@@ -50,7 +50,10 @@ class Pace:
     def checked(self, started: float, now: float, *, is_repaired: bool) -> bool:
         """Record a finished check, and return whether this starts the backing off."""
         is_undone_soon = self._damaged_at - self._repaired_at < HOLD_SECONDS
-        self.due, self.causes, self._failures, self._damaged_at = math.inf, [], 0, math.inf
+        self.due = math.inf
+        self.causes = []
+        self._failures = 0
+        self._damaged_at = math.inf
         if not is_repaired:
             self._pause(now)
             self._not_before["doubt"] = now + min(DOUBT_FACTOR * (now - started), MAX_FIGHT_SECONDS)

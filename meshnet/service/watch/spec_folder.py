@@ -104,8 +104,9 @@ class Load:
                 entries.append(read_entry(path))
             except MeshnetError as error:
                 self._fail(f"skipped {path}", error)
-        for path in () if self._only else sorted(self._folder.glob("[!.]*.yml")):
-            self._log(Entry("warning", f"skipped {path}: only names that end in .yaml are applied"))
+        if not self._only:
+            for path in sorted(self._folder.glob("[!.]*.yml")):
+                self._log(Entry("warning", f"skipped {path}: only names that end in .yaml are applied"))
         return entries
 
     def _apply_all(self, entries: list[StoredSpec]) -> None:
