@@ -75,7 +75,9 @@ def _dns_leak(combined: CombinedSpecs, sender: NamedSender, link: ContainerLink)
     source = link.addresses[0]
     for own in combined.addresses:
         query = Flow("in", own.family, "udp", source.network, own.number, DNS_PORT, link.bridge, mac=link.mac)
-        is_served = any(one.port == DNS_PORT and one.address in (None, own.number) for one in combined.listeners)
+        is_served = any(
+            listener.port == DNS_PORT and listener.address in (None, own.number) for listener in combined.listeners
+        )
         is_gateway = (own.link, own.family) == (link.bridge, source.family)
         if is_gateway and is_served and combined.predict(query).disposition == "direct":
             yield f"{leak} the resolver on its bridge. Add a rule with `to: {{cidrs: [host], ports: [53]}}`"
@@ -83,14 +85,17 @@ def _dns_leak(combined: CombinedSpecs, sender: NamedSender, link: ContainerLink)
 
 def docker_dns_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Rules select containers by name, bridge, subnet or address, so ask what they do with each one's queries."""
-    arriving = [one for _, one in combined.captures(only_new=True) if _confines_arriving_dns(one)]
+    arriving = [capture for _, capture in combined.captures(only_new=True) if _confines_arriving_dns(capture)]
     if not (arriving and combined.hosts) or (engine := read_engine("docker", TIMEOUT_SECONDS)).state != "ready":
         return
     resolvers = gather_facts(CURRENT_NAMESPACE).resolvers
     names = [
         container.name
         for container in engine.containers
-        if any(_stops_query(combined, container, one) for one in servers_asked_from_host(engine, container, resolvers))
+        if any(
+            _stops_query(combined, container, server)
+            for server in servers_asked_from_host(engine, container, resolvers)
+        )
     ]
     if names:
         yield f"{describe_leak(names)}. {REMEDY}"
@@ -122,13 +127,13 @@ def _stops_query(combined: CombinedSpecs, container: Container, server: Cidr) ->
 def _unused_bridges(captures: list[Capture]) -> list[str]:
     """Return the selected interfaces that may get containers later: empty bridges, and missing ones named like one."""
     interfaces = read_interfaces()
-    masters = {one.master for one in interfaces}
+    masters = {link.master for link in interfaces}
     unused = []
     for pattern in dict.fromkeys(
-        name for one in captures if not one.selector.macs for name in one.selector.interfaces or ()
+        name for capture in captures if not capture.selector.macs for name in capture.selector.interfaces or ()
     ):
-        existing = [one for one in interfaces if matches_interface([pattern], one.name)]
-        is_empty = all(one.kind == "bridge" and one.name not in masters for one in existing)
+        existing = [link for link in interfaces if matches_interface([pattern], link.name)]
+        is_empty = all(link.kind == "bridge" and link.name not in masters for link in existing)
         if pattern != DEFAULT_BRIDGE and is_empty and (existing or pattern.startswith("br")):
             unused.append(pattern)
     return unused

@@ -27,14 +27,14 @@ def forwarding_warnings(combined: CombinedSpecs) -> Iterator[str]:
         for spec, capture in combined.captures(only_new=True)
         if spec.name in combined.hosts and capture.selector.direction == "in"
     ]
-    gateways = [one for one in captures if one.is_proxied]
-    gateways = list(islice((one for one in gateways if _is_for_others(combined, one)), MAX_SAMPLES))
-    exemptions = [one for one in captures if one.action == "direct"][:MAX_SAMPLES]
+    gateways = [capture for capture in captures if capture.is_proxied]
+    gateways = list(islice((capture for capture in gateways if _is_for_others(combined, capture)), MAX_SAMPLES))
+    exemptions = [capture for capture in captures if capture.action == "direct"][:MAX_SAMPLES]
     for family, sysctl in FORWARDING_SYSCTLS.items():
         is_missing = family == 6 and not kernel_has_ipv6()
         if is_missing or links.read_sysctl(combined.namespace, sysctl) != "0":
             continue
-        flows = (flow for one in gateways for flow in _flows(combined, one, exemptions, family))
+        flows = (flow for capture in gateways for flow in _flows(combined, capture, exemptions, family))
         if flow := next((flow for flow in flows if _is_lost(combined, flow)), None):
             caution = ". If the uplink gets its route from router advertisements, first set its accept_ra to 2"
             yield (
@@ -58,9 +58,11 @@ def _flows(combined: CombinedSpecs, gateway: Capture, exemptions: list[Capture],
         for address in combined.addresses
         if address.family == family and matches_interface(selector.interfaces or ("+",), address.link)
     )
-    lists = (one.selector.destinations.listed.ranges(family) for one in exemptions if one.selector.destinations)
+    lists = (
+        capture.selector.destinations.listed.ranges(family) for capture in exemptions if capture.selector.destinations
+    )
     targets = [*(ranges[0][1] for ranges in lists if ranges), REMOTE_CLIENTS[family]]
-    ports = [*(one.selector.ports[0][0] for one in exemptions if one.selector.ports), WEB_PORT]
+    ports = [*(capture.selector.ports[0][0] for capture in exemptions if capture.selector.ports), WEB_PORT]
     mac = selector.macs[0] if selector.macs else None
     for address in islice(addresses, MAX_SAMPLES):
         sources = selector.sources.ranges(family) if selector.sources else ((0, address.subnet.last),)

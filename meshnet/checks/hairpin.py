@@ -36,7 +36,7 @@ def hairpin_warnings(combined: CombinedSpecs) -> Iterator[str]:
 
 def _bridge_warnings(combined: CombinedSpecs, servers: set[Cidr]) -> Iterator[str]:
     """With br_netfilter, a translated packet is bridged, and a bridge sends nothing back through the same port."""
-    bridges = {one.name: one for one in read_interfaces() if one.hairpin == "off"} if servers else {}
+    bridges = {link.name: link for link in read_interfaces() if link.hairpin == "off"} if servers else {}
     for server in sorted(servers, key=str):
         for network in neighbour_networks(combined.attached, server):
             bridge = bridges.get(network.link)
@@ -51,7 +51,9 @@ def _bridge_warnings(combined: CombinedSpecs, servers: set[Cidr]) -> Iterator[st
 def _problem(combined: CombinedSpecs, captures: CaptureList, parts: list[Capture]) -> str:
     """Return what is wrong with the captures of one rule, or ""."""
     rule = parts[0]
-    subnets = [(server, one) for server in rule.addresses for one in neighbour_networks(combined.attached, server)]
+    subnets = [
+        (server, network) for server in rule.addresses for network in neighbour_networks(combined.attached, server)
+    ]
     selected = [
         (server, network, flow)
         for server, network in subnets

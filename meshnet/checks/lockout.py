@@ -55,12 +55,12 @@ class ProxyPort:
 
 def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Yield a message for each missing listener of an Interception, and each rule of a Host that cuts off a service."""
-    if not any(one.selector.direction == "in" and one.action != "direct" for _, one in combined.captures()):
+    if not any(capture.selector.direction == "in" and capture.action != "direct" for _, capture in combined.captures()):
         return
     spec = combined.interception
     proxies = {listener for listener in combined.listeners if spec and _belongs_to_proxy(spec, listener)}
     services = sorted(combined.listeners - proxies, key=lambda listener: (listener.transport, listener.port))
-    addresses = [one for one in combined.addresses or FUTURE_ADDRESSES if one.family in combined.intent.families]
+    addresses = [own for own in combined.addresses or FUTURE_ADDRESSES if own.family in combined.intent.families]
     cut_off: dict[ProxyPort, set[tuple[int, Family]]] = {}
     taken: dict[tuple[str, str], set[Service]] = {}
     by_address = cache(partial(_for_address, combined.intent))
@@ -75,7 +75,7 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
             for proxy in _proxy_ports(spec, flow, prediction):
                 if not any(_accepts(listener, proxy, interface_address) for listener in proxies):
                     cut_off.setdefault(proxy, set()).add((flow.port, flow.family))
-    in_use = {one.family for one in addresses if one.family in combined.families}
+    in_use = {address.family for address in addresses if address.family in combined.families}
     yield from (_describe(proxy, cut_off[proxy], combined.owned_listeners, in_use) for proxy in sorted(cut_off))
     for captures, capture in combined.captures():
         if capture.selector.direction == "in" and (ports := taken.get((captures.name, capture.origin))):
@@ -85,16 +85,21 @@ def lockout_warnings(combined: CombinedSpecs) -> Iterator[str]:
 def _for_address(intent: Intent, family: Family, address: int) -> Intent:
     """Return the intent without the captures that miss an address of this host, so that each prediction is quick."""
     flow = Flow("in", family, "tcp", REMOTE_CLIENTS[family], address, SSH_PORT, "eth0")
-    return _narrowed(intent, lambda one: selects(Selector(one.direction, destinations=one.destinations), flow))
+    return _narrowed(
+        intent, lambda selector: selects(Selector(selector.direction, destinations=selector.destinations), flow)
+    )
 
 
 def _for_port(intent: Intent, port: int) -> Intent:
-    return _narrowed(intent, lambda one: not one.ports or any(first <= port <= last for first, last in one.ports))
+    return _narrowed(
+        intent, lambda selector: not selector.ports or any(first <= port <= last for first, last in selector.ports)
+    )
 
 
 def _narrowed(intent: Intent, keeps: Callable[[Selector], bool]) -> Intent:
     specs = (
-        replace(spec, captures=tuple(one for one in spec.captures if keeps(one.selector))) for spec in intent.captures
+        replace(spec, captures=tuple(capture for capture in spec.captures if keeps(capture.selector)))
+        for spec in intent.captures
     )
     return replace(intent, captures=tuple(specs))
 
@@ -111,7 +116,7 @@ def _incoming_flows(
     for listener in listeners:
         if listener.address is not None and LOOPBACK[listener.family].contains(listener.family, listener.address):
             continue
-        links_with_address = {one.link for one in addresses if one.number == listener.address}
+        links_with_address = {address.link for address in addresses if address.number == listener.address}
         for (link, family), address in first_addresses.items():
             if family in listener.families and (link in links_with_address or not links_with_address):
                 target = (listener.address or address.number, listener.port, link)
@@ -132,7 +137,7 @@ def _describe_taken(
 ) -> Iterator[str]:
     """A rule that names a port means to take it. Still, losing SSH or a tunnel is worth a warning."""
     names: dict[Service, str] = {
-        (one.transport, one.port): one.process.name for one in combined.owned_listeners if one.process
+        (socket.transport, socket.port): socket.process.name for socket in combined.owned_listeners if socket.process
     }
     ssh = sorted(key for key in services if key == ("tcp", SSH_PORT) or names.get(key) in SSH_SERVERS)
     # The kernel's own UDP sockets, as for WireGuard and VXLAN, belong to no process.
@@ -169,11 +174,13 @@ def _describe_taken(
 def reply_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Yield a message for each new spec whose ``routing`` sends the replies of SSH away from its clients."""
     specs = [spec for spec in combined.new if spec.routing.reply_via or spec.routing.reply_interfaces]
-    listeners = [one for one in combined.owned_listeners if _is_ssh(one)] if specs else []
+    listeners = [listener for listener in combined.owned_listeners if _is_ssh(listener)] if specs else []
     for spec in specs:
         routing = spec.routing
         families = {proxy.family for proxy in spec.routing.reply_via}
-        ports = {one.port for one in listeners if families & set(one.families) and not routing.reply_macs}
+        ports = {
+            listener.port for listener in listeners if families & set(listener.families) and not routing.reply_macs
+        }
         for port in sorted(port for port in ports if any(entry.covers(port) for entry in routing.reply_ports)):
             yield (
                 f"routing.replyPorts of {spec.name} includes port {port} (SSH), so all of its replies go to the front "
@@ -181,7 +188,7 @@ def reply_warnings(combined: CombinedSpecs) -> Iterator[str]:
                 "or set routing.replyMacs to route only the proxy's connections"
             )
         for link in combined.facts.reply_links:
-            is_cut_off = any(set(link.without_gateway) & set(one.families) for one in listeners)
+            is_cut_off = any(set(link.without_gateway) & set(listener.families) for listener in listeners)
             if is_cut_off and link.name in routing.reply_interfaces:
                 yield (
                     f"routing.replyInterfaces of {spec.name} also answers SSH on {printable(link.name)}, which lacks a "
@@ -205,8 +212,12 @@ def missing_proxies(combined: CombinedSpecs) -> Iterator[str]:
         families = {family for family in in_use if may_match(capture, family)}
         problems: dict[str, list[str]] = {}
         for transport in capture.selector.transports or ():
-            listeners = [one for one in combined.listeners if (one.transport, one.port) == (transport, capture.port)]
-            missing = {family for family in families if not any(serves(one, capture, family) for one in listeners)}
+            listeners = [
+                socket for socket in combined.listeners if (socket.transport, socket.port) == (transport, capture.port)
+            ]
+            missing = {
+                family for family in families if not any(serves(listener, capture, family) for listener in listeners)
+            }
             if missing and (transport, capture.port) not in reported:
                 reported.add((transport, capture.port))
                 only_family = f"IPv{min(missing)} " if missing != families else ""
@@ -276,7 +287,7 @@ def _describe(
     families = {family for _, family in cut_off}
     only_family = f"IPv{min(families)} " if len(families) < len(in_use) else ""
     problem = listener_problem(
-        (one for one in listeners if one.port == proxy.port), families, transparent=proxy.transparent
+        (listener for listener in listeners if listener.port == proxy.port), families, transparent=proxy.transparent
     )
     return (
         f"new {only_family}{proxy.transport.upper()} {'connections' if is_tcp else 'datagrams'} to "

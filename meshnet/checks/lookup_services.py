@@ -11,4 +11,6 @@ from meshnet.host.health.lookup_services import find_bypasses
 
 def lookup_service_warnings(combined: CombinedSpecs) -> Iterator[str]:
     if names := {spec.name for spec in combined.new if isinstance(spec, HostSpec) and spec.uses_own_proxy}:
-        yield from (str(one) for one in find_bypasses(combined.namespace, combined.policy) if one.spec in names)
+        for bypass in find_bypasses(combined.namespace, combined.policy):
+            if bypass.spec in names:
+                yield str(bypass)

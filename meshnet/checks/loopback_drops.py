@@ -11,7 +11,7 @@ def guard_warnings(namespace: Namespace) -> list[str]:
     """Call this once the return path is applied. Only a host with a bridge loads the parsers."""
     try:
         with namespace.entered():
-            if not any(one.kind == "bridge" for one in read_interfaces()):
+            if not any(link.kind == "bridge" for link in read_interfaces()):
                 return []
         from meshnet.diagnosis.doctor.checks.loopback_drops import loopback_drop_warnings
         from meshnet.diagnosis.observe.namespace import read_namespace

@@ -126,12 +126,12 @@ def flow_of(listener: ListeningSocket, captures: CaptureList, family: Family, de
     flow = Flow("out", family, listener.transport, destination ^ 1, destination, port, "eth0", mark=listener.mark)
     process = listener.process
     may_mark = process is None or ((process.net_admin or process.net_raw) and process.name not in PLAIN_RESOLVERS)
-    marks = [one.selector.marks for one in captures.proxy if one.origin in ("proxy.marks", "sidecar.mark")]
+    marks = [capture.selector.marks for capture in captures.proxy if capture.origin in ("proxy.marks", "sidecar.mark")]
     if may_mark and marks and marks[0]:
         flow = replace(flow, mark=marks[0][0].number)
     if process is None:  # what is unknown is taken to be the proxy's
-        gid = next((one.selector.groups[0][0] for one in captures.proxy if one.selector.groups), None)
-        cgroup = next((one.selector.cgroups[0] for one in captures.proxy if one.selector.cgroups), None)
+        gid = next((capture.selector.groups[0][0] for capture in captures.proxy if capture.selector.groups), None)
+        cgroup = next((capture.selector.cgroups[0] for capture in captures.proxy if capture.selector.cgroups), None)
         return replace(flow, uid=listener.uid, gid=gid, cgroup=cgroup)
     return replace(flow, uid=process.uid, gid=process.gid, cgroup=cgroups.of_process(process.pid))
 

@@ -66,4 +66,4 @@ def _may_untrack_udp(rule: Rule) -> bool:
 
 def _may_be_udp(conditions: Conditions) -> bool:
     (udp,) = UDP.numbers
-    return all((udp in one.numbers) != one.negated for one in conditions if isinstance(one, Protocol))
+    return all((udp in match.numbers) != match.negated for match in conditions if isinstance(match, Protocol))

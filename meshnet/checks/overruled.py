@@ -22,7 +22,7 @@ def overruled_warnings(combined: CombinedSpecs) -> Iterator[str]:
 
 def _taken_from_interface(combined: CombinedSpecs) -> Iterator[str]:
     """Another program's proxy keeps to no interface, and takes arriving traffic before that has a route."""
-    captures = [(index, spec, one) for index, (spec, one) in enumerate(combined.captures())]
+    captures = [(index, spec, capture) for index, (spec, capture) in enumerate(combined.captures())]
     bound = [entry for entry in captures if entry[2].is_bound]
     diverting = [entry for entry in captures if entry[2].diverts and not entry[2].is_own_proxy]
     for (position, spec, exemption), (later, other, taker) in product(bound, diverting):
@@ -30,7 +30,7 @@ def _taken_from_interface(combined: CombinedSpecs) -> Iterator[str]:
             continue
         rule = f"{exemption.origin} of {spec.name}"
         action = f"{taker.action} in {taker.origin} of {other.name}"
-        confines = any(one.action == "reject" for _, owner, one in captures[position:] if owner is spec)
+        confines = any(later.action == "reject" for _, owner, later in captures[position:] if owner is spec)
         has_foreign_proxy = confines and other is not spec and taker.is_proxied
         if exemption.selector.direction == "out":
             if has_foreign_proxy:
@@ -51,7 +51,7 @@ def _meet(combined: CombinedSpecs, first: Capture, second: Capture) -> bool:
 
 
 def _rival_upstreams(server: str, group: SenderGroup) -> Iterator[str]:
-    listing = (next((one for one in spec.rules if one.via and one.domains), None) for spec in group.specs)
+    listing = (next((rule for rule in spec.rules if rule.via and rule.domains), None) for spec in group.specs)
     for first, second in combinations(filter(None, listing), 2):
         winner = first.spec or server
         loser = second.spec

@@ -81,19 +81,18 @@ def _hidden_domains(spec: HostSpec, groups: tuple[SenderGroup, ...]) -> Iterator
 
 def _bridged_neighbours(combined: CombinedSpecs, spec: HostSpec) -> Iterator[str]:
     """With br_netfilter, the rules also take traffic between the hosts on a bridge, which an upstream can't reach."""
-    bridges = (one for one in read_interfaces() if one.kind == "bridge")
-    filtered = {one.name: read_link(combined.namespace, one).bridge_netfilter for one in bridges}
+    bridges = (link for link in read_interfaces() if link.kind == "bridge")
+    filtered = {bridge.name: read_link(combined.namespace, bridge).bridge_netfilter for bridge in bridges}
     with_upstream = {f"rules[{index}]" for index, rule in enumerate(spec.rules) if rule.via}
-    macs = [one.selector.macs[0] for _, one in combined.captures(only_new=True) if one.selector.macs]
+    macs = [capture.selector.macs[0] for _, capture in combined.captures(only_new=True) if capture.selector.macs]
     for network in combined.attached:
         cidr = network.cidr
         if cidr.family not in filtered.get(network.link, ()):
             continue
         neighbours = Flow("in", cidr.family, "tcp", cidr.last - 1, cidr.last - 2, WEB_PORT, network.link)
         predictions = (combined.predict(replace(neighbours, forwarded=True, mac=mac)) for mac in (None, *macs))
-        if rule := next(
-            (one.reason for one in predictions if one.spec == spec.name and one.reason in with_upstream), ""
-        ):
+        reasons = (prediction.reason for prediction in predictions if prediction.spec == spec.name)
+        if rule := next((reason for reason in reasons if reason in with_upstream), ""):
             yield (
                 f"{rule} of {spec.name} also sends the traffic between hosts on {printable(network.link)} to the "
                 "upstream, because br_netfilter is on. "
@@ -109,12 +108,13 @@ def _range_in_use(combined: CombinedSpecs, cidr: Cidr) -> Iterator[str]:
     if family not in combined.facts.families:
         return
     subnets = [
-        one for one in combined.addresses if Addresses.of((one.subnet,)) - synthetic != Addresses.of((one.subnet,))
+        own for own in combined.addresses if Addresses.of((own.subnet,)) - synthetic != Addresses.of((own.subnet,))
     ]
-    usual = {(one.device, one.gateway) for address in DISTANT_ADDRESSES[family] if (one := route_to(family, address))}
+    usual_routes = (route_to(family, address) for address in DISTANT_ADDRESSES[family])
+    usual = {(route.device, route.gateway) for route in usual_routes if route}
     routes = (route_to(family, address) for address in (cidr.network + 1, cidr.last - 1))
-    devices = [one.device for one in routes if one and (one.device, one.gateway) not in usual]
-    if users := [*(one.link for one in subnets), *devices]:
+    devices = [route.device for route in routes if route and (route.device, route.gateway) not in usual]
+    if users := [*(own.link for own in subnets), *devices]:
         yield (
             f"{printable(users[0] or 'a route')} uses addresses in {cidr}, which meshnet gives to names, so "
             "the selected senders can't reach them. "
@@ -125,12 +125,12 @@ def _range_in_use(combined: CombinedSpecs, cidr: Cidr) -> Iterator[str]:
 def _loops(combined: CombinedSpecs, spec: HostSpec, groups: tuple[SenderGroup, ...]) -> Iterator[str]:
     """The proxy relies on a local upstream and on the host's resolver, so the rules must not send those back to it."""
     addresses = (parse_proxy_url(upstream.url) for upstream in spec.upstreams)
-    served = {("tcp", one.port): WEB_PORT for one in addresses if one.host in LOCAL_HOSTS} | {
+    served = {("tcp", address.port): WEB_PORT for address in addresses if address.host in LOCAL_HOSTS} | {
         ("udp", DNS_PORT): DNS_PORT
     }
-    if not any((one.transport, one.port) in served for one in combined.listeners):
+    if not any((listener.transport, listener.port) in served for listener in combined.listeners):
         return
-    captures = next(one for one in combined.lists if one.name == spec.name)
+    captures = next(spec_captures for spec_captures in combined.lists if spec_captures.name == spec.name)
     for listener in combined.owned_listeners:
         port = served.get((listener.transport, listener.port))
         if port is None:

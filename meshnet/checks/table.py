@@ -109,7 +109,7 @@ CHECKS = (
 
 def run_checks(combined: CombinedSpecs, *stages: Stage, follows_restarts: bool = False) -> list[str]:
     """Return the warnings of the checks in these stages, in the order of the table."""
-    checks = (one for one in CHECKS if one.stage in stages and not (follows_restarts and one.is_about_restarts))
+    checks = (check for check in CHECKS if check.stage in stages and not (follows_restarts and check.is_about_restarts))
     return [warning for check in checks for warning in check.run(combined)]
 
 

@@ -77,7 +77,7 @@ def _route_in_group(policy: Policy, spec: HostSpec, group: SenderGroup, flow: Fl
     rule = decision.rule
     origin, owner = (rule.origin, rule.spec or spec.name) if rule else ("", spec.name)
     upstreams = [policy.upstreams(spec.name)[via][1] for via in rule.upstreams] if rule and decision.via else []
-    suitable = [one for one in upstreams if flow.transport == "tcp" or one.carries_udp]
+    suitable = [upstream for upstream in upstreams if flow.transport == "tcp" or upstream.carries_udp]
     upstream = next(iter(suitable or upstreams), None)
     result, summary = _describe(decision, query.treatment, upstream, flow, name)
     if query.treatment is Treatment.FORWARD_IF_DIRECT and _gets_real_address(group, name, flow):
@@ -88,7 +88,8 @@ def _route_in_group(policy: Policy, spec: HostSpec, group: SenderGroup, flow: Fl
     if result != "rejected":
         summary += "".join(_conditions(group, decision, flow, name, spec.name))
         if suitable[1:]:
-            summary += f"; while {suitable[0].name} fails, it uses {' or else '.join(one.name for one in suitable[1:])}"
+            fallbacks = " or else ".join(fallback.name for fallback in suitable[1:])
+            summary += f"; while {suitable[0].name} fails, it uses {fallbacks}"
     verdict = NameVerdict(name, result, summary, owner, origin, upstream.name if upstream else "")
     return NameRoute(verdict, spec.names.cidrs)
 
@@ -120,5 +121,5 @@ def _conditions(group: SenderGroup, decision: Decision, flow: Flow, name: str, s
     confined = confinement(group, name, is_indirect=bool(decision.via))
     if confined and flow.transport != "icmp":
         for rules in confined.limits(Address(flow.family, flow.destination), flow.transport, flow.port):
-            interfaces = " or ".join(one for rule in rules for one in rule.interfaces)
+            interfaces = " or ".join(interface for rule in rules for interface in rule.interfaces)
             yield f"; {rules[0].origin} of {rules[0].spec or server} lets the proxy leave only through {interfaces}"

@@ -68,6 +68,9 @@ class ContainerHost:
 
     def owner(self, family: Family, address: int) -> Container | None:
         owners = (
-            one for one in self.containers for own in one.addresses if (own.family, own.number) == (family, address)
+            container
+            for container in self.containers
+            for own in container.addresses
+            if (own.family, own.number) == (family, address)
         )
         return next(owners, None)

@@ -76,7 +76,9 @@ def _is_for_host(loaded_rules: LoadedRules) -> bool:
     network = loaded_rules.network or NetworkConfig()
     program = loaded_rules.program
     routes = (*network.routes, *(program.local_routes if program else ()))
-    is_backend = any(one.gateway and one.protocol in OWN_PROTOCOLS and one.table != MAIN_TABLE for one in routes)
+    is_backend = any(
+        route.gateway and route.protocol in OWN_PROTOCOLS and route.table != MAIN_TABLE for route in routes
+    )
     is_backend |= any(
         rule.source_ports and not rule.source and rule.protocol in OWN_PROTOCOLS for rule in network.policy_rules
     )

@@ -204,7 +204,9 @@ def _with_policy_routing(network: NetworkConfig, loaded_rules: LoadedRules) -> N
     TPROXY are delivered locally.
     """
     if (program := loaded_rules.program) is not None:
-        routes = (replace(one, device=one.device or "eth0") if one.gateway else one for one in program.local_routes)
+        routes = (
+            replace(route, device=route.device or "eth0") if route.gateway else route for route in program.local_routes
+        )
         network = replace(network, routes=(*network.routes, *routes), policy_rules=program.policy_rules)
         return with_loopback_addresses(network, (entry.address for entry in program.loopback_addresses))
     for rules in loaded_rules.rules:

@@ -94,7 +94,7 @@ class ScriptRoutes:
             self.routes.append(route)
         else:
             self.routes = [
-                one for one in self.routes if (one.destination, one.table) != (route.destination, route.table)
+                other for other in self.routes if (other.destination, other.table) != (route.destination, route.table)
             ]
 
     @property

@@ -114,12 +114,12 @@ def _blame_kube_proxy(change: SourceChange, flow: Flow, trace: Trace) -> SourceC
 def _blame_engine(change: SourceChange, flow: Flow, trace: Trace, hop: Hop) -> SourceChange:
     """Name the container engine, if the source NAT rule is one of its own."""
     clues = f"{hop.table} {hop.chain} {change.rule}".lower()
-    published_by = [one.chain for one in filter(changes_destination, trace.hops)]
+    published_by = [hop.chain for hop in filter(changes_destination, trace.hops)]
     is_hairpin = flow.source == trace.destination and "DOCKER" in published_by
     if is_hairpin or re.search(r"\bbr-[0-9a-f]{12}\b", clues):
         clues += " docker"
     if hop.chain.startswith("CNI-"):
-        clues += " ".join((trace.link, flow.interface, *(one.rule.comment for one in trace.hops if one.rule)))
+        clues += " ".join((trace.link, flow.interface, *(hop.rule.comment for hop in trace.hops if hop.rule)))
     engine = next((name for clue, name in ENGINES.items() if clue in clues), "")
     if not engine:
         return change

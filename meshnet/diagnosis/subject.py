@@ -123,7 +123,8 @@ def rules_from_spec(
 
 def revise_rules(rules: RuleSet, revise: Callable[[Rule], Rule]) -> RuleSet:
     def revise_table(table: Table) -> Table:
-        return replace(table, chains=tuple(replace(one, rules=tuple(map(revise, one.rules))) for one in table.chains))
+        chains = tuple(replace(chain, rules=tuple(map(revise, chain.rules))) for chain in table.chains)
+        return replace(table, chains=chains)
 
     return replace(rules, tables=tuple(map(revise_table, rules.tables)))
 

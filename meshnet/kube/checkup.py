@@ -186,7 +186,8 @@ def with_stalls(checkup: Checkup, stalls: Sequence[Stall]) -> Checkup:
         else:
             problem = Problem("warning", "stalled", f"port {stall.port} doesn't answer: {stall.describe()}", fix)
         problems.setdefault(stall.pid, problem)
-    worst_first = sorted((*problems.values(), *checkup.problems), key=lambda one: SEVERITIES.index(one.severity))
+    all_problems = (*problems.values(), *checkup.problems)
+    worst_first = sorted(all_problems, key=lambda problem: SEVERITIES.index(problem.severity))
     return replace(checkup, problems=tuple(worst_first[:MAX_ENTRIES]), stalls=tuple(stalls[:MAX_ENTRIES]))
 
 

@@ -46,7 +46,8 @@ class ClientLists:
             return LATER_PACKET
         packet.assume(QUIET_HOST)
         hits = 0
-        for change in (change for one in self._packets for change in one.list_changes if change.name == access.name):
+        changes = (change for earlier in self._packets for change in earlier.list_changes if change.name == access.name)
+        for change in changes:
             if not key or len(change.key) != len(key) or change.mask != access.mask:
                 return UNKNOWN_KEY
             if change.key == key:

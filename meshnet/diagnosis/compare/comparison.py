@@ -187,7 +187,7 @@ def _compare_outcomes(
     """Return the result and its assumptions. Without the host's address, look for one that makes the sides equal."""
     is_address_known = bool(stated_addresses(settings, family))
     guesses = [] if is_address_known else guess_addresses(sources, family)
-    for candidate in [replace(settings, addresses=(*settings.addresses, one)) for one in guesses] or [settings]:
+    for candidate in [replace(settings, addresses=(*settings.addresses, guess)) for guess in guesses] or [settings]:
         scope = outcome_scope(sources, family, candidate)
         (left, right), assumptions = sides_for_outcomes(sources, family, candidate, scope.sender_marks)
         result = compare_outcomes(left, right, scope)

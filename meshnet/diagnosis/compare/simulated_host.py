@@ -81,12 +81,13 @@ def _model(source: LoadedRules, sources: Sequence[LoadedRules]) -> LoadedRules:
 
     A file has neither, so it gets those of the spec that it is compared with. For two files, their rules are combined.
     """
-    combined = LoadedRules("", tuple(rules for one in sources for rules in one.rules))
-    return next((one for one in (source, *sources) if one.spec), combined)
+    combined = LoadedRules("", tuple(rules for loaded in sources for rules in loaded.rules))
+    return next((loaded for loaded in (source, *sources) if loaded.spec), combined)
 
 
 def stated_addresses(settings: PodSettings, family: Family) -> tuple[int, ...]:
-    return tuple(one.number for _, one in map(parse_interface_address, settings.addresses) if one.family == family)
+    addresses = map(parse_interface_address, settings.addresses)
+    return tuple(address.number for _, address in addresses if address.family == family)
 
 
 def guess_addresses(sources: Sequence[LoadedRules], family: Family) -> list[str]:
@@ -94,7 +95,7 @@ def guess_addresses(sources: Sequence[LoadedRules], family: Family) -> list[str]
     guesses = []
     for source in sources:
         values = _matched_values(filter(_is_exemption, source.ruleset(family).rules()), family, source.sets)
-        ranges = [(first, last) for one in values.range_sets("destination") for first, last in one.ranges]
+        ranges = [(first, last) for range_set in values.range_sets("destination") for first, last in range_set.ranges]
         for lan in map(parse_cidr, LAN_CIDRS[family]):
             # A single address is no network, and one that starts at 0 stands for any address.
             starts = [first for first, last in ranges if 0 < first < last and first <= lan.last and last >= lan.network]
@@ -146,7 +147,7 @@ def _describe_routes(marks: list[Mark], family: Family) -> str:
 
 def _unrouted_marks(rules: RuleSet, network: NetworkConfig) -> list[Mark]:
     fwmarks = [rule.mark for rule in network.policy_rules if rule.family == rules.family and rule.mark]
-    return [mark for mark in _routed_marks(rules, ()) if not any(one.matches(mark.number) for one in fwmarks)]
+    return [mark for mark in _routed_marks(rules, ()) if not any(fwmark.matches(mark.number) for fwmark in fwmarks)]
 
 
 def _routed_marks(rules: RuleSet, sender_marks: tuple[int, ...]) -> Iterator[Mark]:
@@ -169,7 +170,7 @@ def _written_marks(rules: RuleSet) -> list[Mark]:
 
 def _tested_marks(rules: Iterable[Rule], family: Family) -> list[Mark]:
     masked = of_kind(_matched_values(rules, family).by_field.get("mark", ()), MaskedValues)
-    return [Mark(number, one.mask | number) for one in masked for number in one.numbers if number]
+    return [Mark(number, masked_set.mask | number) for masked_set in masked for number in masked_set.numbers if number]
 
 
 def _sender_marks(source: LoadedRules, family: Family) -> list[int]:

@@ -95,7 +95,7 @@ def _with_front_proxy(system: System, proxy: Process, packet: Packet) -> System:
 def _exempt_identity(system: System) -> tuple[list[int], list[int]]:
     """Return the first user and the first group that the rules name, but don't select for capture."""
     owners = required(system.capture_matches, Owner)
-    selected = set() if system.mesh else {first for one in owners for first, _ in one.ranges}
+    selected = set() if system.mesh else {first for owner in owners for first, _ in owner.ranges}
     if not system.mesh or system.mesh.on_host:
         selected |= {number for _, number in system.selected_owners}
     exempt = {field: number for field, number in reversed(system.owner_ids) if number not in selected}
@@ -124,7 +124,8 @@ def _excluded_addresses(system: System) -> list[Address]:
         if match.negated != isinstance(final_target(rule), Accept | Return)
         for span in match.ranges
     )
-    return [one for one in map(in_usual_subnet, PRIVATE_ADDRESSES[system.family]) if contains(excluded, one.number)]
+    candidates = map(in_usual_subnet, PRIVATE_ADDRESSES[system.family])
+    return [address for address in candidates if contains(excluded, address.number)]
 
 
 def _with_interfaces(system: System) -> NetworkConfig:
@@ -148,7 +149,9 @@ def _with_uplink(system: System, network: NetworkConfig) -> NetworkConfig:
     if not system.snapshot.loaded_rules.clients.build_test()("eth0"):
         return network
     uplink = Link("uplink0", (in_usual_subnet(UPLINK_ADDRESS[system.family]),))
-    routes = (value.replace(one, device=uplink.name) if one.table == MAIN_TABLE else one for one in network.routes)
+    routes = (
+        value.replace(route, device=uplink.name) if route.table == MAIN_TABLE else route for route in network.routes
+    )
     return value.replace(network, links=(*network.links, uplink), routes=tuple(routes))
 
 

@@ -131,8 +131,10 @@ def _identities(system: System, socket: ListeningSocket) -> list[ProxyModel]:
     process = socket.process
     settings = system.settings
     ports = system.pod.proxies
-    listeners = (one for one in system.snapshot.envoy_listeners if one.passthrough)
-    sources = ((one.port, parse_own_family(system, text)) for one in listeners for text in one.source_addresses)
+    listeners = (listener for listener in system.snapshot.envoy_listeners if listener.passthrough)
+    sources = (
+        (listener.port, parse_own_family(system, text)) for listener in listeners for text in listener.source_addresses
+    )
     binds = tuple((port, address) for port, address in sources if address)
     is_sidecar = not system.is_live and (system.mesh is None or system.mesh.is_in_pod)
     return [
@@ -155,7 +157,11 @@ def _identities(system: System, socket: ListeningSocket) -> list[ProxyModel]:
 
 
 def _foreign_ports(system: System, socket: ListeningSocket) -> tuple[int, ...]:
-    owners = {one.port: one.process for one in (*system.sockets, socket) if one.transport == socket.transport}
+    owners = {
+        listener.port: listener.process
+        for listener in (*system.sockets, socket)
+        if listener.transport == socket.transport
+    }
     known = {port: owner for port, owner in owners.items() if owner and socket.process}
     return tuple(port for port, owner in known.items() if not is_same_program(owner, socket.process))
 
@@ -217,7 +223,9 @@ def _through_relays(system: System, socket: ListeningSocket, models: list[ProxyM
     if envoy is None or not envoy.is_relayed:
         return models
     relays = [to for to in _fixed_upstreams(system, envoy) if to[1]][:4]
-    known = [replace(one, connect_to=to, evidence=Evidence.CONFIGURATION) for one in models for to in relays if to[0]]
+    known = [
+        replace(model, connect_to=to, evidence=Evidence.CONFIGURATION) for model in models for to in relays if to[0]
+    ]
     return known if all(address for address, _ in relays) else [*known, *models]
 
 
@@ -279,7 +287,8 @@ def _to_application(
             return [replace(_as_observed(system, identity, entry), connect_to=upstream)]
     loopback = (LOCALHOST[system.family], flow.port)
     key = (socket.transport, socket.port)
-    stored = next((one for one in system.snapshot.stored_listeners if (one.transport, one.port) == key), None)
+    stored_listeners = system.snapshot.stored_listeners
+    stored = next((listener for listener in stored_listeners if (listener.transport, listener.port) == key), None)
     if stored and stored.connects_to_loopback(flow.port) and not envoy:
         model = replace(identity, uses_client_address=stored.original_source, evidence=Evidence.SPEC)
         return [replace(model, connect_to=loopback, mark=stored.mark, default_mark=stored.mark)]
@@ -305,7 +314,14 @@ def _local_connections(system: System, socket: ListeningSocket, port: int) -> li
             or (envoy.passthrough and not system.routing.is_loopback(entry.peer_address))
         ]
     # Without a chosen source address, a connection may be a health check or come from the outbound listener.
-    return sorted(local, key=lambda one: (one.peer_port != port, not one.transparent, not _is_bound(system, one)))
+    return sorted(
+        local,
+        key=lambda connection: (
+            connection.peer_port != port,
+            not connection.transparent,
+            not _is_bound(system, connection),
+        ),
+    )
 
 
 def _keeping_source(system: System, socket: ListeningSocket, identity: ProxyModel) -> list[ProxyModel]:

@@ -124,8 +124,9 @@ def sent_by(system: System, flow: Flow, sender: Process | None) -> Flow:
 
 def is_public_in_other_family(system: System, socket: ListeningSocket) -> bool:
     """Return whether a socket is bound to loopback, although its program serves the port in the other family."""
-    others = (one for one in system.sockets_on(socket.transport, socket.port) if one.family != socket.family)
-    return system.is_on_loopback(socket) and (socket.process, None) in ((one.process, one.address) for one in others)
+    others = (other for other in system.sockets_on(socket.transport, socket.port) if other.family != socket.family)
+    bindings = ((other.process, other.address) for other in others)
+    return system.is_on_loopback(socket) and (socket.process, None) in bindings
 
 
 def behind_front(system: System, client: Question) -> list[Question]:
@@ -133,8 +134,8 @@ def behind_front(system: System, client: Question) -> list[Question]:
     flow = client.flow
     if client.direction != "inbound" or client.hop or not (sockets := system.sockets_on(flow.transport, flow.port)):
         return []
-    addressed = [one for one in sockets if one.address in (None, flow.destination)]
-    fronts = (one for one in front_questions(system) if one.listener in addressed)
+    addressed = [socket for socket in sockets if socket.address in (None, flow.destination)]
+    fronts = (front for front in front_questions(system) if front.listener in addressed)
     return [replace(front, flow=flow, source_mac=client.source_mac) for front in fronts]
 
 
@@ -194,15 +195,17 @@ def _configured_upstreams(system: System) -> Iterator[Upstream]:
         if system.is_on_loopback(socket) and listener.program not in HEADER_READERS:
             continue
         # A sender in the tailnet names other clients. Tailscale's firewall would drop its own address on lo.
-        links = [one for one in system.addresses if not (listener.program in HEADER_READERS and is_tailscale(one))]
+        links = [link for link in system.addresses if not (listener.program in HEADER_READERS and is_tailscale(link))]
         for server, port in servers if is_known else _possible_backends(system, socket):
             for entry in _for_client(system, socket, server, port, links) if server is not None else ():
                 yield socket, replace(entry, mark=listener.mark, state=entry.state if is_known else "presumed")
 
 
 def _possible_backends(system: System, front: ListeningSocket) -> list[tuple[int | None, int]]:
-    others = [one for one in system.sockets if one.transport == front.transport and one.process != front.process]
-    local = [(one.address or LOCALHOST[system.family], one.port) for one in others[:4]]
+    others = [
+        socket for socket in system.sockets if socket.transport == front.transport and socket.process != front.process
+    ]
+    local = [(socket.address or LOCALHOST[system.family], socket.port) for socket in others[:4]]
     return [
         *local,
         *((address, 8080) for link in list(system.addresses)[:4] for address in system.neighbours(link)[1:2]),

@@ -19,7 +19,7 @@ def evidence_questions(system: System) -> Iterator[Question]:
     traffic = system.snapshot.traffic if system.addresses else ()
     attempts = [attempt for attempt in traffic if attempt.family == system.family]
     # A connection in a client's name is the second half of that client's.
-    fronts = {one.backend: one for one in front_questions(system)}
+    fronts = {question.backend: question for question in front_questions(system)}
     real = []
     for attempt in attempts:
         front = fronts.get((attempt.destination, attempt.port)) if system.is_external(attempt.source) else None
@@ -29,9 +29,9 @@ def evidence_questions(system: System) -> Iterator[Question]:
             real.append(question)
     if symptom and symptom.family == system.family:
         question = symptom_question(system, symptom)
-        for one in behind_front(system, question) or [question]:
-            latest = next((other.attempt for other in real if _is_same_path(one, other)), None)
-            yield replace(one, is_symptom=True, attempt=latest)
+        for variant in behind_front(system, question) or [question]:
+            latest = next((other.attempt for other in real if _is_same_path(variant, other)), None)
+            yield replace(variant, is_symptom=True, attempt=latest)
     yield from real
 
 
@@ -53,13 +53,15 @@ def symptom_question(system: System, symptom: Symptom) -> Question:
         return ask(system, replace(flow, source_mac=symptom.source_mac or _container_mac(system, symptom.source)))
     uid, gid = (APPLICATION_ID if number is None else number for number in (symptom.uid, symptom.gid))
     flow = replace(system.outbound_flow(*server, uid, gid), **recorded)
-    programs = [one for one in system.snapshot.processes if one.uid == uid and uid and one not in system.proxies]
-    sender = programs[0] if len({(one.gid, system.cgroup_of(one)) for one in programs}) == 1 else None
+    programs = [
+        process for process in system.snapshot.processes if process.uid == uid and uid and process not in system.proxies
+    ]
+    sender = programs[0] if len({(process.gid, system.cgroup_of(process)) for process in programs}) == 1 else None
     return ask(system, sent_by(system, replace(flow, source=symptom.source or flow.source), sender), sender=sender)
 
 
 def _container_mac(system: System, client: int) -> str | None:
-    devices = (device for one in system.snapshot.container_host.containers for device in one.devices)
+    devices = (device for container in system.snapshot.container_host.containers for device in container.devices)
     owners = (device for device in devices for address in device.addresses if address.contains(system.family, client))
     return next((device.mac for device in owners), None)
 
@@ -72,17 +74,18 @@ def _arrival_link(system: System, client: int, server: int) -> str:
         expected = {route.device for route in system.routes if route.destination.covers_all}
         expected = {*expected, *system.snapshot.tunnels} & system.addresses.keys()
         takes_all_routes = link in system.snapshot.tunnels  # a VPN or a TUN proxy, through which no stranger arrives
-        for one in system.network.links:
-            is_expected = one.name in expected or (takes_all_routes and one.name in system.addresses)
-            if is_expected and any(own.number == server for own in one.addresses):
-                return one.name
+        for candidate in system.network.links:
+            is_expected = candidate.name in expected or (takes_all_routes and candidate.name in system.addresses)
+            if is_expected and any(own.number == server for own in candidate.addresses):
+                return candidate.name
     return link or system.first_link
 
 
 def _about_attempt(system: System, attempt: Attempt) -> Question | None:
     """Return None if today's rules don't do what the kernel recorded: they have changed, or the sender is unknown."""
     key = (attempt.transport, attempt.source, attempt.source_port)
-    socket = next((one for one in system.dialled if (one.transport, one.address, one.port) == key), None)
+    sockets = (socket for socket in system.dialled if (socket.transport, socket.address, socket.port) == key)
+    socket = next(sockets, None)
     server = (attempt.destination, attempt.port)
     if system.routing.is_local(attempt.source):
         flow = system.outbound_flow(attempt.transport, *server)
@@ -120,14 +123,16 @@ def _is_reproduced(system: System, attempt: Attempt, flow: Flow) -> bool:
 def observed_relay(system: System, socket: ListeningSocket) -> tuple[int, int] | None:
     """Return the one server that this host connected to while the proxy's clients asked for others."""
     kind = (system.family, socket.transport)
-    attempts = [one for one in system.snapshot.traffic if (one.family, one.transport) == kind]
-    clients = [one for one in attempts if one.is_redirected and one.server_port == socket.port]
+    attempts = [attempt for attempt in system.snapshot.traffic if (attempt.family, attempt.transport) == kind]
+    clients = [attempt for attempt in attempts if attempt.is_redirected and attempt.server_port == socket.port]
     strangers = {entry.port for entry in system.dialled if entry.process != socket.process}
     servers = {
-        (one.destination, one.port)
-        for one in attempts
-        if system.routing.is_local(one.source) and system.is_external(one.destination) and not one.is_redirected
-        if one.source_port not in strangers and any(abs(one.age - client.age) <= 1 for client in clients)
+        (attempt.destination, attempt.port)
+        for attempt in attempts
+        if system.routing.is_local(attempt.source)
+        and system.is_external(attempt.destination)
+        and not attempt.is_redirected
+        if attempt.source_port not in strangers and any(abs(attempt.age - client.age) <= 1 for client in clients)
     }
     is_relay = len(servers) == 1 and servers.isdisjoint((client.destination, client.port) for client in clients)
     return servers.pop() if is_relay else None

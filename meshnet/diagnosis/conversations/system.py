@@ -114,13 +114,15 @@ class System:
 
     def sockets_on(self, transport: str, port: int) -> list[ListeningSocket]:
         """Return the listeners on a port, in both families."""
-        return [one for one in self.snapshot.sockets if (one.transport, one.port) == (transport, port)]
+        return [socket for socket in self.snapshot.sockets if (socket.transport, socket.port) == (transport, port)]
 
     def socket_for(self, transport: str, port: int, address: int | None) -> ListeningSocket | None:
         """Return the listener on a port that suits an address best. It may be on another, or in the other family."""
         sockets = self.sockets_on(transport, port)
         return min(
-            sockets, key=lambda one: (self.family not in one.families, one.address not in (None, address)), default=None
+            sockets,
+            key=lambda socket: (self.family not in socket.families, socket.address not in (None, address)),
+            default=None,
         )
 
     def is_external(self, address: int) -> bool:
@@ -207,7 +209,7 @@ class System:
 
     @cached_property
     def listeners(self) -> tuple[Listener, ...]:
-        return tuple(replace(one, name="") for one in with_listeners(self.network, self.sockets).listeners)
+        return tuple(replace(listener, name="") for listener in with_listeners(self.network, self.sockets).listeners)
 
     def listen(self, listeners: tuple[Listener, ...], *, everywhere: bool = False) -> None:
         """Replace the listeners of the simulated pod, without compiling its rules again."""
@@ -298,7 +300,9 @@ class System:
         relays = {port for address, port in upstreams if address in ("127.0.0.1", "::1")}
         targets = (socket for socket in sockets if socket.port in self.proxy_ports)
         owners = [socket.process for socket in targets if (socket.family, socket.address) != (4, DOCKER_RESOLVER)]
-        owners += [one.process for one in sockets if one.transparent or (one.transport, one.port) in fronts]
+        owners += [
+            socket.process for socket in sockets if socket.transparent or (socket.transport, socket.port) in fronts
+        ]
         owners += [entry.process for entry in self.snapshot.connections if entry.transparent]
         owners += [socket.process for socket in sockets if socket.port in relays]
         return tuple(dict.fromkeys(filter(None, owners)))

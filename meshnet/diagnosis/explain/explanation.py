@@ -143,7 +143,8 @@ def explain(
         notes += _router_notes(loaded_rules, flow, Routing(network, flow.family))
     if any(step.result == "undecided" for step in steps):
         notes += _undecided_notes(predictor, loaded_rules)
-    if loaded_rules.network is None and any(one.source_change and not one.receiver_sees for one in outcomes):
+    unknown_sources = (outcome.source_change and not outcome.receiver_sees for outcome in outcomes)
+    if loaded_rules.network is None and any(unknown_sources):
         notes.append("to see the new source address, pass the output of `ip addr` and `ip route` with --network")
     return Explanation(
         flow,

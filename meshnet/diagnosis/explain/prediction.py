@@ -79,13 +79,13 @@ class Predictor:
         A missing listener is assumed to start later, unless the packet now gets through without it.
         """
         assumed = outcomes(lambda: self._walk(self._pod), idle=idle)
-        if self._sockets is None or not any(one.result.lacks_proxy for one in assumed):
+        if self._sockets is None or not any(arrival.result.lacks_proxy for arrival in assumed):
             return assumed
         pod = self._build_pod(replace(self._network, assume_listeners=False))
         actual = outcomes(lambda: self._walk(pod), idle=idle)
-        gets_through = any(one.result.listener or one.result.trace.link for one in actual)
+        gets_through = any(arrival.result.listener or arrival.result.trace.link for arrival in actual)
         # A proxy that is running on another address or in the other family will not start later.
-        wanted = {(self.flow.transport, one.result.trace.port) for one in assumed}
+        wanted = {(self.flow.transport, arrival.result.trace.port) for arrival in assumed}
         is_running = any((sock.transport, sock.port) in wanted for sock in self._sockets)
         return actual if gets_through or is_running else assumed
 

@@ -63,9 +63,11 @@ def read_container_host(
             unseen.append(_unfollowed(SWARM))
         resolvers = gather_facts(CURRENT_NAMESPACE).resolvers[:MAX_RESOLVERS]
         containers |= {
-            one.id: replace(_convert(one), host_resolvers=servers_asked_from_host(engine, one, resolvers))
-            for one in engine.containers
-            if one.networks and not one.is_swarm_task
+            container.id: replace(
+                _convert(container), host_resolvers=servers_asked_from_host(engine, container, resolvers)
+            )
+            for container in engine.containers
+            if container.networks and not container.is_swarm_task
         }
     return ContainerHost(tuple(containers.values())[:MAX_CONTAINERS], relays), list(dict.fromkeys(unseen + gaps))
 
@@ -74,12 +76,20 @@ def is_container(ref: NamespaceRef) -> bool:
     """Return whether a pid is in the cgroup of a container that is no pod's, and that doctor isn't in itself."""
     with contextlib.suppress(OSError):
         other, own = (Path(f"/proc/{pid}/cgroup").read_text(errors="replace") for pid in (ref.text, "self"))
-        return ref.kind == "pid" and "kubepods" not in other and any(one not in own for one in ID.findall(other))
+        return (
+            ref.kind == "pid"
+            and "kubepods" not in other
+            and any(container_id not in own for container_id in ID.findall(other))
+        )
     return False
 
 
 def _convert(container: described.Container) -> Container:
-    addresses = (Address(one.family, one.network, one.prefix) for net in container.networks for one in net.addresses)
+    addresses = (
+        Address(address.family, address.network, address.prefix)
+        for net in container.networks
+        for address in net.addresses
+    )
     ports = (
         PublishedPort(transport, address.family, address.network or None, port.port)
         for port in container.ports
@@ -100,7 +110,7 @@ def _read_sockets(container: described.Container) -> tuple[ListeningSocket, ...]
     ports = {port.container_port for port in container.ports}
     with contextlib.suppress(OSError, MeshnetError), open_namespace(NamespaceRef("pid", str(container.pid))) as inner:
         if inner.inode == container.netns:
-            sockets = dict.fromkeys(one for one in read_listeners(inner).values() if one.port in ports)
+            sockets = dict.fromkeys(listener for listener in read_listeners(inner).values() if listener.port in ports)
             return tuple(sockets) if len(sockets) <= MAX_SOCKETS else None
     return None
 

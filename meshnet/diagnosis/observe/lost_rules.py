@@ -47,7 +47,9 @@ def _is_deciding(rule_id: RuleId) -> bool:
 
 def _predates_seal(stored: Stored, plan: Plan) -> bool:
     """Return whether a release without the seal applied the specs. Rules that it never had aren't lost."""
-    was_sealed, is_sealed = (any(one.is_seal for one in ids) for ids in (stored.rule_ids, applied_specs.rule_ids(plan)))
+    planned_ids = applied_specs.rule_ids(plan)
+    was_sealed = any(rule_id.is_seal for rule_id in stored.rule_ids)
+    is_sealed = any(rule_id.is_seal for rule_id in planned_ids)
     return is_sealed and not was_sealed
 
 

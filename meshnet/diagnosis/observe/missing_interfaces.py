@@ -15,7 +15,7 @@ def missing_interfaces(stored: Stored, devices: Sequence[Interface]) -> Iterator
     """Yield the interfaces of each ``direct`` rule that has none which is up."""
     for spec in (entry.spec for entry in stored.specs if isinstance(entry.spec, HostSpec)):
         for names in dict.fromkeys(rule.to.interfaces for rule in spec.rules if rule.action == "direct"):
-            named = [one for one in devices if matches_interface(names, one.name)]
-            if names and not any(one.is_up for one in named):
+            named = [device for device in devices if matches_interface(names, device.name)]
+            if names and not any(device.is_up for device in named):
                 reason = "that interface is down" if named else "that interface does not exist"
                 yield MissingSender("interface", spec.name, " or ".join(names), reason)

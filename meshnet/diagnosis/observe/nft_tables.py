@@ -65,7 +65,9 @@ def find_listing(outline: TableOutline, text: str) -> ListedTable:
 def listed_rules(outline: TableOutline, listing: ListedTable, interfaces: Sequence[Interface]) -> list[RuleSet]:
     """Return the table's rules for each IP family. Raises RulesError if they can't be simulated."""
     link_layer = {chain.name: chain for chain in outline.base_chains if _is_link_layer(outline, chain)}
-    detached = (replace(one, base_declaration="") if one.name in link_layer else one for one in listing.table.chains)
+    detached = (
+        replace(chain, base_declaration="") if chain.name in link_layer else chain for chain in listing.table.chains
+    )
     family = {"arp": "ip", "bridge": "inet", "netdev": "inet"}.get(outline.family, outline.family)
     listing = replace(listing, family=family, table=replace(listing.table, chains=tuple(detached)))
     rule_sets = []
@@ -131,11 +133,11 @@ def _link_layer_chain(
 def _affected_interfaces(table: TableOutline, chain: ChainOutline, interfaces: Sequence[Interface]) -> set[str]:
     """Return the interfaces whose frames the chain sees, including those that are stacked on them."""
     if table.family == "arp":
-        return {one.name for one in interfaces} - {"lo"}
-    names = {one.name for one in interfaces if one.kind == table.family == "bridge"} | set(chain.devices)
+        return {link.name for link in interfaces} - {"lo"}
+    names = {link.name for link in interfaces if link.kind == table.family == "bridge"} | set(chain.devices)
     while True:
-        above = {one.master for one in interfaces if one.name in names and one.master}
-        above |= {one.name for one in interfaces if one.parent in names}
+        above = {link.master for link in interfaces if link.name in names and link.master}
+        above |= {link.name for link in interfaces if link.parent in names}
         if above <= names:
             return names
         names |= above

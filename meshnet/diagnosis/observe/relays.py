@@ -69,21 +69,21 @@ def read_relays(programs: Programs) -> tuple[tuple[Relay, ...], list[Unseen]]:
     """Return the relays that arguments, configuration files and open connections show."""
     relays: list[Relay] = []
     unseen = []
-    for process in (one for one in programs.processes if one.name == "docker-proxy"):
+    for process in (process for process in programs.processes if process.name == "docker-proxy"):
         with contextlib.suppress(OSError, ValueError, InvalidValue):  # its port is then unknown on the map
             relays.append(_docker_proxy(process))
-    relays += _unwrap_to_docker_proxy(programs, [one.listens for one in relays if one.listens])
-    for process in islice((one for one in programs.processes if one.name in RELAY_CURES), MAX_PROCESSES):
+    relays += _unwrap_to_docker_proxy(programs, [relay.listens for relay in relays if relay.listens])
+    for process in islice((process for process in programs.processes if process.name in RELAY_CURES), MAX_PROCESSES):
         syntax = SYNTAXES.get(process.name)
         configured = list(islice(_configured(process, syntax), MAX_RELAYS)) if syntax else []
-        targets = {(one.transport, one.port) for one in configured}
+        targets = {(relay.transport, relay.port) for relay in configured}
         relays += configured
-        connections = [one for one in programs.connections if one.process == process]
+        connections = [connection for connection in programs.connections if connection.process == process]
         relays += [
-            Relay(process.name, one.transport, one.family, one.peer_address, one.peer_port, process.uid)
-            for one in connections
-            if len(connections) > 1 and one.outgoing and not one.transparent  # ssh's only connection is a login
-            if (one.transport, one.peer_port) not in targets
+            Relay(process.name, socket.transport, socket.family, socket.peer_address, socket.peer_port, process.uid)
+            for socket in connections
+            if len(connections) > 1 and socket.outgoing and not socket.transparent  # ssh's only connection is a login
+            if (socket.transport, socket.peer_port) not in targets
         ]
         if syntax and syntax.is_tunnel and not configured:
             summary = f"cannot tell where {process} connects to; a container behind it doesn't see its clients"
@@ -106,13 +106,13 @@ def _docker_proxy(process: Process) -> Relay:
 def _unwrap_to_docker_proxy(programs: Programs, published: list[PublishedPort]) -> list[Relay]:
     """Return unwrap's targets that are docker-proxy's ports on loopback. On any other, it keeps the address."""
     relays = []
-    uids = {(one.transport, one.port): one.process.uid for one in programs.sockets if one.process}
-    for listener in (one for one in programs.envoy_listeners if one.program == "unwrap"):
+    uids = {(socket.transport, socket.port): socket.process.uid for socket in programs.sockets if socket.process}
+    for listener in (listener for listener in programs.envoy_listeners if listener.program == "unwrap"):
         uid = uids.get((listener.transport, listener.port), 0)
         for host, port in listener.upstreams:
             family, address = parse_address(host)
-            ports = (PublishedPort(listener.transport, family, one, port) for one in (None, address))
-            if LOOPBACK[family].contains(family, address) and any(one in published for one in ports):
+            ports = (PublishedPort(listener.transport, family, bound, port) for bound in (None, address))
+            if LOOPBACK[family].contains(family, address) and any(candidate in published for candidate in ports):
                 relays.append(Relay(UNWRAP_PROGRAM, listener.transport, family, address, port, uid))
     return relays
 
@@ -128,7 +128,10 @@ def _configured(process: Process, syntax: Syntax) -> Iterator[Relay]:
     with contextlib.suppress(OSError, ValueError):
         files = ConfigFiles(process.pid)
         sections.append(" ".join(files.argv))
-        named = [*option_values(files.argv, *syntax.options), *(one for one in files.argv if one.endswith(".toml"))]
+        named = [
+            *option_values(files.argv, *syntax.options),
+            *(argument for argument in files.argv if argument.endswith(".toml")),
+        ]
         if syntax.options and (path := next(iter(named), syntax.path)):
             sections += _sections(files.read(path))
     for section in sections:

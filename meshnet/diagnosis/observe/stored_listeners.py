@@ -18,7 +18,9 @@ def open_listeners(stored: Stored, sockets: Sequence[ListeningSocket]) -> tuple[
     """Return the stored spec's inbound listeners that are open."""
     specs = [entry.spec for entry in stored.specs if isinstance(entry.spec, Spec)]
     open_ports = {(socket.transport, socket.port) for socket in sockets}
-    listeners = (one for spec in specs for one in _listeners(spec) if (one.transport, one.port) in open_ports)
+    listeners = (
+        listener for spec in specs for listener in _listeners(spec) if (listener.transport, listener.port) in open_ports
+    )
     return tuple(listeners)[:MAX_STORED_LISTENERS]
 
 
@@ -28,7 +30,7 @@ def _listeners(spec: Spec) -> Iterator[InboundListener]:
     ports: dict[Transport, Sequence[int]] = {"tcp": tcp, "udp": [port for port, _ in settings.udp_listeners]}
     for transport, numbers in ports.items():
         served = settings.loopback_ports if transport == "tcp" else settings.udp_ports
-        loopback_ports = tuple((one.first, one.last) for one in served if settings.connect_to == "loopback")
+        loopback_ports = tuple((ports.first, ports.last) for ports in served if settings.connect_to == "loopback")
         is_marked_inbound = settings.original_source and transport == "tcp"
         mark = settings.inbound_mark if is_marked_inbound else settings.outbound_mark or 0
         for number in numbers:

@@ -76,7 +76,9 @@ def _container_address(name: str, family: Family) -> int | None:
         container = find_container(name)
     except MeshnetError:
         return None
-    addresses = [one.network for network in container.networks for one in network.addresses if one.family == family]
+    addresses = [
+        address.network for network in container.networks for address in network.addresses if address.family == family
+    ]
     if not addresses:
         raise InvalidValue(f"container {printable(name)} has no IPv{family} address", "pass the uid of its program")
     return addresses[0]

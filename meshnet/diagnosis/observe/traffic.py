@@ -67,9 +67,18 @@ def _queries(traffic: Iterable[Attempt], programs: Programs, network: NetworkCon
     """Yield the flows of unconnected UDP sockets, such as a resolver's. Only conntrack knows their peers."""
     own = _own_addresses(network)
     sockets = {socket.port: socket for socket in programs.sockets if socket.transport == "udp"}
-    for one in traffic:
-        if one.transport == "udp" and (one.family, one.source) in own and (socket := sockets.get(one.source_port)):
-            flow = Connection("udp", one.family, one.source, one.source_port, one.destination, one.port, outgoing=True)
+    for attempt in traffic:
+        is_own_udp = attempt.transport == "udp" and (attempt.family, attempt.source) in own
+        if is_own_udp and (socket := sockets.get(attempt.source_port)):
+            flow = Connection(
+                "udp",
+                attempt.family,
+                attempt.source,
+                attempt.source_port,
+                attempt.destination,
+                attempt.port,
+                outgoing=True,
+            )
             yield replace(flow, uid=socket.uid, mark=socket.mark, process=socket.process)
 
 

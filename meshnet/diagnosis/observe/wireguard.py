@@ -25,8 +25,8 @@ def read_wireguard(namespace: Namespace) -> tuple[WireGuard, ...]:
 
 
 def _interfaces() -> Iterator[WireGuard]:
-    candidates = (one for one in read_interfaces() if one.kind in ("wireguard", "tun"))
-    for interface in [one for one in candidates if SAFE_NAME.fullmatch(one.name)][:MAX_INTERFACES]:
+    candidates = (link for link in read_interfaces() if link.kind in ("wireguard", "tun"))
+    for interface in [link for link in candidates if SAFE_NAME.fullmatch(link.name)][:MAX_INTERFACES]:
         path = f"/run/wireguard/{interface.name}.sock"
         has_socket = os.path.exists(path)  # noqa: PTH110 (never raises)
         # wg prefers such a socket, but it may belong to an interface of the same name in another namespace.

@@ -118,8 +118,11 @@ class Firewall:
 
     @cached_property
     def own(self) -> Ranges:
-        addresses = (one for link in self._network.links for one in link.addresses if one.family == self.family)
-        return merge_ranges([*((one.number, one.number) for one in addresses), *ranges_of([LOOPBACK[self.family]])])
+        addresses = (
+            address for link in self._network.links for address in link.addresses if address.family == self.family
+        )
+        ranges = [(address.number, address.number) for address in addresses]
+        return merge_ranges([*ranges, *ranges_of([LOOPBACK[self.family]])])
 
     @cached_property
     def external(self) -> Ranges:
@@ -141,7 +144,7 @@ class Firewall:
 
     def subnets(self, link: str) -> list[Cidr]:
         addresses = self._routing.links[link].addresses if link else ()
-        return [enclosing_cidr(one.family, one.number, one.prefix) for one in addresses if one.family == self.family]
+        return [enclosing_cidr(own.family, own.number, own.prefix) for own in addresses if own.family == self.family]
 
     def locate(self, number: int) -> Address:
         if contains(self.own, number):
@@ -180,7 +183,9 @@ class Firewall:
         named = {name for match in of_kind(self.matches, Interface) if match.direction == "out" for name in match.names}
         in_use = {"lo", *(route.device for route in self._routes if route.destination.covers_all)}
         for link in sorted(named - in_use)[:MAX_EXITS]:
-            traces = (self._walk_by(self._with_source(one.flow), RouteResult("unicast", link, 0)) for one in classes)
+            traces = (
+                self._walk_by(self._with_source(flows.flow), RouteResult("unicast", link, 0)) for flows in classes
+            )
             if all(trace.link == link for trace in traces):
                 yield link
 
@@ -200,7 +205,7 @@ class Firewall:
         twin = self.twin
         sources = twin.clients.get(flow.interface, ()) if flow.interface else ((0, 0),)
         flows = (replace(flow, family=twin.family, source=last, destination=twin.remote) for _, last in sources[-1:])
-        return any((one.interface or twin.route(one)) and twin.admits_to_proxy(one, port) for one in flows)
+        return any((flow.interface or twin.route(flow)) and twin.admits_to_proxy(flow, port) for flow in flows)
 
     @cached_property
     def _route_tests(self) -> list[tuple[str, Ranges]]:
@@ -285,7 +290,8 @@ def _foreign_part(table: Table) -> Table:
 
 def _senders_first(rule: Rule) -> Rule:
     """Reorder the matches, so that the addresses in a rule for another sender divide no class."""
-    return replace(rule, matches=tuple(sorted(rule.matches, key=lambda one: not isinstance(one, Interface | Owner))))
+    matches = sorted(rule.matches, key=lambda match: not isinstance(match, Interface | Owner))
+    return replace(rule, matches=tuple(matches))
 
 
 Verdict = FirewallVerdict  # deprecated

@@ -19,7 +19,7 @@ ROUTE_THE_SAME = "route the sender with an ip rule by uidrange, iif or from, and
 
 def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRule:
     """Return the warning for one culprit. ``surveys`` are those of all senders, or empty if they are incomplete."""
-    first = min(passages, key=lambda one: (bool(one.survey.lost_link), len(one.survey.sender.keys)))
+    first = min(passages, key=lambda passage: (bool(passage.survey.lost_link), len(passage.survey.sender.keys)))
     culprit = first.culprit
     lost_link = first.survey.lost_link
     flow = first.flow
@@ -31,8 +31,8 @@ def describe(passages: Sequence[Passage], surveys: Sequence[Survey]) -> PassedRu
         f"on its way to {flow.transport.upper()} port {flow.port} of {format_address(flow.family, flow.destination)}"
         f"{condition}, but meshnet's proxy isn't"
     )
-    relayed = {one.survey.sender.keys for one in passages}
-    remedy = _remedy(culprit, [one for one in surveys if any(keys <= one.sender.keys for keys in relayed)])
+    relayed = {passage.survey.sender.keys for passage in passages}
+    remedy = _remedy(culprit, [survey for survey in surveys if any(keys <= survey.sender.keys for keys in relayed)])
     return PassedRule(culprit.effect, printable(summary, MAX_TEXT), printable(remedy, MAX_TEXT))
 
 
@@ -47,7 +47,7 @@ def _remedy(culprit: Culprit, surveys: Sequence[Survey]) -> str:
 
 
 def _name_rules(passages: Sequence[Passage]) -> str:
-    texts = list(dict.fromkeys(one.rule for one in passages))
+    texts = list(dict.fromkeys(passage.rule for passage in passages))
     unnamed = "the order of chains" if passages[0].culprit.effect == "unknown" else "the drop policy"
     names = [f"the rule `{printable(text, 200)}`" if text else unnamed for text in texts[:MAX_NAMED_RULES]]
     *earlier, last = [*names, f"{len(texts) - len(names):,} more"] if len(texts) > len(names) else names

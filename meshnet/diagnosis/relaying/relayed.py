@@ -32,7 +32,7 @@ class Relay:
         self._names = [ALLOWED_NAME, UNLISTED_NAME]
         own, *others = (tuple(map(self._with_sample_name, rules)) for rules in (group.rules, *group.others))
         self._group = replace(group, rules=own, others=tuple(others))
-        self._in_kernel = replace(group, rules=(), others=tuple(one.rules for one in group.specs if one.looks_up))
+        self._in_kernel = replace(group, rules=(), others=tuple(spec.rules for spec in group.specs if spec.looks_up))
 
     def example(self, firewall: Firewall, flows: FlowClass, link: str) -> Flow | None:
         """Return one of the flows that the proxy would carry, if there is one. They leave through ``link``."""
@@ -66,7 +66,7 @@ class Relay:
             yield firewall.admits_to_proxy(flow, port)
             if self._is_host_resolver(address):
                 elsewhere = firewall.remote if flow.interface else LOCALHOST[flow.family].network
-                for query in (replace(flow, destination=elsewhere, transport=one) for one in TRANSPORTS):
+                for query in (replace(flow, destination=elsewhere, transport=transport) for transport in TRANSPORTS):
                     yield firewall.admits_to_proxy(query, port) or firewall.admits_other_family(query, port)
         if self._relays(None, address, flow.port, transport, link):
             yield firewall.admits_to_proxy(flow, port)
@@ -102,7 +102,11 @@ class Relay:
         if decision.verdict is not Verdict.RELAY or is_on_another_host:
             return False
         upstreams = [self._spec.upstream(via) for via in decision.rule.upstreams] if decision.rule else []
-        is_carried = transport == "tcp" or not upstreams or any(one is None or one.carries_udp for one in upstreams)
+        is_carried = (
+            transport == "tcp"
+            or not upstreams
+            or any(upstream is None or upstream.carries_udp for upstream in upstreams)
+        )
         return is_carried and self._may_leave(name, (address, transport, port), link, is_indirect=False)
 
     def _may_leave(

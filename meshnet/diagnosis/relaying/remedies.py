@@ -42,7 +42,7 @@ def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     rules: list[str] = []
     for keys in sorted(by_sender, key=len, reverse=True):
         inherited = {box for wider, boxes in stopped.items() if wider < keys for box in boxes}
-        including = [one for one in surveys if one.sender.keys < keys]
+        including = [survey for survey in surveys if survey.sender.keys < keys]
         is_exception = stopped[keys] != inherited and _is_spared(culprit, by_sender[keys], including)
         if is_exception or stopped[keys] - inherited:
             rules += _shortest(write(culprit, keys, by_sender[keys]) for write in (_sender_rules, _with_spared_clients))
@@ -52,20 +52,20 @@ def spec_rules(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
 
 def routing_commands(culprit: Culprit, surveys: Sequence[Survey]) -> list[str]:
     """Return no commands if the mark depends on something that `ip rule` can't test, such as a group."""
-    marked = [one for one in surveys if one.affected(culprit) and not one.lost_link]
-    keys = {one.sender.keys for one in marked}
-    widest = [one for one in marked if not any(other < one.sender.keys for other in keys)]
-    has_exceptions = any(one.sender.keys not in keys for one in surveys)
-    if has_exceptions or any(key not in ("users", "interfaces") for one in widest for key, _ in one.sender.keys):
+    marked = [survey for survey in surveys if survey.affected(culprit) and not survey.lost_link]
+    keys = {survey.sender.keys for survey in marked}
+    widest = [survey for survey in marked if not any(other < survey.sender.keys for other in keys)]
+    has_exceptions = any(survey.sender.keys not in keys for survey in surveys)
+    if has_exceptions or any(key not in ("users", "interfaces") for survey in widest for key, _ in survey.sender.keys):
         return []
-    return list(dict.fromkeys(command for one in widest for command in _routing_commands(one, culprit)))
+    return list(dict.fromkeys(command for survey in widest for command in _routing_commands(survey, culprit)))
 
 
 def _is_spared(culprit: Culprit, own: Sequence[Survey], wider: Sequence[Survey]) -> bool:
     """Return whether a sender may do what wider ones may not. Another chain may have stopped it first instead."""
-    stopped = [flows for one in wider for flows in one.affected(culprit)]
-    pairs = product((flows for one in own for flows in one.allowed()), stopped)
-    return any(_meet(one, other) and divide(one.destination, other.destination)[0] for one, other in pairs)
+    stopped = [flows for survey in wider for flows in survey.affected(culprit)]
+    pairs = product((flows for survey in own for flows in survey.allowed()), stopped)
+    return any(_meet(flows, other) and divide(flows.destination, other.destination)[0] for flows, other in pairs)
 
 
 def _shortest(candidates: Iterable[Iterable[str]]) -> list[str]:
@@ -75,40 +75,43 @@ def _shortest(candidates: Iterable[Iterable[str]]) -> list[str]:
 def _with_spared_clients(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
     """Exempt the unaffected addresses first, which is shorter for a rule against all clients but a few."""
     spared: dict[Family, Ranges] = {}
-    for family, survey in {one.firewall.family: one for one in surveys}.items():
-        classes = (flows for one in surveys if one.firewall.family == family for flows in one.affected(culprit))
+    for family, survey in {survey.firewall.family: survey for survey in surveys}.items():
+        classes = (
+            flows for survey in surveys if survey.firewall.family == family for flows in survey.affected(culprit)
+        )
         affected = merge_ranges(pair for flows in classes for pair in flows.source)
         spared[family] = subtract_ranges(survey.clients, affected)
         if affected and spared[family]:
             yield _rule(keys, _Box(_cover(family, spared[family], affected), ("any", "host"), (), ()), "direct")
-    yield from _sender_rules(culprit, keys, [one._replace(spared=spared[one.firewall.family]) for one in surveys])
+    with_spared = [survey._replace(spared=spared[survey.firewall.family]) for survey in surveys]
+    yield from _sender_rules(culprit, keys, with_spared)
 
 
 def _sender_rules(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterator[str]:
     """A kill switch lets the sender out through a VPN, which may be up or down now."""
-    now = [one for one in surveys if not one.lost_link]
-    later = [one for one in surveys if one.lost_link]
+    now = [survey for survey in surveys if not survey.lost_link]
+    later = [survey for survey in surveys if survey.lost_link]
     if any(lost_link for _, lost_link in _treatment(culprit, surveys)):
         yield from _denylist(culprit, keys, now)
-        exits = {one.lost_link for one in later}
+        exits = {survey.lost_link for survey in later}
         now = later
     else:
-        exits = {link for one in now for link in one.firewall.idle_exits(one.affected(culprit))}
+        exits = {link for survey in now for link in survey.firewall.idle_exits(survey.affected(culprit))}
     if exits:
         yield f"{{from: {_from(keys)}, to: {_mapping({'interfaces': tuple(sorted(exits))})}, action: direct}}"
     candidates = [list(_denylist(culprit, keys, now))]
-    if {one.place(flows) for one in now for flows in one.affected(culprit)} == {"remote"}:
+    if {survey.place(flows) for survey in now for flows in survey.affected(culprit)} == {"remote"}:
         candidates.append(list(_allowlist(culprit, keys, now)))
     yield from _shortest(candidates)
 
 
 def _stopped(culprit: Culprit, surveys: Sequence[Survey]) -> list[_Box]:
-    return [box for one in surveys for box in _boxes(one, one.affected(culprit), one.allowed())]
+    return [box for survey in surveys for box in _boxes(survey, survey.affected(culprit), survey.allowed())]
 
 
 def _treatment(culprit: Culprit, surveys: Sequence[Survey]) -> set[tuple[_Box, str]]:
     """Return what is stopped, CIDR by CIDR, with the interface that must first go down, if any."""
-    boxes = ((box, one.lost_link) for one in surveys for box in _stopped(culprit, [one]))
+    boxes = ((box, survey.lost_link) for survey in surveys for box in _stopped(culprit, [survey]))
     pairs = {(box._replace(cidrs=(cidr,)), link) for box, link in boxes for cidr in box.cidrs}
     return {(box, link) for box, link in pairs if not link or (box, "") not in pairs}
 
@@ -119,9 +122,9 @@ def _denylist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Iterat
     yield from (_rule(keys, box, "reject") for box in _join(box for box in boxes if box not in remote))
     # A CIDR in a spec may also have this host and the sender's neighbours, which the other rules don't close.
     listed = [parse_cidr(cidr) for box in remote for cidr in box.cidrs if cidr not in EVERYWHERE]
-    subnets = (subnet for one in surveys for subnet in one.firewall.subnets(one.sender.flow.interface))
+    subnets = (subnet for survey in surveys for subnet in survey.firewall.subnets(survey.sender.flow.interface))
     neighbours = dict.fromkeys(str(subnet) for subnet in subnets if any(cidr.covers(subnet) for cidr in listed))
-    if any(divide(one.firewall.own, Addresses.of(listed).ranges(one.firewall.family))[0] for one in surveys):
+    if any(divide(survey.firewall.own, Addresses.of(listed).ranges(survey.firewall.family))[0] for survey in surveys):
         yield _rule(keys, _Box((), ("host", *neighbours), (), ()), "direct")
     yield from (_rule(keys, box, "reject") for box in _join(remote))
 
@@ -133,9 +136,9 @@ def _allowlist(culprit: Culprit, keys: Keys, surveys: Sequence[Survey]) -> Itera
     for survey in surveys:
         stopped = survey.affected(culprit)
         everywhere = ((0, Cidr(survey.firewall.family, 0, 0).last),)
-        remote = (one for one in survey.allowed() if survey.place(one) == "remote")
-        allowed += _boxes(survey, [one for one in remote if any(_meet(one, other) for other in stopped)], stopped)
-        rest += _boxes(survey, [one._replace(destination=everywhere) for one in stopped], [])
+        remote = (flows for flows in survey.allowed() if survey.place(flows) == "remote")
+        allowed += _boxes(survey, [flows for flows in remote if any(_meet(flows, other) for other in stopped)], stopped)
+        rest += _boxes(survey, [flows._replace(destination=everywhere) for flows in stopped], [])
     yield from (_rule(keys, box, "direct") for box in _join(allowed))
     yield from (_rule(keys, box, "reject") for box in _join(rest))
 
@@ -144,18 +147,18 @@ def _boxes(survey: Survey, classes: Sequence[FlowClass], others: Sequence[FlowCl
     """Yield short descriptions that include ``classes``, and none of ``others``."""
     firewall = survey.firewall
     for transport, place in product(("tcp", "udp"), ("remote", "link", "own")):
-        alike = (one for one in classes if one.flow.transport == transport)
-        for flows in coalesce(one for one in alike if survey.place(one) == place):
-            rivals = (one for one in others if _meet(one, flows) and survey.place(one) == place)
-            excluded = merge_ranges(pair for one in rivals for pair in one.destination)
+        alike = (flows for flows in classes if flows.flow.transport == transport)
+        for flows in coalesce(flows for flows in alike if survey.place(flows) == place):
+            rivals = (other for other in others if _meet(other, flows) and survey.place(other) == place)
+            excluded = merge_ranges(pair for rival in rivals for pair in rival.destination)
             cidrs = ("host",) if place == "own" else _cover(firewall.family, flows.destination, excluded)
             ports = () if flows.port == ALL_PORTS else format_ranges(flows.port)
             yield _Box(_sources(survey, flows.source), cidrs, ports, (transport,))
 
 
-def _meet(one: FlowClass, other: FlowClass) -> bool:
-    shares_ranges = divide(one.source, other.source)[0] and divide(one.port, other.port)[0]
-    return bool(shares_ranges) and one.flow.transport == other.flow.transport
+def _meet(flows: FlowClass, other: FlowClass) -> bool:
+    shares_ranges = divide(flows.source, other.source)[0] and divide(flows.port, other.port)[0]
+    return bool(shares_ranges) and flows.flow.transport == other.flow.transport
 
 
 def _sources(survey: Survey, sources: Ranges) -> tuple[str, ...]:
@@ -205,7 +208,8 @@ def _from(keys: Keys, sources: tuple[str, ...] = ()) -> str:
 
 def _mapping(lists: dict[str, tuple[str, ...]]) -> str:
     quoted = {
-        key: [one if PLAIN_WORD.fullmatch(one) else json.dumps(one) for one in words] for key, words in lists.items()
+        key: [word if PLAIN_WORD.fullmatch(word) else json.dumps(word) for word in words]
+        for key, words in lists.items()
     }
     return "{" + ", ".join(f"{key}: [{', '.join(words)}]" for key, words in quoted.items() if words) + "}"
 
@@ -216,12 +220,14 @@ def _routing_commands(survey: Survey, culprit: Culprit) -> Iterator[str]:
     users = [f"uidrange {ids if '-' in ids else f'{ids}-{ids}'}" for ids in keys.get("users", ())]
     senders = users or [f"iif {shlex.quote(survey.sender.flow.interface or 'lo')}"]
     links = survey.firewall.links_of(culprit.table)
-    others = [flows for flows, one in survey.classes if one.link and not one.effect and one.link not in links]
+    others = [
+        flows for flows, verdict in survey.classes if verdict.link and not verdict.effect and verdict.link not in links
+    ]
     for box in _join(_boxes(survey, survey.affected(culprit), others)):
         selectors = (
             [f"from {cidr}" for cidr in box.sources],
             [f"to {cidr}" for cidr in box.cidrs if cidr not in EVERYWHERE],
-            [f"ipproto {one}" for one in box.transports if len(box.transports) == 1],
+            [f"ipproto {transport}" for transport in box.transports if len(box.transports) == 1],
             # The kernel can't route by the last port.
             [f"dport {ports}".replace(str(MAX_PORT), str(MAX_PORT - 1)) for ports in box.ports],
         )

@@ -95,8 +95,14 @@ def _roots(firewall: Firewall, sender: Sender, services: Services) -> Iterator[F
     for transport in TRANSPORTS:
         flow = replace(sender.flow, transport=transport)
         yield from (FlowClass(flow, sender.sources, some, ((1, MAX_PORT),)) for some in (remote, link_local) if some)
-        listeners = [one for one in services.listeners if one.transport == transport and family in one.families]
-        for address in dict.fromkeys(one.address for one in listeners):
-            ports = merge_ranges((one.port, one.port) for one in listeners if one.address == address)
+        listeners = [
+            listener
+            for listener in services.listeners
+            if listener.transport == transport and family in listener.families
+        ]
+        for address in dict.fromkeys(listener.address for listener in listeners):
+            ports = merge_ranges(
+                (listener.port, listener.port) for listener in listeners if listener.address == address
+            )
             if addresses := divide(own, ((address, address),))[0] if address else own:
                 yield FlowClass(flow, sender.sources, addresses, ports)

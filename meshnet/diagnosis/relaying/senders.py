@@ -57,7 +57,7 @@ def find_senders(policy: Policy, firewall: Firewall) -> Iterator[Sender]:
             firsts = ((name, _first_group(pairs, sender.flow)) for name, pairs in regions.items())
             groups = tuple((name, group) for name, group in firsts if group and group in served)
             identity = sender.keys, sender.sources, groups
-            if groups and identity not in distinct and not any(selects(one, sender.flow) for one in exempt):
+            if groups and identity not in distinct and not any(selects(selector, sender.flow) for selector in exempt):
                 distinct.add(identity)
                 yield sender._replace(groups=groups)
 
@@ -71,20 +71,20 @@ def _first_group(regions: Iterable[tuple[Selector, SenderGroup]], flow: Flow) ->
 
 
 def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
-    owners = [one for one in of_kind(_matches(firewall), Owner) if subtract_ranges(IDS, merge_ranges(one.ranges))]
-    users = [one.ranges for one in owners if one.field == "uid"]
+    owners = [owner for owner in of_kind(_matches(firewall), Owner) if subtract_ranges(IDS, merge_ranges(owner.ranges))]
+    users = [owner.ranges for owner in owners if owner.field == "uid"]
     users += [(rule.uids,) for rule in (*firewall.policy_rules, *firewall.twin.policy_rules) if rule.uids]
-    groups = [one.ranges for one in owners if one.field == "gid"]
-    cgroups = [one.path for one in of_kind(_matches(firewall), InCgroup)]
+    groups = [owner.ranges for owner in owners if owner.field == "gid"]
+    cgroups = [match.path for match in of_kind(_matches(firewall), InCgroup)]
     for uids, gids, cgroup in product(
-        _partition(IDS, [*users, *(one.users or () for one in selectors)]),
-        _partition(IDS, [*groups, *(one.groups or () for one in selectors)]),
-        dict.fromkeys(["", *cgroups, *(path for one in selectors for path in one.cgroups or ())]),
+        _partition(IDS, [*users, *(selector.users or () for selector in selectors)]),
+        _partition(IDS, [*groups, *(selector.groups or () for selector in selectors)]),
+        dict.fromkeys(["", *cgroups, *(path for selector in selectors for path in selector.cgroups or ())]),
     ):
         uid, gid = (APPLICATION_ID if contains(ids, APPLICATION_ID) else ids[0][0] for ids in (uids, gids))
         keys = {
-            "users": format_ranges(uids) if any(contains(one, uid) for one in users) else (),
-            "groups": format_ranges(gids) if any(contains(one, gid) for one in groups) else (),
+            "users": format_ranges(uids) if any(contains(ranges, uid) for ranges in users) else (),
+            "groups": format_ranges(gids) if any(contains(ranges, gid) for ranges in groups) else (),
             "cgroups": (cgroup,) if any(f"{cgroup}/".startswith(f"{path}/") for path in cgroups) else (),
         }
         flow = Flow("out", firewall.family, "tcp", 0, firewall.remote, SAMPLE_PORT, "", uid, gid, cgroup=cgroup)
@@ -93,10 +93,10 @@ def _local(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender
 
 def _arriving(firewall: Firewall, selectors: Sequence[Selector]) -> Iterator[Sender]:
     family = firewall.family
-    named = {one.address for one in of_kind(_matches(firewall), FromMac)}
-    lists = [set(filter(is_mac, one.macs)) for one in selectors if one.macs]
+    named = {match.address for match in of_kind(_matches(firewall), FromMac)}
+    lists = [set(filter(is_mac, selector.macs)) for selector in selectors if selector.macs]
     by_lists = {tuple(mac in macs for macs in lists): mac for mac in sorted(set().union(*lists) - named)}
-    divisions = [one.sources.ranges(family) for one in selectors if one.sources]
+    divisions = [selector.sources.ranges(family) for selector in selectors if selector.sources]
     divisions += [ranges_of([rule.source]) for rule in firewall.policy_rules if rule.source]
     for link, clients in firewall.clients.items():
         for sources, mac in product(_partition(clients, divisions), [OTHER_MAC, *sorted(named), *by_lists.values()]):

@@ -95,7 +95,8 @@ def _port_warnings(container: Object, name: str, additions: Additions) -> Iterat
 
 def _init_container_warnings(pod: Object, additions: Additions) -> Iterator[str]:
     """A manifest doesn't show whether an image waits for something, so any init container may."""
-    containers = [one for one in objects_at(pod, "spec", "initContainers") if one.get("restartPolicy") != "Always"]
+    init_containers = objects_at(pod, "spec", "initContainers")
+    containers = [container for container in init_containers if container.get("restartPolicy") != "Always"]
     if containers and additions.spec.outbound.active:
         names = ", ".join(printable(text_at(container, "name"), 63) for container in containers)
         yield (

@@ -50,7 +50,10 @@ class Survey:
     def _read_namespaces(kubectl: Kubectl, name: str, warn: Callable[[str], None]) -> dict[str, Object]:
         try:
             namespaces = [kubectl.get(name, f"namespace/{name}")] if name else kubectl.list("namespaces")
-            return {text_at(one, "metadata", "name"): {"metadata": mapping_at(one, "metadata")} for one in namespaces}
+            return {
+                text_at(namespace, "metadata", "name"): {"metadata": mapping_at(namespace, "metadata")}
+                for namespace in namespaces
+            }
         except PermissionMissing as error:
             warn(f"a pod that only its namespace's labels assign to a mesh will look like any other: {error.message}")
             return {}
@@ -89,7 +92,7 @@ def _subject(pod: Pod) -> str:
 def _with_troubles(pod: Pod, checkup: Checkup) -> Checkup:
     if checkup.failure:
         return checkup
-    return replace(checkup, problems=(*checkup.problems, *(to_problem(one, checkup) for one in pod.troubles)))
+    return replace(checkup, problems=(*checkup.problems, *(to_problem(trouble, checkup) for trouble in pod.troubles)))
 
 
 def _with_manifest(pod: Pod, checkup: Checkup) -> Checkup:

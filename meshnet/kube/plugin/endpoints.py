@@ -33,9 +33,9 @@ def port_key(port: Object) -> tuple[str, str]:
 
 
 def read_endpoints(slices: Sequence[Object], namespace: str) -> Iterator[Endpoint]:
-    for one in slices:
-        ports = {port_key(port): port["port"] for port in objects_at(one, "ports") if port.get("port")}
-        for entry in objects_at(one, "endpoints") if one.get("addressType") != "FQDN" else ():
+    for endpoint_slice in slices:
+        ports = {port_key(port): port["port"] for port in objects_at(endpoint_slice, "ports") if port.get("port")}
+        for entry in objects_at(endpoint_slice, "endpoints") if endpoint_slice.get("addressType") != "FQDN" else ():
             if not entry.get("addresses"):
                 continue
             target = mapping_at(entry, "targetRef")
@@ -51,7 +51,7 @@ def usable_endpoints(endpoints: Sequence[Endpoint], spec: Object) -> list[Endpoi
 
     It does so for a port without a ready endpoint. With a policy of Local, each node looks only at its own.
     """
-    ready = [one for one in endpoints if one.is_ready]
+    ready = [endpoint for endpoint in endpoints if endpoint.is_ready]
     if spec.get("clusterIP") == "None":  # DNS has no such fallback
         return ready
     is_local = "Local" in (spec.get("internalTrafficPolicy"), spec.get("externalTrafficPolicy"))
@@ -59,8 +59,9 @@ def usable_endpoints(endpoints: Sequence[Endpoint], spec: Object) -> list[Endpoi
     def duties(endpoint: Endpoint) -> set[object]:
         return {(family_of(endpoint.address), endpoint.node if is_local else "", key) for key in endpoint.ports}
 
-    covered = {duty for one in ready for duty in duties(one)}
-    return ready + [one for one in endpoints if one.is_draining and not one.is_ready and duties(one) - covered]
+    covered = {duty for endpoint in ready for duty in duties(endpoint)}
+    draining = (endpoint for endpoint in endpoints if endpoint.is_draining and not endpoint.is_ready)
+    return ready + [endpoint for endpoint in draining if duties(endpoint) - covered]
 
 
 def describe_absence(endpoints: Sequence[Endpoint], spec: Object) -> str:

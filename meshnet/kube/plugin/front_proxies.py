@@ -57,7 +57,9 @@ def _ingress_backends(ingress: Object, namespace: str) -> Iterator[Backend]:
 def _gateway_backends(route: Object, namespace: str) -> Iterator[Backend]:
     # A route whose parents are Services configures a mesh, not a gateway.
     if any(parent.get("kind", "Gateway") != "Service" for parent in objects_at(route, "spec", "parentRefs")):
-        for backend in (one for rule in objects_at(route, "spec", "rules") for one in objects_at(rule, "backendRefs")):
+        rules = objects_at(route, "spec", "rules")
+        backends = (backend for rule in rules for backend in objects_at(rule, "backendRefs"))
+        for backend in backends:
             if backend.get("kind", "Service") == "Service" and not backend.get("group") and backend.get("weight") != 0:
                 yield backend.get("namespace") or namespace, text_at(backend, "name"), backend.get("port")
 

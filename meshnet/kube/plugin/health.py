@@ -37,7 +37,9 @@ def find_troubles(pod: Object) -> tuple[Trouble, ...]:
         for status in objects_at(pod, "status", "initContainerStatuses")
         if text_at(containers, text_at(status, "name"), "restartPolicy") == "Always"
     ]
-    troubles = [one for status in statuses for one in _of_container(status, mapping_at(containers, status["name"]))]
+    troubles = [
+        trouble for status in statuses for trouble in _of_container(status, mapping_at(containers, status["name"]))
+    ]
     for condition in objects_at(pod, "status", "conditions"):
         if condition.get("type") == "Ready" and condition.get("status") != "True" and not troubles:
             troubles.append(Trouble("not-ready", "", printable(text_at(condition, "message"), 200)))

@@ -118,7 +118,7 @@ class Cluster:
         for node, addresses in self._service.nodes.items():
             snapshot = self._node_snapshot(node)
             links = snapshot.network.links if isinstance(snapshot, Snapshot) else ()
-            own = (format_address(one.family, one.number) for link in links for one in link.addresses)
+            own = (format_address(address.family, address.number) for link in links for address in link.addresses)
             if address in addresses or address in own:
                 return node
         return ""
@@ -250,7 +250,7 @@ class Cluster:
             return self._at_listener(journey, subject, address, port)
         stalls = self._stalls[subject]
         # An idle proxy shows a stall only on its health port.
-        if stall := next((one for one in stalls if one.port in self._proxy_ports(subject)), None):
+        if stall := next((stall for stall in stalls if stall.port in self._proxy_ports(subject)), None):
             return journey.end("fails", pod.name, f"the proxy doesn't answer: {stall.describe()}")
         if _listeners(snapshot, journey, port):
             return self._stalled(journey, stalls, port) or self._through_proxy(journey, pod, snapshot, explanation)
@@ -289,7 +289,9 @@ class Cluster:
             return cause
         proxy_ports = self._proxy_ports(subject)
         others = (
-            f"{one.port}/{one.transport}" for one in self._snapshot(subject).sockets if one.port not in proxy_ports
+            f"{socket.port}/{socket.transport}"
+            for socket in self._snapshot(subject).sockets
+            if socket.port not in proxy_ports
         )
         ports = list(dict.fromkeys(others))[:MAX_PORTS_SHOWN]
         return f"{cause}; the application listens on {', '.join(ports) or 'no port'}"
@@ -314,8 +316,8 @@ class Cluster:
         hop = JourneyStep(pod.name, f"redirects it to the proxy on port {path.proxy_port}", journey.source)
         if path.app_sees != path.source:
             fix = PROXY_FIXES.get(_mesh_name(snapshot), OTHER_PROXY_FIX)
-            rules = (one for one in explanation.hops if one.verdict.startswith(("REDIRECT", "TPROXY", "DNAT")))
-            rule = next((f"{one.table} {one.chain}:{one.number}  {one.rule}" for one in rules), "")
+            rules = (hop for hop in explanation.hops if hop.verdict.startswith(("REDIRECT", "TPROXY", "DNAT")))
+            rule = next((f"{hop.table} {hop.chain}:{hop.number}  {hop.rule}" for hop in rules), "")
             hop = replace(hop, new_source=path.app_sees, reason="the proxy opens a new connection", rule=rule, fix=fix)
         journey = replace(journey.then(hop), assumed=path.assumed)
         return journey.end("works", pod.name, "the application receives it from the proxy")

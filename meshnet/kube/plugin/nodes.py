@@ -168,7 +168,9 @@ class NodeScan:
         self._events_read_at = now
         try:
             events = self._kubectl.list("events", self._settings.namespace, fieldSelector="reason=FailedCreate")
-            messages = [text_at(one, "message") for one in events if text_at(one, "involvedObject", "name") in stuck]
+            messages = [
+                text_at(event, "message") for event in events if text_at(event, "involvedObject", "name") in stuck
+            ]
         except (PermissionMissing, ToolError):
             messages = [self._policy_warning] if self._policy_warning and max(stuck.values()) > REFUSAL_SECONDS else []
         if any(job.has_pod for job in self._jobs.values()) or self._has_results:

@@ -79,7 +79,7 @@ class Service:
         """Return the setting that chooses the port in the pod."""
         if not self.spec.get("selector"):
             return "the port in the Service's EndpointSlice"
-        port = next(one for one in self.ports if _identity(one) == (entrance.service_port, entrance.transport))
+        port = next(port for port in self.ports if _identity(port) == (entrance.service_port, entrance.transport))
         target = port.get("targetPort")
         return f'the Service\'s targetPort "{target}"' if isinstance(target, str) else "the Service's targetPort"
 
@@ -149,7 +149,7 @@ def read_service(
         _locate_endpoints(service, kubectl, namespace, all_nodes)
     service.has_named_client = bool(client)
     service.clients = named_clients(kubectl, namespace, client, all_nodes) if client else []
-    _choose_nodes(service, all_nodes, [*nodes, *(one.node for one in service.clients if one.node)])
+    _choose_nodes(service, all_nodes, [*nodes, *(client.node for client in service.clients if client.node)])
     _choose_backends(service, kubectl)
     _find_dead_ports(service, kubectl)
     if not client:
@@ -161,7 +161,7 @@ def read_service(
 
 
 def _notes(service: Service) -> Iterator[str]:
-    for name in dict.fromkeys(one.name for one in service.clients if one.mesh not in ("", "meshnet")):
+    for name in dict.fromkeys(client.name for client in service.clients if client.mesh not in ("", "meshnet")):
         yield f"{name} is followed from its node on, but its mesh may choose an endpoint by itself"
     if service.spec.get("type") == "LoadBalancer":
         yield "a load balancer that opens its own connections replaces the address before any node does"

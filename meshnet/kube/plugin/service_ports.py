@@ -42,7 +42,7 @@ class ServicePorts:
         inbound = inbound_of(pod.spec) if ports else None
         relayed = loopback_ports(inbound) if inbound else ()
         for listener in checkup.unreachable:
-            if listener.is_assumed and any(one.covers(listener.port) for one in relayed):
+            if listener.is_assumed and any(stored.covers(listener.port) for stored in relayed):
                 continue
             severity = "warning" if listener.is_assumed and inbound is None else "error"
             names = [name for name, key in pod.named_ports if key == (listener.transport, listener.port)]

@@ -51,10 +51,14 @@ def describe_host_side(target: Target, snapshot: Snapshot, diagnosis: Diagnosis)
         if client.uplink and client.result not in BLOCKED
     ]
     if any(gap.kind in ("rules", "sockets", "relays") for gap in snapshot.unseen):
-        sees += [(name, UNKNOWN) for name in (*(one.name for one in containers), *(name for name, _ in sees))]
-    problems = tuple((name, to_problem(one)) for one in diagnosis.findings[:MAX_ENTRIES] for name in one.containers)
-    hides_clients = any(one.kind == "client-address" and not one.containers for one in diagnosis.findings)
-    names = tuple((one.netns, one.name) for one in containers)
+        sees += [
+            (name, UNKNOWN) for name in (*(container.name for container in containers), *(name for name, _ in sees))
+        ]
+    problems = tuple(
+        (name, to_problem(finding)) for finding in diagnosis.findings[:MAX_ENTRIES] for name in finding.containers
+    )
+    hides_clients = any(finding.kind == "client-address" and not finding.containers for finding in diagnosis.findings)
+    names = tuple((container.netns, container.name) for container in containers)
     return HostSide(names, tuple(dict.fromkeys(sees)), problems, target.is_host and hides_clients)
 
 

@@ -30,7 +30,11 @@ def find_stalls(namespace: Namespace, sockets: Sequence[ListeningSocket], proces
     owners = {(sock.transport, sock.port): sock.process for sock in sockets}
     if not owners:
         return []
-    listeners = {inode: one for inode, one in read_listeners(namespace).items() if (one.transport, one.port) in owners}
+    listeners = {
+        inode: listener
+        for inode, listener in read_listeners(namespace).items()
+        if (listener.transport, listener.port) in owners
+    }
     stopped = _held_by_stopped_processes(set(listeners), processes)
     running = {inode: listener for inode, listener in listeners.items() if inode not in stopped}
     for listener in running.values():

@@ -71,7 +71,7 @@ def _from_process(pid: int, inode: int, command: str) -> Target:
     if pod:
         return Target(ref, inode, printable(name, 100), pid, pod[1].replace("_", "-"))
     own_cgroups = Path("/proc/1/cgroup").read_text(errors="replace")  # this host may be a container itself
-    is_container = any(one not in own_cgroups for one in CONTAINER_ID.findall(cgroups))
+    is_container = any(container_id not in own_cgroups for container_id in CONTAINER_ID.findall(cgroups))
     return Target(ref, inode, printable(name, 100), pid, is_container=is_container)
 
 

@@ -65,7 +65,7 @@ def run_isolated(work: Callable[[T], str], items: Sequence[T], seconds: float) -
                     workers.append(_start(work, waiting.pop(), seconds))
             exited, _, _ = select.select([worker.process for worker in workers], [], [], POLL_SECONDS)
             now = time.monotonic()
-            for worker in [one for one in workers if one.process in exited or now - one.started > seconds]:
+            for worker in [worker for worker in workers if worker.process in exited or now - worker.started > seconds]:
                 worker.kill_group()
                 outcome = worker.outcome() if worker.process in exited else ("", f"timed out after {seconds:g} s")
                 worker.process.stop(STOP_SECONDS)

@@ -213,7 +213,7 @@ class Routing:
     def are_neighbours(self, link: Link, source: int, destination: int) -> bool:
         """Return whether a packet goes from one host to another within one of the interface's subnets."""
         family = self.family
-        subnets = (enclosing_cidr(family, one.number, one.prefix) for one in link.addresses if one.family == family)
+        subnets = (enclosing_cidr(family, own.number, own.prefix) for own in link.addresses if own.family == family)
         share_subnet = any(net.contains(family, source) and net.contains(family, destination) for net in subnets)
         return share_subnet and self.address_type(destination) == "UNICAST"
 

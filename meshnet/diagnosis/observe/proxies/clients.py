@@ -105,7 +105,8 @@ def read_sing_box(files: ConfigFiles) -> Iterator[EnvoyListener]:
         if inbound.get("type") in EXPLICIT_PROTOCOLS:
             yield _listener("sing-box", port, "explicit")
         elif inbound.get("type") == "tproxy":
-            yield from (_relayed(outbounds, _listener("sing-box", port, "tproxy", one)) for one in TRANSPORTS)
+            for transport in TRANSPORTS:
+                yield _relayed(outbounds, _listener("sing-box", port, "tproxy", transport))
         elif inbound.get("type") == "redirect":
             yield _relayed(outbounds, _listener("sing-box", port, "redirect"))
 

@@ -65,7 +65,7 @@ class ConfigFiles:
             paths = self.matching(PurePosixPath(path, pattern))
         except NotADirectoryError:
             paths = []
-        return [self.read(one) for one in paths or [PurePosixPath(path)]]
+        return [self.read(file) for file in paths or [PurePosixPath(path)]]
 
     def matching(self, pattern: PurePosixPath) -> list[PurePosixPath]:
         """Expand wildcards in the last component."""

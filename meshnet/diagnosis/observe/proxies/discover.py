@@ -65,7 +65,8 @@ def add_proxy_configurations(programs: Programs) -> Programs:
     listeners = list(programs.envoy_listeners)
     unseen = list(programs.unseen)
     owners = dict.fromkeys(sock.process for sock in programs.sockets if sock.process)
-    for process in islice((one for one in owners if one.name in READERS or unwrap.is_unwrap(one)), MAX_PROCESSES):
+    proxies = (owner for owner in owners if owner.name in READERS or unwrap.is_unwrap(owner))
+    for process in islice(proxies, MAX_PROCESSES):
         configured, gaps = _read(process, [sock for sock in programs.sockets if sock.process == process])
         listeners += configured
         unseen += gaps

@@ -33,8 +33,10 @@ def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
 def parse_haproxy_listeners(text: str) -> list[EnvoyListener]:
     """Only numeric ports and addresses are understood. Raises ValueError for conditional blocks."""
     sections = _parse_sections(text)
-    servers = {name: list(_transparent_servers(one)) for (kind, name), one in sections.items() if kind != "frontend"}
-    binds = ((key, one, port) for key, one in sections.items() for port in one.ports)
+    servers = {
+        name: list(_transparent_servers(section)) for (kind, name), section in sections.items() if kind != "frontend"
+    }
+    binds = ((key, section, port) for key, section in sections.items() for port in section.ports)
     listeners = []
     for (kind, name), section, port in islice(binds, MAX_LISTENERS):
         backends = section.backends[:MAX_UPSTREAMS] + ([name] if kind == "listen" else [])

@@ -40,7 +40,7 @@ def read_relay_ports(files: ConfigFiles) -> set[int]:
     root = _Block([])
     _parse(text, root, include, 0)
     servers = (server for module in root.children for server in module.named("server") if _passes_on(server))
-    listens = (one for server in servers for one in server.named("listen") or [_Block(["listen", "80"])])
+    listens = (listen for server in servers for listen in server.named("listen") or [_Block(["listen", "80"])])
     return set(filter(None, (_listen_port(listen.words[:2][-1]) for listen in listens)))
 
 
@@ -74,7 +74,9 @@ def parse_nginx_listeners(text: str, include: Callable[[str], Iterator[str]]) ->
     """``include`` returns the texts of the files that match a pattern. Raises ValueError for invalid nesting."""
     root = _Block([])
     _parse(text, root, include, 0)
-    listeners = (one for name in ("http", "stream") for module in root.named(name) for one in _listeners(module))
+    listeners = (
+        listener for name in ("http", "stream") for module in root.named(name) for listener in _listeners(module)
+    )
     return list(islice(listeners, MAX_LISTENERS))
 
 
@@ -109,10 +111,10 @@ def _listeners(module: _Block) -> Iterator[EnvoyListener]:
     for server in module.named("server"):
         passes = (_transparent_targets(server, protocol, inherited[protocol]) for protocol in PROTOCOLS)
         targets = list(islice(chain.from_iterable(passes), MAX_UPSTREAMS))
-        endpoints = (parse_endpoint(one, port) for host, port in targets for one in groups.get(host, [host]))
+        endpoints = (parse_endpoint(server, port) for host, port in targets for server in groups.get(host, [host]))
         upstreams = tuple(dict.fromkeys(filter(None, islice(endpoints, MAX_UPSTREAMS))))
         responses = server.named("proxy_responses") or shared_responses
-        is_one_way = any(one.words[1:] == ["0"] for one in responses)
+        is_one_way = any(directive.words[1:] == ["0"] for directive in responses)
         for listen in server.named("listen") or [_Block(["listen", "80"])]:
             port = _listen_port(listen.words[:2][-1])
             if targets and port:

@@ -41,10 +41,10 @@ def relay_endpoint(text: str) -> tuple[str, int]:
 
 def usable_upstreams(outbounds: Sequence[Outbound], transport: Transport) -> tuple[tuple[str, int], ...]:
     """Return the relays, the default's first. Routing rules aren't followed, so any outbound may be meant."""
-    relays = [one for one in outbounds if one.protocol not in NOT_RELAYS]
+    relays = [outbound for outbound in outbounds if outbound.protocol not in NOT_RELAYS]
     if relays and relays[0] is not outbounds[0]:
         return (UNKNOWN_RELAY,)  # most connections go direct
-    return tuple(dict.fromkeys(upstream for one in relays for upstream in one.upstreams(transport)))[:MAX_UPSTREAMS]
+    return tuple(dict.fromkeys(upstream for relay in relays for upstream in relay.upstreams(transport)))[:MAX_UPSTREAMS]
 
 
 def v2ray_outbounds(configs: Sequence[Any]) -> list[Outbound]:
@@ -68,7 +68,7 @@ def sing_box_outbounds(configs: Sequence[Any]) -> list[Outbound]:
     outbounds = [_sing_box_outbound(entry) for config in configs for entry in config.get("outbounds") or ()]
     routes = [config.get("route") or {} for config in configs]
     defaults = [route["final"] for route in routes if route.get("final")]
-    outbounds.sort(key=lambda one: one.tag not in defaults)
+    outbounds.sort(key=lambda outbound: outbound.tag not in defaults)
     return outbounds if any(route.get("rules") for route in routes) else outbounds[:1]
 
 

@@ -27,13 +27,20 @@ def is_unwrap(process: Process) -> bool:
 
 def stored_listeners(stored: Stored, sockets: Sequence[ListeningSocket]) -> Iterator[EnvoyListener]:
     """Yield the open listeners of the stored specs' ``unwrap`` entries."""
-    open_ports = {(one.transport, one.port) for one in sockets}
-    entries = (entry for one in stored.specs if isinstance(one.spec, HostSpec) for entry in one.spec.unwrap)
-    for entry in (one for one in entries if not one.container):
+    open_ports = {(socket.transport, socket.port) for socket in sockets}
+    entries = (
+        entry
+        for stored_spec in stored.specs
+        if isinstance(stored_spec.spec, HostSpec)
+        for entry in stored_spec.spec.unwrap
+    )
+    for entry in (entry for entry in entries if not entry.container):
         for unwrap in (Unwrap.from_entry(entry, transport, 0) for transport in entry.transports):
-            ports = sorted({one.port for one in unwrap.listen if (unwrap.transport, one.port) in open_ports})
+            ports = sorted(
+                {endpoint.port for endpoint in unwrap.listen if (unwrap.transport, endpoint.port) in open_ports}
+            )
             for port in ports[:MAX_UPSTREAMS]:
-                targets = tuple((one.host, unwrap.target_port(one, port)) for one in unwrap.targets)
+                targets = tuple((target.host, unwrap.target_port(target, port)) for target in unwrap.targets)
                 yield _listener(unwrap.transport, port, targets)
 
 

@@ -60,7 +60,7 @@ def _namespace_of_client(symptom: Symptom, namespaces: Sequence[Namespace]) -> N
         return namespaces[0]
     for namespace in namespaces:
         addresses = (address for link in read_network_config(namespace).links for address in link.addresses)
-        if any((one.family, one.number) == (symptom.family, symptom.source) for one in addresses):
+        if any((address.family, address.number) == (symptom.family, symptom.source) for address in addresses):
             return namespace
     raise UsageError(
         f"--try cannot connect from {format_address(symptom.family, symptom.source)}, which is another machine",

@@ -69,10 +69,10 @@ def without_hashes(sightings: Sequence[Sighting]) -> list[Sighting]:
     numbers = {0: 0}
 
     def renumber(content: Content) -> Content:
-        digest, gist = (numbers.setdefault(one, len(numbers)) for one in (content.digest, content.gist))
+        digest, gist = (numbers.setdefault(digest, len(numbers)) for digest in (content.digest, content.gist))
         return replace(content, digest=digest, gist=gist)
 
-    return [replace(one, contents=tuple(map(renumber, one.contents))) for one in sightings]
+    return [replace(sighting, contents=tuple(map(renumber, sighting.contents))) for sighting in sightings]
 
 
 def _prelude(packet: Sighting, data: bytes) -> Content | None:

@@ -105,7 +105,7 @@ class _Recorder:
                 self._capture_in(container)
         with suppress(OSError, MeshnetError):
             programs = read_programs(namespace)
-            self._earlier = {(one.address, one.port) for one in _connecting(programs.connections)}
+            self._earlier = {(connection.address, connection.port) for connection in _connecting(programs.connections)}
             self._first_listeners = programs.sockets
 
     def _capture_in(self, namespace: Namespace) -> None:
@@ -167,12 +167,14 @@ class _Recorder:
         self._notice(packet)
         if len(self._sightings) >= MAX_PENDING:
             # The newest packets may be related in a way that isn't visible yet.
-            related = (one for one in self._related({}, now) if one.is_on_wire or one.point == "conntrack")
+            related = (
+                sighting for sighting in self._related({}, now) if sighting.is_on_wire or sighting.point == "conntrack"
+            )
             self._sightings = list(dict.fromkeys((*related, *self._sightings[-NEWEST_KEPT:])))
 
     def _related(self, numbers: tracing.RuleNumbers, now: int) -> list[Sighting]:
         sightings = [*self._traced(numbers), *self._sightings]
-        if not any(self._symptom.port in one.ports for one in sightings):
+        if not any(self._symptom.port in sighting.ports for sighting in sightings):
             return []
         return related_sightings(self._symptom, with_wire_times(sightings), now)
 
@@ -222,16 +224,18 @@ class _Recorder:
         if self._samples_due:
             self._sample()
         sightings = without_hashes(self._related(self._rule_numbers(), milliseconds))
-        used = sorted({0} | {one.place for one in sightings})
+        used = sorted({0} | {sighting.place for sighting in sightings})
         programs = {place: read_programs(self.namespaces[place]) for place in used}
-        senders = {(one.transport, *one.sender) for one in sightings}
-        logged = (one for place in used for one in read_reasons(self.namespaces[place], self._start))
-        reasons = dict.fromkeys(one for one in logged if (one.transport, one.source, one.source_port) in senders)
+        senders = {(sighting.transport, *sighting.sender) for sighting in sightings}
+        logged = (reason for place in used for reason in read_reasons(self.namespaces[place], self._start))
+        reasons = dict.fromkeys(
+            reason for reason in logged if (reason.transport, reason.source, reason.source_port) in senders
+        )
         followed = Packets(sightings).latest_attempts(self._symptom, milliseconds)
         return Recording(
             self._symptom,
             milliseconds,
-            tuple(replace(one, place=used.index(one.place)) for one in sightings),
+            tuple(replace(sighting, place=used.index(sighting.place)) for sighting in sightings),
             tuple(self._place(place, programs[place], sightings) for place in used),
             tuple(dict.fromkeys(find_tun_owners(programs[0].processes))),
             tuple(self._silent),
@@ -244,14 +248,17 @@ class _Recorder:
 
     def _place(self, place: int, programs: Programs, sightings: list[Sighting]) -> Place:
         """Return a namespace with the sockets that the recorded packets belong to."""
-        ports = {one.ports for one in sightings} | self._budget.pauses.keys()
+        ports = {sighting.ports for sighting in sightings} | self._budget.pauses.keys()
         sampled = (*self._connections.get(place, {}), *programs.connections)
-        connections = [one for one in sampled if tuple(sorted((one.port, one.peer_port))) in ports]
+        connections = [socket for socket in sampled if tuple(sorted((socket.port, socket.peer_port))) in ports]
         connections += [] if place else self._unsent_connections()
-        answering = {one.source_port for one in sightings if one.flags & SYN and not one.can_open}
-        gone = answering - {one.port for one in programs.sockets}
-        sockets = (*programs.sockets, *(one for one in self._first_listeners if one.port in gone and not place))
-        clients = {one.source_port for one in sightings}
+        answering = {sighting.source_port for sighting in sightings if sighting.flags & SYN and not sighting.can_open}
+        gone = answering - {socket.port for socket in programs.sockets}
+        sockets = (
+            *programs.sockets,
+            *(listener for listener in self._first_listeners if listener.port in gone and not place),
+        )
+        clients = {sighting.source_port for sighting in sightings}
         waiting = self._unaccepted.get(place, {})
         return Place(
             str(self.namespaces[place].ref),
@@ -265,11 +272,15 @@ class _Recorder:
     def _unsent_connections(self) -> list[Connection]:
         """Return the new sockets that kept waiting for a handshake, although no interface carried their SYN."""
         # NAT may change a SYN's addresses before the capture, but it keeps the source port unless that is taken.
-        sent = {one.source_port for one in self._sightings if one.can_open and one.transport == "tcp"}
+        sent = {
+            sighting.source_port for sighting in self._sightings if sighting.can_open and sighting.transport == "tcp"
+        }
         return [
-            one
-            for one, samples in self._waiting.items()
-            if samples > 1 and one.port not in sent and (one.address, one.port) not in self._earlier
+            connection
+            for connection, samples in self._waiting.items()
+            if samples > 1
+            and connection.port not in sent
+            and (connection.address, connection.port) not in self._earlier
         ][:MAX_ONWARD]
 
     def _traced(self, numbers: tracing.RuleNumbers) -> list[Sighting]:
@@ -290,4 +301,4 @@ class _Recorder:
 
 
 def _connecting(connections: Iterable[Connection]) -> list[Connection]:
-    return [one for one in connections if one.state == "syn-sent"]
+    return [connection for connection in connections if connection.state == "syn-sent"]

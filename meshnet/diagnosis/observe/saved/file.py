@@ -107,7 +107,8 @@ def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 def _check_consistency(observation: Observation) -> None:
-    if (recording := observation.recording) and any(one.place >= len(recording.places) for one in recording.sightings):
+    recording = observation.recording
+    if recording and any(sighting.place >= len(recording.places) for sighting in recording.sightings):
         raise ValueError("recording: sightings: a place is missing")
     if len({(state.family, dump.variant) for state in observation.dumps.iptables for dump in state.variants}) != 4:
         raise ValueError("rules: iptables: expected both variants of both families")
