@@ -117,7 +117,9 @@ def _confines_arriving_dns(capture: Capture) -> bool:
 def _stops_query(combined: CombinedSpecs, container: Container, server: Cidr) -> bool:
     """Return whether the rules would capture or reject a query that the container sent itself."""
     for network in container.networks:
-        for source, target in own_queries(network.addresses, server, REMOTE_CLIENTS) if network.bridge else ():
+        if not network.bridge:
+            continue
+        for source, target in own_queries(network.addresses, server, REMOTE_CLIENTS):
             query = Flow("in", source.family, "udp", source.network, target, DNS_PORT, network.bridge, mac=network.mac)
             if combined.predict(replace(query, forwarded=True)).disposition != "direct":
                 return True

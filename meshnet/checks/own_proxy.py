@@ -42,8 +42,9 @@ def own_proxy_warnings(combined: CombinedSpecs) -> Iterator[str]:
         yield from _hidden_domains(spec, own_proxy(spec, combined.facts).groups())
         if spec.upstreams and not all(group.is_local for group in groups):
             yield from _bridged_neighbours(combined, spec)
-        for cidr in spec.names.cidrs if with_names else ():
-            yield from _range_in_use(combined, cidr)
+        if with_names:
+            for cidr in spec.names.cidrs:
+                yield from _range_in_use(combined, cidr)
         if any(group.is_local for group in groups):
             yield from _loops(combined, spec, groups)
         if any(group.is_local for group in with_names):

@@ -46,7 +46,8 @@ def _is_private_group(status: os.stat_result) -> bool:
     if status.st_gid == 0:
         return True
     try:
-        group, owner = grp.getgrgid(status.st_gid), pwd.getpwuid(status.st_uid).pw_name
+        group = grp.getgrgid(status.st_gid)
+        owner = pwd.getpwuid(status.st_uid).pw_name
     except KeyError:
         return False
     return group.gr_name == owner and set(group.gr_mem) <= {owner}

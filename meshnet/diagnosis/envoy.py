@@ -19,8 +19,10 @@ MAX_UPSTREAMS = 100
 ORIGINAL_DST = "envoy.filters.listener.original_dst"
 ORIGINAL_SRC = "envoy.filters.listener.original_src"
 
-UNKNOWN_RELAY, OTHER_TRANSPORT = ("0.0.0.0", 1), ("0.0.0.0", 0)  # noqa: S104 (nothing binds to it)
-"""Upstreams that stand for a relay whose address is unknown, and for one that is reached over the other transport."""
+UNKNOWN_RELAY = ("0.0.0.0", 1)  # noqa: S104 (nothing binds to it)
+"""The upstream that stands for a relay whose address is unknown."""
+OTHER_TRANSPORT = ("0.0.0.0", 0)  # noqa: S104 (nothing binds to it)
+"""The upstream that stands for a relay that is reached over the other transport."""
 
 ListenerMode = Literal["any", "explicit", "redirect", "tproxy", "one-way"]
 """How a listener learns the destination: from a client that is configured to use it, or from REDIRECT or TPROXY.
@@ -143,7 +145,8 @@ def _find(node: object, key: str) -> Iterator[Any]:
     if isinstance(node, dict) and key in node:
         yield node[key]
     elif isinstance(node, dict | list):
-        for child in node.values() if isinstance(node, dict) else node:
+        children = node.values() if isinstance(node, dict) else node
+        for child in children:
             yield from _find(child, key)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any
 
-from meshnet.core.model.cidr import ADDRESS_BITS, Cidr, Family, enclosing_cidr, parse_address
+from meshnet.core.model.cidr import ADDRESS_BITS, Cidr, enclosing_cidr, parse_address
 from meshnet.core.model.errors import InvalidValue, UnknownSyntax, UsageError
 from meshnet.core.model.marks import FULL_MASK, Mark
 from meshnet.core.model.observed.network import (
@@ -105,7 +105,12 @@ class SavedNetwork:
 
     def route(self, kind: str, destination: str, options: dict[str, str]) -> Route:
         gateway = "" if options.get("via") in ("inet", "inet6") else options.get("via", "")
-        family: Family = parse_address(gateway)[0] if gateway else 6 if "pref" in options else 4
+        if gateway:
+            family = parse_address(gateway)[0]
+        elif "pref" in options:
+            family = 6
+        else:
+            family = 4
         return Route(
             Cidr(family, 0, 0) if destination == "default" else _parse_cidr(destination),
             self.table(options.get("table", "main")),

@@ -136,22 +136,19 @@ class Report:
         for (reason, remedy), places in self._gaps.items():
             sections.append(_section("not checked: ", ", ".join(sorted(places)), reason, remedy))
         counts = ", ".join(f"{count} {state}" for state, count in self._counts().items() if count)
-        total = f"{len(self.rows)} {self.noun}{'s' * (len(self.rows) != 1)}"
+        noun = self.noun if len(self.rows) == 1 else f"{self.noun}s"
+        total = f"{len(self.rows)} {noun}"
         return "\n\n".join([*sections, f"{total}: {counts}" if counts else total])
 
     def _table(self) -> Iterator[str]:
         header = (self.noun.upper(), "NODE" if self.noun == "pod" else "PID", "MESH", "STATE", "APP SEES", "FINDINGS")
-        rows = (
-            (
-                row.name,
-                row.node or row.pid or "-",
-                row.mesh or "-",
-                row.state,
-                ", ".join(row.app_sees) + "*" * row.assumed or "-",
-                ", ".join(row.findings) or row.reason,
-            )
-            for row in sorted(self.rows)
-        )
+        rows = []
+        for row in sorted(self.rows):
+            app_sees = ", ".join(row.app_sees)
+            if row.assumed:
+                app_sees += "*"
+            findings = ", ".join(row.findings) or row.reason
+            rows.append((row.name, row.node or row.pid or "-", row.mesh or "-", row.state, app_sees or "-", findings))
         yield table(header, rows)
         if any(row.assumed for row in self.rows):
             yield paragraph("inferred from the rules, because the proxy had no connection open", "* ")
@@ -164,7 +161,11 @@ class Report:
         lines = [self._list([row.name for row in group.members], limit), problem.rule, *problem.details]
         yield from (paragraph(line, "   ") for line in lines if line)
         # Commands name a process, so they are right for one member only.
-        place = f" for {first.name}{f', on {first.node}' if first.node else ''}" if problem.commands else ""
+        place = ""
+        if problem.commands:
+            place = f" for {first.name}"
+            if first.node:
+                place += f", on {first.node}"
         yield paragraph(f"fix{place}: {problem.fix}{'' if problem.tried else ' (not tried)'}", "   ")
 
     def _list(self, names: list[str], limit: int | None) -> str:

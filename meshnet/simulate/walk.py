@@ -123,7 +123,8 @@ class SimulatedNamespace:
     def _add_established_socket(self, flow: Flow, protocol: int) -> None:
         """Register the application's socket for an inbound flow that is already established."""
         sock = Sock("application", flow.family, protocol, flow.destination, flow.port)
-        sock.peer, sock.peer_port = flow.source, flow.source_port
+        sock.peer = flow.source
+        sock.peer_port = flow.source_port
         self.sockets.connect(sock)
 
     def send(self, packet: Packet, sock: Sock) -> PacketResult:

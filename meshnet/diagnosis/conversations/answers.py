@@ -166,8 +166,10 @@ def _answer(system: System, question: Question) -> Answer:
     proxy = _proxy_socket(system, question)
     if proxy and _has_wrong_mode(system, question, proxy):
         return replace(_follow(system, question, proxy, None), result="fails", has_wrong_mode=True)
+    if not proxy:
+        return _follow(system, question, proxy, None)
     answers = []
-    for way in proxy_models(system, question, proxy) if proxy else ():
+    for way in proxy_models(system, question, proxy):
         answers.append(_follow(system, question, proxy, way))
         if answers[-1].result == "works":
             return answers[-1]

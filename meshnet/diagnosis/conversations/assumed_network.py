@@ -158,11 +158,16 @@ def _with_uplink(system: System, network: NetworkConfig) -> NetworkConfig:
 def _with_clients(system: System, network: NetworkConfig) -> NetworkConfig:
     """Add a route to a client for each rule that selects clients by address."""
     intent = system.snapshot.loaded_rules.intent
+    if not intent:
+        return network
     family = system.family
     routes = []
-    for selector in (capture.selector for capture in acting_captures(intent)) if intent else ():
+    for capture in acting_captures(intent):
+        selector = capture.selector
         link = (selector.interfaces or ("eth0",))[0].replace("+", "0")
-        for first, last in selector.sources.ranges(family)[:1] if selector.sources and network.link(link) else ():
+        if not selector.sources or not network.link(link):
+            continue
+        for first, last in selector.sources.ranges(family)[:1]:
             routes.append(unicast_route(Cidr(family, min(first + 7, last), ADDRESS_BITS[family]), link))
     return value.replace(network, routes=(*network.routes, *routes))
 

@@ -146,7 +146,13 @@ def changes_destination(hop: Hop) -> bool:
 
 def find_captures(rules: RuleSet, purpose: str, hook: str = "") -> list[Capture]:
     """Return the shortest paths first. More than MAX_CAPTURES means that the list is cut short."""
-    hooks = (hook,) if hook else ("POSTROUTING",) if purpose == "share" else ("PREROUTING", "OUTPUT")
+    hooks: tuple[str, ...]
+    if hook:
+        hooks = (hook,)
+    elif purpose == "share":
+        hooks = ("POSTROUTING",)
+    else:
+        hooks = ("PREROUTING", "OUTPUT")
     paths = (path for table in rules.tables for path in _paths(table, rules.family, purpose, hooks))
     return [Capture(purpose, path) for path in islice(paths, MAX_CAPTURES + 1)]
 

@@ -196,8 +196,11 @@ def _configured_upstreams(system: System) -> Iterator[Upstream]:
             continue
         # A sender in the tailnet names other clients. Tailscale's firewall would drop its own address on lo.
         links = [link for link in system.addresses if not (listener.program in HEADER_READERS and is_tailscale(link))]
-        for server, port in servers if is_known else _possible_backends(system, socket):
-            for entry in _for_client(system, socket, server, port, links) if server is not None else ():
+        backends = servers if is_known else _possible_backends(system, socket)
+        for server, port in backends:
+            if server is None:
+                continue
+            for entry in _for_client(system, socket, server, port, links):
                 yield socket, replace(entry, mark=listener.mark, state=entry.state if is_known else "presumed")
 
 

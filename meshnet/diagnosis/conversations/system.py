@@ -165,7 +165,8 @@ class System:
         if self.is_live:
             nearby.reverse()  # the first address is often the node, which rules treat specially
         candidates = [address for address in nearby if subnet.contains(self.family, address)]
-        candidates += [self.remote + 1] * (link == self.uplink)
+        if link == self.uplink:
+            candidates.append(self.remote + 1)
         candidates += [min(cidr.network + 9, cidr.last) for cidr in self.networks_behind(link)[:2]]
         return list(filter(self.is_external, candidates))
 

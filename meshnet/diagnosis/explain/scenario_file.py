@@ -181,7 +181,8 @@ def parse_cases(text: str, file_name: str) -> tuple[Case, ...]:
         # Each value is a description that starts with an address, such as "10.0.0.2/24 on eth0, …".
         client_ip, _, _ = topology["client"].split()[0].partition("/")
         pod_ip, _, prefix_length = topology["pod"].split()[0].partition("/")
-        client, pod_address = _parse_ipv4(client_ip), format_address(4, _parse_ipv4(pod_ip))
+        client = _parse_ipv4(client_ip)
+        pod_address = format_address(4, _parse_ipv4(pod_ip))
         bare = bare_network(PodSettings((f"{pod_address}/{int(prefix_length)}",), forward=False))
         routed = _with_policy_routing(bare, topology.get("policy_routing", ""))
         for number, case in enumerate(document["cases"]):

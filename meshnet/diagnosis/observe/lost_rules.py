@@ -25,7 +25,8 @@ def read_lost_rules(namespace: Namespace, stored: Stored, dumps: RuleDumps) -> t
             update = applied_specs.active(session)
             if not update.changes().differences:
                 return ()
-            plan, installed = session.compile(update.specs), session.installed_plan()
+            plan = session.compile(update.specs)
+            installed = session.installed_plan()
             lost = (_needed_ids(plan) - _ids(installed)) | _for_moved_containers(plan, installed, update.facts)
     except MeshnetError:
         return ()

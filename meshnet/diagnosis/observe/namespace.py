@@ -113,7 +113,9 @@ def observe_namespace(
         add_envoy(programs, namespace, network) if envoy_config is None else add_envoy_file(programs, envoy_config)
     )
     inherits_mark = read_sysctl(namespace, "net.ipv4.tcp_fwmark_accept").strip() != "0"
-    programs, cgroups = add_proxy_configurations(programs), read_cgroups(dumps, programs.processes)
+    processes = programs.processes
+    programs = add_proxy_configurations(programs)
+    cgroups = read_cgroups(dumps, processes)
     stored = _read_store(namespace)
     listeners = dict.fromkeys((*programs.envoy_listeners, *unwrap.stored_listeners(stored, programs.sockets)))
     programs = replace(programs, envoy_listeners=tuple(listeners))

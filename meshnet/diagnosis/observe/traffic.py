@@ -22,9 +22,9 @@ from meshnet.diagnosis.observe.host import conntrack_usage
 from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
 from meshnet.diagnosis.snapshot import Unseen
 
+# The limits for each of two dumps: the entries with a reply, and those without.
 MAX_ENTRIES = 5_000
 DUMP_SECONDS = 0.3
-"""For each of two dumps: the entries with a reply, and those without."""
 
 MAX_ATTEMPTS = 96
 MAX_OF_A_KIND = 12

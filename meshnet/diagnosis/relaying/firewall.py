@@ -34,9 +34,10 @@ from meshnet.simulate.world import SimulatedKernel
 
 UNICAST: dict[Family, Ranges] = {4: ((1 << 24, 0xDFFFFFFF),), 6: ((1 << 112, (0xFF << 120) - 1),)}
 MAX_STEPS = 600_000
+"""Limits the search to a few seconds. A step is about one comparison of an address or a port."""
 STEPS_PER_PACKET = 50
 RANGES_PER_STEP = 20
-"""Limits the search to a few seconds. A step is about one comparison of an address or a port."""
+
 NAT_PRIORITY = -100
 MAX_EXITS = 8
 
@@ -88,7 +89,8 @@ class Firewall:
         self._rules = RuleSet(self.family, tuple(map(_foreign_part, rules.tables)))
         self._network = replace(network, assume_listeners=True)
         self._routes = [route for route in network.routes if route.family == self.family and route.kind != "local"]
-        self._routing, self._pod = Routing(network, self.family), _UnindexedPod([self._rules], self._network)
+        self._routing = Routing(network, self.family)
+        self._pod = _UnindexedPod([self._rules], self._network)
         self._redirecting: dict[int, SimulatedNamespace] = {}
         self._without: dict[str, Firewall] = {}
         self._other_family = other_family
@@ -227,7 +229,9 @@ class Firewall:
             return verdict
         for_proxy = _verdict(self._walk_as_proxy(flow, route), route)
         is_kept = for_proxy.effect == "stops" or (for_proxy.effect, for_proxy.table) == (verdict.effect, verdict.table)
-        return FirewallVerdict("" if verdict.effect == "stops" else verdict.link) if is_kept else verdict
+        if not is_kept:
+            return verdict
+        return FirewallVerdict("" if verdict.effect == "stops" else verdict.link)
 
     def _walk_as_proxy(self, flow: Flow, route: RouteResult) -> Trace:
         source = route.source or self._routing.select_source(route.link, flow.destination, route.gateway) or 0

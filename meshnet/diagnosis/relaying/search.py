@@ -76,11 +76,12 @@ def _passages(policy: Policy, survey: Survey, services: Services) -> Iterator[Pa
         is_link_local = survey.place(flows) == "link"
         rule = verdict.hop.rule.display_text if verdict.hop and verdict.hop.rule else ""
         is_relayed = False
-        for name, relay in relays.items() if is_link_local or (culprit, rule) not in passed else ():
-            if culprit and (flow := relay.example(firewall, flows, verdict.link)):
-                is_relayed = True
-                passed.add((culprit, rule))
-                yield Passage(culprit, rule, name, flow, survey)
+        if is_link_local or (culprit, rule) not in passed:
+            for name, relay in relays.items():
+                if culprit and (flow := relay.example(firewall, flows, verdict.link)):
+                    is_relayed = True
+                    passed.add((culprit, rule))
+                    yield Passage(culprit, rule, name, flow, survey)
         if is_relayed or not is_link_local:
             survey.classes.append((flows, verdict))
 

@@ -132,7 +132,8 @@ def build_additions(
     if check_port is not None:
         _require_rules(proxy)
         ports = (*ports, spec.inbound.port.first)
-    ports = (*ports, *[ENVOY_ADMIN_PORT] * bool(envoy))
+    if envoy:
+        ports = (*ports, ENVOY_ADMIN_PORT)
     warnings = (UNCHECKED,) if cni and check_port is None else ()
     return Additions(spec, {annotation: text}, containers, volumes, tuple(dict.fromkeys(ports)), warnings)
 

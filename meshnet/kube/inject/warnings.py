@@ -73,7 +73,9 @@ def _header_warnings(ports: list[Object], number_key: str, inbound: Inbound) -> 
     """The proxy reads headers only on TCP. X-Forwarded-For promises nothing else, unless there is no TCP port."""
     others = [port for port in ports if text_at(port, "protocol") not in ("", "TCP")]
     names = [printable(f"{port.get(number_key)}/{port['protocol']}", 20) for port in others]
-    listed = ", ".join(names[:MAX_PORTS_SHOWN]) + ", …" * (len(names) > MAX_PORTS_SHOWN)
+    listed = ", ".join(names[:MAX_PORTS_SHOWN])
+    if len(names) > MAX_PORTS_SHOWN:
+        listed += ", …"
     if others and inbound.client_address == "proxy-protocol":
         yield (
             f"the proxy reads PROXY headers only on TCP, so on {listed} the application gets them raw, or sees the "

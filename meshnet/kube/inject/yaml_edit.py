@@ -122,7 +122,9 @@ class _Editor:
         prefix = self._line_prefix(start)
         end = self._text.find("\n", value.end - 1) + 1 or len(self._text)
         if prefix.strip():
-            self.splices.append((start, end + len(prefix) * self._text.startswith(" " * len(prefix), end), ""))
+            if self._text.startswith(" " * len(prefix), end):
+                end += len(prefix)
+            self.splices.append((start, end, ""))
         else:
             self.splices.append((start - len(prefix), end, ""))
 
@@ -130,14 +132,16 @@ class _Editor:
         self._forget(node)
         end = node.start + len(self._text[node.start : node.end].rstrip())  # a block scalar includes its line break
         if key is None:
-            self.splices.append((node.start, end, " " * (node.start == end) + _flow(data)))
+            separator = " " if node.start == end else ""
+            self.splices.append((node.start, end, separator + _flow(data)))
             return
         start = self._text.index(":", key.end) + 1
         if "#" in (gap := self._text[start : node.start]):
             start += len(gap.rstrip())
         indent = "\n" + " " * (len(self._line_prefix(key.start)) + 2)
         if _is_inline(data):
-            replacement = "" if data is None else (indent if "#" in gap else " ") + _flow(data)
+            separator = indent if "#" in gap else " "
+            replacement = "" if data is None else separator + _flow(data)
         else:
             replacement = "".join(indent + line for line in _block(data))
         self.splices.append((start, max(start, end), replacement))

@@ -104,7 +104,8 @@ class _Builder:
             node.alias_of = self._anchors.get(str(event.anchor))
             if node.alias_of is None:
                 raise _InvalidNode(f"the alias *{event.anchor} is undefined or contains itself", event)
-            node.data, node.size = node.alias_of.data, node.alias_of.size
+            node.data = node.alias_of.data
+            node.size = node.alias_of.size
             self._value_count += node.size - 1
             if self._value_count > MAX_VALUES:
                 raise TooManyValues(self._name)
@@ -126,10 +127,11 @@ class _Builder:
                 break
             node.children.append(self._build(event, depth + 1))
         is_list = isinstance(start, events.SequenceStartEvent)
-        for key, value in [] if is_list else node.pairs:
-            if value.start == value.end:  # the parser may place an empty value at the next token
-                colon = COLON.match(self._text, key.end)
-                value.start = value.end = colon.end() if colon else key.end
+        if not is_list:
+            for key, value in node.pairs:
+                if value.start == value.end:  # the parser may place an empty value at the next token
+                    colon = COLON.match(self._text, key.end)
+                    value.start = value.end = colon.end() if colon else key.end
         node.is_flow = bool(start.flow_style)
         node.end = event.end_mark.index if node.is_flow else node.children[-1].end
         node.data = [child.data for child in node.children] if is_list else _mapping(node, start)
@@ -140,7 +142,9 @@ def _scalar(event: Any) -> Any:
     tag = event.tag and event.tag.rpartition(":")[2]
     if tag == "str" or (event.style and tag not in ("null", "bool", "int", "float")):
         return str(text)
-    return CONSTANTS[text] if text in CONSTANTS else int(text) if DECIMAL.fullmatch(text) else Unquoted(text)
+    if text in CONSTANTS:
+        return CONSTANTS[text]
+    return int(text) if DECIMAL.fullmatch(text) else Unquoted(text)
 
 
 def _mapping(node: Node, start: Any) -> dict[Any, Any]:
@@ -152,7 +156,8 @@ def _mapping(node: Node, start: Any) -> dict[Any, Any]:
         if not is_merge_key(key):
             own[key.data] = value.data
             continue
-        for source in value.data if isinstance(value.data, list) else [value.data]:
+        merged = value.data if isinstance(value.data, list) else [value.data]
+        for source in merged:
             if not isinstance(source, dict):
                 raise _InvalidNode("<< needs a mapping", start)
             sources.append(source)

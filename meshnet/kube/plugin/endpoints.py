@@ -35,7 +35,9 @@ def port_key(port: Object) -> tuple[str, str]:
 def read_endpoints(slices: Sequence[Object], namespace: str) -> Iterator[Endpoint]:
     for endpoint_slice in slices:
         ports = {port_key(port): port["port"] for port in objects_at(endpoint_slice, "ports") if port.get("port")}
-        for entry in objects_at(endpoint_slice, "endpoints") if endpoint_slice.get("addressType") != "FQDN" else ():
+        if endpoint_slice.get("addressType") == "FQDN":
+            continue
+        for entry in objects_at(endpoint_slice, "endpoints"):
             if not entry.get("addresses"):
                 continue
             target = mapping_at(entry, "targetRef")

@@ -100,7 +100,9 @@ def _installed_route_kinds(kubectl: Kubectl) -> dict[str, tuple[str, str]]:
     """Return each kind's API and resource. Listing can't tell, because RBAC also refuses kinds that don't exist."""
     kinds: dict[str, tuple[str, str]] = {}
     for group in objects_at(kubectl.get_path("apis"), "groups"):
-        for version in objects_at(group, "versions") if group.get("name") in (GATEWAY_API, OPENSHIFT_API) else ():
+        if group.get("name") not in (GATEWAY_API, OPENSHIFT_API):
+            continue
+        for version in objects_at(group, "versions"):
             api = f"apis/{text_at(version, 'groupVersion')}"
             for resource in objects_at(kubectl.get_path(api), "resources"):
                 if resource.get("kind") in BACKEND_READERS and "/" not in text_at(resource, "name"):

@@ -13,9 +13,9 @@ from meshnet.kube.checkup import Checkup, Problem
 from meshnet.kube.membership import SIDECARS
 from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at, text_at, value_at
 
+# How long a restart is reported. Between two crashes, a container without a probe counts as ready.
 RECENT_SECONDS = 60
 RECENT_PROXY_SECONDS = 600
-"""How long a restart is reported. Between two crashes, a container without a probe counts as ready."""
 NUMBER = re.compile(r"(?<![\w.])\d{2,5}(?![\w.])")
 LOGS = "read its log with kubectl logs --previous"
 DESCRIBE = "see its probes and events with kubectl describe pod"

@@ -64,11 +64,13 @@ def build_job(settings: JobSettings, number: int, node: str, subjects: Sequence[
 def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
     pod_seconds = max(1, min(POD_SECONDS, settings.seconds / 2))
     command = ["meshnet", "doctor", "--all", f"--timeout={pod_seconds:g}", f"--for-kubectl={','.join(subjects)}"]
+    if settings.snapshots:
+        command.append("--snapshots")
     return {
         "name": "scan",
         "image": settings.image,
         "imagePullPolicy": "IfNotPresent",
-        "command": command + ["--snapshots"] * settings.snapshots,
+        "command": command,
         "env": [{"name": "XTABLES_LOCKFILE", "value": "/dev/shm/xtables.lock"}],  # noqa: S108  the root is read-only
         # A kubelet refuses a pod whose requests don't fit, and a busy node is the one to look at.
         "resources": {"requests": {"cpu": "0", "memory": "0"}, "limits": {"memory": "1Gi"}},

@@ -143,7 +143,9 @@ class Cluster:
             covered.add((pod.node, family_of(address)))
             snapshot = self._node_snapshot(pod.node)
             link = _link_to(snapshot, address) if isinstance(snapshot, Snapshot) else None
-            for own in link.addresses if link and link.is_bridge else ():
+            if not link or not link.is_bridge:
+                continue
+            for own in link.addresses:
                 host_bits = ADDRESS_BITS[own.family] - own.prefix
                 neighbour = format_address(own.family, (own.number | ((1 << host_bits) - 1)) - 1)
                 is_same_subnet = (own.number ^ address_to_int(address)) >> host_bits == 0

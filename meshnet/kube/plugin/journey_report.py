@@ -34,7 +34,9 @@ def to_text(service: Service, journeys: Sequence[Journey], *, verbose: bool) -> 
     remarks: dict[JourneyStep, int] = {}
     rows: dict[tuple[str, ...], list[Journey]] = {}
     for journey in journeys:
-        hops = [hop for hop in journey.hops if hop.new_source] + [journey.hops[-1]] * (journey.result != "works")
+        hops = [hop for hop in journey.hops if hop.new_source]
+        if journey.result != "works":
+            hops.append(journey.hops[-1])
         numbers = [str(remarks.setdefault(_general(hop), len(remarks) + 1)) for hop in hops]
         rows.setdefault((*_describe(journey.entrance), _outcome(journey), ", ".join(numbers)), []).append(journey)
     cells = [(*key[:3], _endpoints(members), *key[3:]) for key, members in rows.items()]
@@ -50,10 +52,11 @@ def to_text(service: Service, journeys: Sequence[Journey], *, verbose: bool) -> 
         lines.append(paragraph("inferred from the rules, because the proxy had no connection open", "* "))
     for hop, number in remarks.items():
         lines += ["", *_describe_remark(hop, f"{number}. ")]
-    for journey in journeys if verbose else ():
-        client, destination, _ = _describe(journey.entrance)
-        hop_rows = [(hop.place, hop.action, f"from {hop.new_source or hop.source}") for hop in journey.hops]
-        lines += ["", paragraph(f"{client} > {destination}, {journey.share:.0%}:"), table((), hop_rows, "   ")]
+    if verbose:
+        for journey in journeys:
+            client, destination, _ = _describe(journey.entrance)
+            hop_rows = [(hop.place, hop.action, f"from {hop.new_source or hop.source}") for hop in journey.hops]
+            lines += ["", paragraph(f"{client} > {destination}, {journey.share:.0%}:"), table((), hop_rows, "   ")]
     for gap in service.front_proxies.unseen:
         lines += ["", paragraph(gap, "unknown: ")]
     if not remarks and not service.front_proxies.unseen:
@@ -76,9 +79,8 @@ def _describe(entrance: Entrance) -> tuple[str, str, str]:
 def _outcome(journey: Journey) -> str:
     if journey.app_sees is None:
         return journey.result
-    return (
-        "client" if journey.app_sees == journey.entrance.client.address else journey.app_sees
-    ) + "*" * journey.assumed
+    source = "client" if journey.app_sees == journey.entrance.client.address else journey.app_sees
+    return f"{source}*" if journey.assumed else source
 
 
 def _endpoints(journeys: Sequence[Journey]) -> str:

@@ -50,7 +50,12 @@ def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
     uids = (text_at(pod, "metadata", "annotations", "kubernetes.io/config.mirror"), text_at(pod, "metadata", "uid"))
     uid = next((uid for uid in uids if UID.fullmatch(uid)), "") if _is_static(pod) else uids[1]
     phase = text_at(pod, "status", "phase")
-    idle = "finished" if phase in ("Succeeded", "Failed") else "" if node else "not scheduled"
+    if phase in ("Succeeded", "Failed"):
+        idle = "finished"
+    elif not node:
+        idle = "not scheduled"
+    else:
+        idle = ""
     return Pod(
         f"{namespace}/{text_at(pod, 'metadata', 'name')}",
         sys.intern(node),

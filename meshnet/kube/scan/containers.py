@@ -80,6 +80,11 @@ class HostSides:
         if name is None and not outside:
             may_be_behind_nat = self._hides_clients and not (target.is_host or target.pod_uid)
             outside = [UNKNOWN if target.is_container or may_be_behind_nat else CLIENT]
-        sees = (seen for inner in checkup.app_sees for seen in (outside if inner == CLIENT else [inner]))
+        sees: list[str] = []
+        for inner in checkup.app_sees:
+            if inner == CLIENT:
+                sees += outside
+            else:
+                sees.append(inner)
         problems = (*checkup.problems, *(problem for key in keys for problem in self._problems.get(key, ())))
         return replace(checkup, app_sees=tuple(dict.fromkeys(sees)), problems=problems)

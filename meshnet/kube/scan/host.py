@@ -95,11 +95,13 @@ def _examine_in_worker(target: Target, *, thorough: bool, snapshots: bool) -> st
             observation = observe_namespace(namespace)
             sockets = list(observation.programs.sockets)
             if snapshots:
-                checkup, packed = Checkup(), wire.compress(format_snapshot(observation))
+                packed = wire.compress(format_snapshot(observation))
+                checkup = Checkup()
             else:
                 snapshot = to_snapshot(observation)
                 diagnosis = diagnose_snapshot(snapshot, PodSettings(), thorough=thorough, with_map=False)
-                checkup, side = summarise(snapshot, diagnosis), describe_host_side(target, snapshot, diagnosis)
+                checkup = summarise(snapshot, diagnosis)
+                side = describe_host_side(target, snapshot, diagnosis)
                 if not target.pod_uid:  # on a host, other listeners may be waiting for socket activation
                     sockets = proxy_sockets(snapshot, diagnosis)
             checkup = with_stalls(checkup, find_stalls(namespace, sockets, observation.programs.processes))

@@ -110,7 +110,8 @@ class Commands:
         number, line = self._fetched[0]
         if self._is_after_script:
             return
-        self._run.line, changes = number, self._firewall.change_count
+        changes = self._firewall.change_count
+        self._run.line = number
         self.is_involved = True
         self.shell.is_at_prompt = False
         try:

@@ -31,8 +31,12 @@ def find_first_line(text: str) -> tuple[str, str] | None:
 
 def prefix_pattern(prefix: str) -> re.Pattern[str]:
     """Let times and numbers vary, but not names: lines from another host or container must not be mixed in."""
-    parts = (
-        r"\d++" if part["number"] else r"\s*+" if part["space"] else re.escape(part[0])
-        for part in VARYING.finditer(prefix.strip())
-    )
+    parts = []
+    for part in VARYING.finditer(prefix.strip()):
+        if part["number"]:
+            parts.append(r"\d++")
+        elif part["space"]:
+            parts.append(r"\s*+")
+        else:
+            parts.append(re.escape(part[0]))
     return re.compile(r"\s*+" + "".join(parts))

@@ -314,7 +314,8 @@ class Sections:
 
     def _shell_line(self) -> None:
         self._number, line = self._lines[-1]
-        self.run.line, changes = self._number, self.firewall.change_count
+        changes = self.firewall.change_count
+        self.run.line = self._number
         is_prompted = not self.commands.shell.state.shell and PROMPT.match(line)
         if is_prompted:
             self._is_terminal = not is_prompted["trace"] and "cat" not in line.split()

@@ -93,7 +93,9 @@ class ConnectionResult(NamedTuple):
             text += f" via {interface}" + ("" if gateway is None else f" and {format_address(family, gateway)}")
         if self.source is not None:
             text += f", from {format_address(family, self.source)}"
-        return text + ", but only its first packet" * self.is_cut_off
+        if self.is_cut_off:
+            text += ", but only its first packet"
+        return text
 
 
 class OutcomeResult(NamedTuple):

@@ -21,7 +21,12 @@ def read_argv(pid: int) -> list[str]:
 
 
 def option_values(argv: list[str], *options: str) -> list[str]:
-    words = (part for word in argv for part in (word.split("=", 1) if word.startswith("-") else [word]))
+    words = []
+    for word in argv:
+        if word.startswith("-"):
+            words += word.split("=", 1)
+        else:
+            words.append(word)
     return [text for name, text in pairwise(words) if name in options]
 
 

@@ -149,8 +149,9 @@ def _keeps_address(block: _Block, protocol: str, inherited: bool) -> bool:
 def _transparent_targets(block: _Block, protocol: str, inherited: bool) -> Iterator[tuple[str, int]]:
     """Yield the host or upstream group of each ``proxy_pass``, and its default port."""
     keeps_address = _keeps_address(block, protocol, inherited)
-    for directive in block.named(f"{protocol}_pass") if keeps_address else ():
-        scheme, _, rest = directive.words[-1].rpartition("://")
-        yield re.split(r"/|\$(?:request_)?uri", rest)[0], 443 if scheme == "https" else 80
+    if keeps_address:
+        for directive in block.named(f"{protocol}_pass"):
+            scheme, _, rest = directive.words[-1].rpartition("://")
+            yield re.split(r"/|\$(?:request_)?uri", rest)[0], 443 if scheme == "https" else 80
     for location in block.named("location"):
         yield from _transparent_targets(location, protocol, keeps_address)

@@ -44,14 +44,18 @@ class Budget:
         # A narrow capture still gets the handshakes, which are about a fifth of a flood.
         if self._total <= PACKETS_PER_SECOND // (5 if self.is_narrow else 1):
             return False
-        was_narrow, self.is_narrow, self._narrow_until = self.is_narrow, True, now + NARROW_MILLISECONDS
+        was_narrow = self.is_narrow
+        self.is_narrow = True
+        self._narrow_until = now + NARROW_MILLISECONDS
         self.note_blind(now, self._narrow_until)
         return not was_narrow
 
     def advance(self, now: int) -> bool:
         """End the pauses that are over, and return whether the capture's filter must change."""
         if now // 1000 != self._second:
-            self._second, self._total, self._counts = now // 1000, 0, Counter()
+            self._second = now // 1000
+            self._total = 0
+            self._counts = Counter()
         before = len(self.muted), self.is_narrow
         if self.is_narrow:
             self.note_blind(self._narrow_until, now)

@@ -113,7 +113,13 @@ def _response(code: int, data: bytes) -> Iterator[Content]:
     declared = LENGTH.search(head)
     is_chunked = CHUNKED.search(head)
     length = len(head) + int(declared[1]) if declared and not is_chunked else 0
-    kind: ContentKind = "http-chunked" if is_chunked else "http-stream" if separator and not length else "http-status"
+    kind: ContentKind
+    if is_chunked:
+        kind = "http-chunked"
+    elif separator and not length:
+        kind = "http-stream"
+    else:
+        kind = "http-status"
     yield Content(kind, code, length, hash(head))
     if body:
         yield _opaque("data", CHUNK_SIZE.sub(b"", body).removesuffix(b"\r\n0\r\n\r\n"))
@@ -139,7 +145,7 @@ def _tls(data: bytes, size: int) -> Content:
     if not lengths:
         return _opaque("tls-close" if has_alert else "tls-handshake", data)
     is_uniform = len(set(lengths)) == 1 and offset == size
-    return replace(_opaque("tls-data", data, len(lengths)), length=lengths[0] * is_uniform)
+    return replace(_opaque("tls-data", data, len(lengths)), length=lengths[0] if is_uniform else 0)
 
 
 def _datagram(packet: Sighting, data: bytes) -> Content:

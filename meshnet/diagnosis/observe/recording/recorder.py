@@ -142,8 +142,9 @@ class _Recorder:
 
     def _read(self, ready: set[int]) -> None:
         now = self._milliseconds()
-        for packet in self._trace.read(now) if self._trace else ():
-            self._notice(packet)
+        if self._trace:
+            for packet in self._trace.read(now):
+                self._notice(packet)
         for namespace, capture in zip(self.namespaces, self._captures, strict=True):
             if capture.socket.fileno() in ready:
                 with namespace.entered():

@@ -94,7 +94,12 @@ def record(build: Callable[..., Any], /, **keys: Field | tuple[str, Field]) -> F
         family = None
         for key, attribute, field in entries:
             value = values[attribute] = _read_at(key, field, data[key], family)
-            family = family or (value if field is FAMILY else value.family if isinstance(value, Cidr) else None)
+            if family:
+                continue
+            if field is FAMILY:
+                family = value
+            elif isinstance(value, Cidr):
+                family = value.family
         return build(**values)
 
     def write(value: Any, _: object) -> dict[str, Any]:

@@ -23,7 +23,9 @@ MAX_WORDS = 40
 
 def any_true(results: Iterable[bool | None]) -> bool | None:
     values = set(results)
-    return True if True in values else None if None in values else False
+    if True in values:
+        return True
+    return None if None in values else False
 
 
 def _negate(result: bool | None) -> bool | None:
@@ -31,7 +33,9 @@ def _negate(result: bool | None) -> bool | None:
 
 
 def matches(text: str, pattern: str) -> bool | None:
-    return True if pattern == "*" else fnmatchcase(text, pattern) if is_known(text, pattern) else None
+    if pattern == "*":
+        return True
+    return fnmatchcase(text, pattern) if is_known(text, pattern) else None
 
 
 def evaluate_test(words: list[str], *, is_bash: bool) -> bool | None:
@@ -70,7 +74,12 @@ def evaluate_comparison(words: tuple[Word, ...], expander: Expander) -> bool | N
 
 def _unary(sign: str, text: str) -> bool | None:
     if sign in ("-n", "-z"):
-        has_text = True if UNKNOWN_VALUE.sub("", text) else False if is_known(text) else None
+        if UNKNOWN_VALUE.sub("", text):
+            has_text = True
+        elif is_known(text):
+            has_text = False
+        else:
+            has_text = None
         return has_text if sign == "-n" else _negate(has_text)
     return True if sign in ("-x", "-e", "-f") and is_tool_path(text) else None
 

@@ -303,7 +303,8 @@ class Control(ABC):
         """Follow a subshell, or another shell with the given state."""
         outer = self.state, self.streams
         self.run.spend((len(self.state.variables) + len(self.state.functions)) // 50)
-        self.state, self.streams = state or self.state.for_subshell(), streams or self.streams
+        self.state = state or self.state.for_subshell()
+        self.streams = streams or self.streams
         try:
             try:
                 status = action()
@@ -333,7 +334,8 @@ class Control(ABC):
         state = self.state.for_subshell()
         streams = Streams(self.streams.stdin, self.streams.outputs | {"1": output})
         if part.sign == ">":
-            state.condition, streams.stdin = f"when the process of line {line} runs", deque([(line, unknown("input"))])
+            state.condition = f"when the process of line {line} runs"
+            streams.stdin = deque([(line, unknown("input"))])
         elif part.sign == "$" and state.is_bash and "inherit_errexit" not in state.options:
             state.options -= {"errexit"}
         elif state.is_tested and "errexit" in state.options and part.body.commands[1:]:

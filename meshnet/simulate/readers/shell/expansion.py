@@ -145,7 +145,10 @@ class Expander:
             return (MAY_SPLIT + "".join(values),)
         if part.operator == "length":
             is_countable = is_known(*values) and (is_list or values[0].isascii())
-            return (str(len(values) if is_list else len(values[0])) if is_countable else unknown(f"$#{part.name}"),)
+            if not is_countable:
+                return (unknown(f"$#{part.name}"),)
+            length = len(values) if is_list else len(values[0])
+            return (str(length),)
         values = tuple(self._edit(text, part) for text in values) if part.operator else values
         is_joined = part.is_quoted and "*" in (part.name, literal(part.index))
         return (self.separators()[:1].join(values),) if is_joined else values
@@ -221,7 +224,9 @@ class Expander:
         if operator[0] in "#%":
             self._run.spend(len(text) * (len(text) + len(pattern)) // 1000)
             cuts = range(len(text) + 1)
-            for cut in cuts if operator in ("#", "%%") else reversed(cuts):
+            if operator not in ("#", "%%"):
+                cuts = cuts[::-1]
+            for cut in cuts:
                 removed, kept = (text[:cut], text[cut:]) if operator[0] == "#" else (text[cut:], text[:cut])
                 if fnmatchcase(removed, pattern):
                     return kept

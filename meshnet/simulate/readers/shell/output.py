@@ -78,11 +78,13 @@ def _cat(call: Call) -> list[Line] | None:
 
 def _tee(call: Call) -> list[Line] | None:
     lines = call.streams.read()
-    for path in call.arguments if lines is not None else ():
+    if lines is None:
+        return None
+    for path in call.arguments:
         if not path.startswith(("-", "/dev/", "/proc/")):
             appends = not {"-a", "--append"}.isdisjoint(call.arguments)
-            call.run.spend(len(lines or ()))
-            call.run.write_file(path, appends=appends, is_certain=not call.state.doubt).extend(lines or ())
+            call.run.spend(len(lines))
+            call.run.write_file(path, appends=appends, is_certain=not call.state.doubt).extend(lines)
     return lines
 
 

@@ -166,7 +166,9 @@ def classify(name: str, arguments: list[str]) -> Kind | None:
     if name in ("ufw", "firewall-cmd") and text.startswith(("status", "disable", "--list", "--state")):
         return Kind.STOPPER if "disable" in words else Kind.QUERY
     if name == "ip":
-        return Kind.RELIABLE if LOCAL_ROUTING.match(text) else Kind.SETUP if words & IP_CHANGES else Kind.QUERY
+        if LOCAL_ROUTING.match(text):
+            return Kind.RELIABLE
+        return Kind.SETUP if words & IP_CHANGES else Kind.QUERY
     if name == "sysctl":
         settings = words - {"-w", "-q", "-qw"}
         if settings and all(COMMON_SETTING.fullmatch(word.partition("=")[0]) for word in settings):

@@ -46,7 +46,9 @@ class Scanner(ABC):
         if self._position == len(self._text):
             if (line := next(self._lines, None)) is None:
                 return ""
-            self.line, self._text, self._position = line[0], line[1] + "\n", 0
+            self.line = line[0]
+            self._text = line[1] + "\n"
+            self._position = 0
         return self._text[self._position]
 
     def _at(self, *texts: str) -> bool:
@@ -54,7 +56,8 @@ class Scanner(ABC):
 
     def _take(self, text: str) -> bool:
         is_next = self._at(text)
-        self._position += len(text) * is_next
+        if is_next:
+            self._position += len(text)
         return is_next
 
     def _scan(self, pattern: re.Pattern[str]) -> re.Match[str] | None:

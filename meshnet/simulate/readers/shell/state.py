@@ -39,7 +39,9 @@ def succeeded(status: int) -> bool | None:
 
 
 def to_status(is_true: bool | None) -> Status:
-    return Status.UNKNOWN if is_true is None else Status.OK if is_true else Status.FALSE
+    if is_true is None:
+        return Status.UNKNOWN
+    return Status.OK if is_true else Status.FALSE
 
 
 def merge_statuses(statuses: set[int | None]) -> int:

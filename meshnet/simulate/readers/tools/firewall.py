@@ -217,7 +217,9 @@ class Firewall:
     def _script(self) -> NftScript:
         self._nft = self._nft or NftScript(self._run)
         if self.nft_lines:
-            lines, self.nft_lines, line = self.nft_lines, [], self._run.line
+            lines = self.nft_lines
+            self.nft_lines = []
+            line = self._run.line
             self._nft.objects.begin()
             self._nft.load(lines)
             self._run.line = line
@@ -226,11 +228,14 @@ class Firewall:
     def _follow_nft(self, lines: list[Line], *, is_test: bool) -> None:
         script = self._script()
         self._run.spend(len(lines))
-        script.objects.foreign_tables = {
-            f"{name} {table}"
-            for family, name in FAMILY_NAMES.items()
-            for table in (self.dumps.xtables(family, is_legacy=False).tables if self.has_iptables_commands else ())
-        }
+        if self.has_iptables_commands:
+            script.objects.foreign_tables = {
+                f"{name} {table}"
+                for family, name in FAMILY_NAMES.items()
+                for table in self.dumps.xtables(family, is_legacy=False).tables
+            }
+        else:
+            script.objects.foreign_tables = set()
         script.run(lines, is_test=is_test)
         self.flush_iptables(script.objects.flushed_families)
 

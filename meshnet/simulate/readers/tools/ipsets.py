@@ -47,7 +47,8 @@ class IpSets:
         if verb in ("add", "del"):
             return self._change_member(name, argument, options, adds=verb == "add", may_exist=may_exist)
         if verb == "flush":
-            for flushed in self._members.keys() & {name} if name else self._members:
+            flushed_names = self._members.keys() & {name} if name else self._members.keys()
+            for flushed in flushed_names:
                 self._members[flushed].clear()
         elif verb in ("destroy", "swap", "rename"):
             return self._move(verb, name, argument)
@@ -55,7 +56,9 @@ class IpSets:
 
     def _create(self, name: str, set_type: str, options: list[str], *, may_exist: bool) -> Status:
         if name in self._types:
-            return Status.PROBABLY_OK if may_exist else Status.FAILED if self._types[name] else Status.UNKNOWN
+            if may_exist:
+                return Status.PROBABLY_OK
+            return Status.FAILED if self._types[name] else Status.UNKNOWN
         self._types[name] = set_type
         if set_type not in TYPES or not is_known(*options) or {"netmask", "bitmask"} & set(options):
             return Status.PROBABLY_OK

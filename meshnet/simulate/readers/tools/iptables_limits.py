@@ -127,7 +127,9 @@ def _check_clause(clause: Clause) -> None:
         raise RuleSyntaxError(f"missing option for {clause.name}")
     if len(set(names)) < len(names):
         raise RuleSyntaxError(f"an option of {clause.name} appears twice")
-    for option in () if options_of(clause.flag, clause.name) is None else clause.options:
+    if options_of(clause.flag, clause.name) is None:
+        return
+    for option in clause.options:
         if option.name not in clause.known_options:
             raise RuleSyntaxError(f"unknown option {option.name[:40]} for {clause.name[:40]}")
         if not option.values and clause.known_options[option.name] != "flag":

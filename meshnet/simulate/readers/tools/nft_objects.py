@@ -175,7 +175,8 @@ class Objects:
         block = self.add(parent, kind, name) if self.is_pasted and kind == "table" else parent.existing(kind, name)
         self._run.spend(len(block.children) // 10)
         chains = [child for child in block.children.values() if child.kind == "chain"]
-        for flushed in chains if kind == "table" else [block]:
+        flushed_blocks = chains if kind == "table" else [block]
+        for flushed in flushed_blocks:
             self._edit(flushed).entries = []
 
     def flush_ruleset(self, family: str) -> None:
@@ -188,7 +189,9 @@ class Objects:
         old = table.existing("chain", name)
         handle = table.next_handle
         new = self.add(table, "chain", new_name, must_be_new=True)
-        new.properties, new.entries, table.next_handle = dict(old.properties), list(old.entries), handle
+        new.properties = dict(old.properties)
+        new.entries = list(old.entries)
+        table.next_handle = handle
         del table.children[f"chain {name}"]
         jump = re.compile(rf"\b(jump|goto) ++{re.escape(name)}(?![\w./-])")
         for block in self._users(table, "chain", name):
@@ -273,7 +276,9 @@ class Objects:
             if kind == "set" and f"map {name}" not in table.children and not re.search(r"flow \w+ @", syntax):
                 table.existing(kind, name)
         statements = self._restricted_statements(table, text)
-        for base_type, hook in self._hooks(chain) if statements else ():
+        if not statements:
+            return
+        for base_type, hook in self._hooks(chain):
             for statement in statements:
                 needed_type, hooks = STATEMENT_HOOKS[statement]
                 if hook not in hooks or needed_type not in ("", base_type):

@@ -179,7 +179,12 @@ class Xtables:
                 raise RuleSyntaxError(f"the command depends on rules of {chain} that the text doesn't show")
         if verb in ("-C", "-D") and not position:
             return self._find(table, chain, new_rules, deletes=verb == "-D")
-        index = int(position[0]) - 1 if position else len(rules) if verb == "-A" else 0
+        if position:
+            index = int(position[0]) - 1
+        elif verb == "-A":
+            index = len(rules)
+        else:
+            index = 0
         end = index + (verb in ("-D", "-R"))
         if end > len(rules):
             raise CommandFailed(f"{chain} has no rule {index + 1}")
