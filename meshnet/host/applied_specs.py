@@ -321,7 +321,10 @@ def without(session: Session, name: str) -> Update:
 
 
 class Replace(Transaction):
-    """Give the store this content, whatever it has now, even if that is unreadable. None empties it."""
+    """A transaction that gives the store this content, whatever it has now, even if that is unreadable.
+
+    None empties it.
+    """
 
     def __init__(self, session: Session, data: bytes | None) -> None:
         self._namespace = session.namespace

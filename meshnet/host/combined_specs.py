@@ -24,7 +24,10 @@ from meshnet.core.reconciler.session import Session
 
 
 class CombinedSpecs:
-    """``interception`` is the resolved Interception, if there is one, and ``families`` are its families."""
+    """All specs of a namespace, with the host's addresses and listeners, for the warnings before an apply.
+
+    ``interception`` is the resolved Interception, if there is one, and ``families`` are its families.
+    """
 
     def __init__(self, session: Session, specs: tuple[AnySpec, ...], new: tuple[AnySpec, ...]) -> None:
         self.session = session

@@ -45,7 +45,10 @@ Patterns = tuple[list[Rule], list[Rule]]
 
 @dataclass(frozen=True, slots=True)
 class Flags:
-    """``senders`` has the values of the options in ``OPTIONS``. ``is_logged``: every connection must be seen."""
+    """The flags of ``meshnet up`` that stand for a spec.
+
+    ``senders`` has the values of the options in ``OPTIONS``. ``is_logged``: every connection must be seen.
+    """
 
     senders: dict[str, tuple[str, ...]]
     allow: tuple[str, ...] = ()

@@ -24,7 +24,10 @@ FAMILIES: dict[str, tuple[Kind, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class RuleTraffic:
-    """``upstream`` is empty for direct connections, and ``rule`` for refusals at a limit."""
+    """The traffic counters of one rule and upstream.
+
+    ``upstream`` is empty for direct connections, and ``rule`` for refusals at a limit.
+    """
 
     rule: str
     upstream: str

@@ -16,7 +16,9 @@ Apply = Callable[[Update], ChangeSet]
 
 
 class Restore(Update):
-    """Unlike ``apply``, this waits for missing cgroups and links, and replaces rules that belong to no stored spec.
+    """An update that makes a namespace match its stored specs.
+
+    Unlike ``apply``, this waits for missing cgroups and links, and replaces rules that belong to no stored spec.
 
     A firewall that was saved with meshnet's rules brings those back at every reload, also of specs removed since.
     """

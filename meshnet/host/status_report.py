@@ -42,7 +42,9 @@ class NameCount:
 
 @dataclass(frozen=True, slots=True)
 class RuleStatus:
-    """``connections`` counts since the rules last changed, and is None if the kernel has no such rule.
+    """One rule of a spec, and the traffic that it has matched.
+
+    ``connections`` counts since the rules last changed, and is None if the kernel has no such rule.
 
     ``busiest`` and ``refused`` are what meshnet's own proxy has seen since it started, the most frequent first.
     """

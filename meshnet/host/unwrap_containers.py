@@ -23,7 +23,10 @@ MAX_NOTE_BYTES = 4096
 
 
 class Note(NamedTuple):
-    """``name`` is the command's spec. ``pid`` is a process in the container, and ``inode`` its namespace."""
+    """A record of the container that one ``unwrap --container`` serves.
+
+    ``name`` is the command's spec. ``pid`` is a process in the container, and ``inode`` its namespace.
+    """
 
     name: str
     container: str

@@ -27,7 +27,10 @@ from meshnet.probe.verify import ProbeResult, probe_result
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """``outcome`` is "dropped" or "rejected". ``firewall`` is the chain, if it is known to be another program's."""
+    """How a probe was stopped.
+
+    ``outcome`` is "dropped" or "rejected". ``firewall`` is the chain, if it is known to be another program's.
+    """
 
     outcome: str
     firewall: str = ""

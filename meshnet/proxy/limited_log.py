@@ -18,7 +18,10 @@ INTERVAL_SECONDS = 10.0
 
 
 class _Losses:
-    """``dropped[0]`` counts the lines that were dropped. ``unwritten`` has the rest of a line, by descriptor."""
+    """Tracks the output that could not be written.
+
+    ``dropped[0]`` counts the lines that were dropped. ``unwritten`` has the rest of a line, by descriptor.
+    """
 
     def __init__(self) -> None:
         self.dropped = memoryview(bytearray(8)).cast("Q")

@@ -22,7 +22,10 @@ Handler = Callable[[int, int], None]
 
 
 class Poller:
-    """Register a socket with ``epoll``, and put its callback in ``handlers``."""
+    """Calls the handlers of sockets that are ready.
+
+    Register a socket with ``epoll``, and put its callback in ``handlers``.
+    """
 
     def __init__(self, epoll: select.epoll) -> None:
         self.epoll = epoll

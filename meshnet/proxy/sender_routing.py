@@ -34,14 +34,17 @@ DUMMY_SOURCE: dict[Family, int] = {4: 0xC0000008, 6: 0x100 << 112 | 8}
 
 
 class Sender(NamedTuple):
-    """``family`` is that of the origin's source address."""
+    """A client as the kernel's policy rules see it. ``family`` is that of the origin's source address."""
 
     origin: Origin
     family: Family
 
 
 class Exit(NamedTuple):
-    """``mark`` is 0 if the proxy's own route leads there. ``ifindex`` tells an interface from an earlier namesake."""
+    """The interface by which a sender's own packets would leave.
+
+    ``mark`` is 0 if the proxy's own route leads there. ``ifindex`` tells an interface from an earlier namesake.
+    """
 
     device: str
     ifindex: int
@@ -49,7 +52,10 @@ class Exit(NamedTuple):
 
 
 class SenderRouting:
-    """Needs CAP_NET_ADMIN. Methods raise OSError."""
+    """Identifies senders, and finds the interface by which their own packets would leave.
+
+    Needs CAP_NET_ADMIN. Methods raise OSError.
+    """
 
     def __init__(self) -> None:
         self._netlink = Netlink(ROUTE, "routes")

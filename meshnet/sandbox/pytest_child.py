@@ -30,7 +30,10 @@ MAX_HOST_PORTS = 100
 
 
 class Recorder:
-    """Writes each message at once, so that it survives a crash. JSON, unlike pickle, can't run code in the parent."""
+    """Records the child's test reports and warnings for the parent.
+
+    Writes each message at once, so that it survives a crash. JSON, unlike pickle, can't run code in the parent.
+    """
 
     def __init__(self, config: pytest.Config, fd: int) -> None:
         self._config = config

@@ -7,7 +7,10 @@ from collections.abc import Callable, Mapping
 
 
 class Task:
-    """A supervisor calls these methods from its loop. By default, they do nothing."""
+    """Work that a supervisor does beside its proxies.
+
+    A supervisor calls these methods from its loop. By default, they do nothing.
+    """
 
     is_finished = False
     """Ends the supervisor."""

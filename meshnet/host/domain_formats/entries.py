@@ -31,7 +31,10 @@ class Unusable(enum.Enum):
 
 
 class Entries(Packer):
-    """``line_number`` is that of the line being read, or 0 in a format without lines."""
+    """Collects the names of a list, and counts the entries that are left out.
+
+    ``line_number`` is that of the line being read, or 0 in a format without lines.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -22,7 +22,10 @@ MAX_STREAM_BYTES = 65536
 
 @dataclass(frozen=True, slots=True)
 class StepStart:
-    """``is_proxied`` tells whether the proxy counted a client during the step."""
+    """The start of a scenario's step in a capture.
+
+    ``is_proxied`` tells whether the proxy counted a client during the step.
+    """
 
     time_ns: int
     name: str

@@ -50,7 +50,10 @@ class Gateway:
 
 @dataclass(frozen=True, slots=True)
 class _Program:
-    """``accept_marker`` is a pattern that the program logs for each client before it answers, unlike its access log."""
+    """How to run a proxy program and count its clients.
+
+    ``accept_marker`` is a pattern that the program logs for each client before it answers, unlike its access log.
+    """
 
     argv: Sequence[str]
     files: dict[str, str]

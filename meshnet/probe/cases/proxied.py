@@ -35,7 +35,9 @@ TREATMENTS = {
 
 
 class DryRun(NamedTuple):
-    """``rule`` predicts the ``route``. The onward socket must be on an interface of each of the ``limits``.
+    """A question for the running proxy, and its predicted answer.
+
+    ``rule`` predicts the ``route``. The onward socket must be on an interface of each of the ``limits``.
 
     ``via`` is the route's upstream, which may be skipped for a socket on one of ``direct_through``.
     """
@@ -51,7 +53,10 @@ class DryRun(NamedTuple):
 
 
 class GroupCases:
-    """``flows`` are probes of one family that the kernel has sent to the group's port."""
+    """Generates the dry runs for one group of senders.
+
+    ``flows`` are probes of one family that the kernel has sent to the group's port.
+    """
 
     def __init__(
         self,

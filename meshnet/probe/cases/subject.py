@@ -42,7 +42,9 @@ def without_cgroups(intent: Intent, missing: tuple[str, ...]) -> Intent:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """``interception`` is the resolved spec, or None for a ``Host``. ``has_hosts`` also counts the other specs.
+    """The spec that ``verify`` checks, among the other specs of its namespace.
+
+    ``interception`` is the resolved spec, or None for a ``Host``. ``has_hosts`` also counts the other specs.
 
     ``proxy_ports`` has each (spec, port) at which one of meshnet's own proxies applies this spec's rules.
     """

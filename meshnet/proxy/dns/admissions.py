@@ -63,7 +63,10 @@ Judge = Callable[[Element, str], Collection[str]]
 
 
 class Admissions:
-    """Works in the current namespace. Methods raise OSError, and BlockingIOError while another process has the lock."""
+    """The kernel's sets of admitted addresses, and their journal.
+
+    Works in the current namespace. Methods raise OSError, and BlockingIOError while another process has the lock.
+    """
 
     def __init__(self, journal_fd: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._fd = journal_fd

@@ -23,7 +23,10 @@ MAX_QUERY_BYTES = 4096
 
 
 class Answerer(SharedState):
-    """Replies are remembered for each ``Asker`` object, so new rules must come with new ones."""
+    """Answers the DNS queries of one proxy.
+
+    Replies are remembered for each ``Asker`` object, so new rules must come with new ones.
+    """
 
     def forget(self) -> None:
         """Drop all that is cached. It refers to the old rules, and would keep their lists in memory."""

@@ -13,7 +13,10 @@ ENTRY_BYTES = 600
 
 
 class Cache(Generic[Key, Value]):
-    """Drops its oldest entries when it is full. The caller checks whether a value is still valid."""
+    """A cache of bounded size, which drops its oldest entries when it is full.
+
+    The caller checks whether a value is still valid.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._values: dict[Key, Value] = {}

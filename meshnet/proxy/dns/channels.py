@@ -109,7 +109,7 @@ def _is_reply_to(message: bytes, question: bytes) -> bool:
 
 
 class DatagramChannel(Channel):
-    """Raises OSError or NotAllowed if there is no way to the server."""
+    """A channel over UDP. Raises OSError or NotAllowed if there is no way to the server."""
 
     def __init__(self, server: Endpoint, way: WayOut, poller: Poller, now: float) -> None:
         super().__init__(server, now, PORT_QUERIES)

@@ -25,7 +25,10 @@ ReportRefusal = Callable[[int], None]
 
 
 class Site(abc.ABC):
-    """The defaults are for a proxy with one sender, which has the proxy's own route."""
+    """The answerer's interface to the proxy that it works in.
+
+    The defaults are for a proxy with one sender, which has the proxy's own route.
+    """
 
     names: NameTable
     configured_resolver: Endpoint | None = None

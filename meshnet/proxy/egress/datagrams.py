@@ -47,7 +47,10 @@ QueryHost = tuple[float, Asker, Callable[[int], int | None], Ancillary]
 
 
 class EgressRelay(RoutedRelay):
-    """Needs CAP_NET_ADMIN, to ask conntrack for a datagram's destination."""
+    """Relays the UDP that the rules send to the proxy, and separates the DNS queries from it.
+
+    Needs CAP_NET_ADMIN, to ask conntrack for a datagram's destination.
+    """
 
     def __init__(
         self,

@@ -59,7 +59,10 @@ class Question(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The onward socket is bound to ``device``. Or there is none, because of a ``refusal`` or for lack of a route."""
+    """The result of a dry run.
+
+    The onward socket is bound to ``device``. Or there is none, because of a ``refusal`` or for lack of a route.
+    """
 
     route: str
     device: str = ""
@@ -82,7 +85,10 @@ def _content(domains: Domains) -> object:
 
 
 class DryRuns:
-    """The same socket takes the request of ``--reset-connections``, which gets the result of ``reset``."""
+    """Answers the dry runs that ``verify`` requests on the health socket.
+
+    The same socket takes the request of ``--reset-connections``, which gets the result of ``reset``.
+    """
 
     def __init__(self, router: Router, reset: Callable[[], int] = lambda: 0) -> None:
         self._router = router
@@ -125,7 +131,7 @@ class DryRuns:
 
 
 class _KnownSender(SenderRouting):
-    """The client has no socket that could be examined."""
+    """The routing for a dry run, whose sender is given. The client has no socket that could be examined."""
 
     sender: Sender | None = None
 

@@ -45,7 +45,7 @@ UNCHECKED = (
 
 
 class Lookups(Site):
-    """Each query that is refused is an event."""
+    """The DNS lookups of one worker of ``up``. Each query that is refused is an event."""
 
     def __init__(self, router: RoutingState) -> None:
         super().__init__(search=False)  # a client applies its own search list

@@ -16,7 +16,9 @@ from meshnet.proxy.original_destination import Endpoint
 
 @dataclass(frozen=True, slots=True)
 class EgressPlan:
-    """``groups`` is by port. ``upstreams`` has the reason instead of an upstream that can't be used.
+    """The policy that the supervisor sends to its workers.
+
+    ``groups`` is by port. ``upstreams`` has the reason instead of an upstream that can't be used.
 
     ``revision`` changes with the rules, but not with the content of their lists.
     ``selects_by_source``: some rule has ``from.cidrs``, so a client may have other rules in its other family.

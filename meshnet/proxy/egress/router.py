@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 
 class BaseRouter(RoutingState, abc.ABC):
-    """A subclass supplies the policy, in the words of its command, and the lookups."""
+    """Decides the route of a connection, and opens its onward socket.
+
+    A subclass supplies the policy, in the words of its command, and the lookups.
+    """
 
     @abc.abstractmethod
     def decide(self, group: SenderGroup, name: str | None, destination: Endpoint, transport: Transport, /) -> Decision:

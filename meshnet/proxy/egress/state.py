@@ -30,7 +30,10 @@ REJECT, LOOK_UP = Verdict.REJECT, Verdict.LOOK_UP  # in Python 3.11, reading an 
 
 
 class Route(NamedTuple):
-    """``name`` is set for a synthetic address. ``host`` is what to connect to, or to ask the upstream for."""
+    """A connection or UDP flow, and the decision about where it goes.
+
+    ``name`` is set for a synthetic address. ``host`` is what to connect to, or to ask the upstream for.
+    """
 
     group: SenderGroup
     client: Endpoint

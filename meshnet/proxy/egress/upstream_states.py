@@ -16,7 +16,10 @@ from meshnet.proxy.way_out import WayOut
 
 
 class Failure(NamedTuple):
-    """``first`` and ``last`` are the times of the failures since the last success."""
+    """Why an upstream is failing, and since when.
+
+    ``first`` and ``last`` are the times of the failures since the last success.
+    """
 
     kind: FailureKind
     reason: str
@@ -25,7 +28,9 @@ class Failure(NamedTuple):
 
 
 class UpstreamState:
-    """``address`` is the reason instead if the upstream can't be used.
+    """The health of one upstream, as a worker sees it.
+
+    ``address`` is the reason instead if the upstream can't be used.
 
     ``waiting_since`` is when the first attempt since its last answer began, or 0. ``way`` is that of the last attempt,
     so that a test leaves by a route that its senders may use.

@@ -23,7 +23,10 @@ MAX_VALIDATING_CLIENTS = 8
 
 
 class RuleUsage:
-    """``by_name`` counts the connections to synthetic addresses, which the kernel can't assign to a rule."""
+    """The counts of the names that one rule allowed and refused.
+
+    ``by_name`` counts the connections to synthetic addresses, which the kernel can't assign to a rule.
+    """
 
     __slots__ = ("allowed", "by_name", "refused")
 

@@ -55,7 +55,10 @@ LATE_IMPORTS = ("meshnet.proxy.upstream.plain_http", "encodings.idna", "stringpr
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """``index`` counts from 0 to ``count`` - 1. ``key`` is that of the table of names."""
+    """One of the processes that serve a spec.
+
+    ``index`` counts from 0 to ``count`` - 1. ``key`` is that of the table of names.
+    """
 
     index: int
     count: int

@@ -28,7 +28,10 @@ class TokenBucket:
 
 
 class RefusalBudget(TokenBucket):
-    """During a flood, each client can still report a few destinations a second, so that one can't hide another."""
+    """Limits the rate at which refusals are reported.
+
+    During a flood, each client can still report a few destinations a second, so that one can't hide another.
+    """
 
     def __init__(self) -> None:
         super().__init__(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE)

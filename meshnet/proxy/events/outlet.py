@@ -50,7 +50,9 @@ class SharedCount:
 
 @dataclass(slots=True)
 class Outlet:
-    """Each worker writes to the log itself, so that a busy supervisor loses no line of it.
+    """A worker's end of the event stream: the log, and the sockets to its supervisor.
+
+    Each worker writes to the log itself, so that a busy supervisor loses no line of it.
 
     ``records`` takes what the terminal and ``--learn`` read. ``questions`` asks for a socket's program, which only root
     can see. ``lost`` counts the events that weren't recorded, and ``unsent`` those that are only in the log.

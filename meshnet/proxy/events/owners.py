@@ -15,7 +15,7 @@ from meshnet.proxy.local_addresses import is_local
 
 
 class Owners:
-    """``find_program`` takes a socket's inode."""
+    """Finds the user and the program that own a local client's socket. ``find_program`` takes a socket's inode."""
 
     def __init__(self, find_program: Callable[[int], Process | None] | None = None) -> None:
         self._find_program = find_program

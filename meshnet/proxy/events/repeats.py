@@ -13,7 +13,10 @@ FLUSH_SECONDS = 30.0
 
 
 class Repeats:
-    """``send`` gets a record, and the number of further refusals that were like it."""
+    """Counts the repeats of recently reported refusals.
+
+    ``send`` gets a record, and the number of further refusals that were like it.
+    """
 
     def __init__(self, send: Callable[[ConnectionRecord, int], object]) -> None:
         self._send = send

@@ -18,7 +18,9 @@ Reader = Callable[[ConnectionRecord], object]
 
 
 class EventStream:
-    """Every reader is optional. ``spec`` owns the rules whose labels name no other spec.
+    """Passes each event of one process to its readers.
+
+    Every reader is optional. ``spec`` owns the rules whose labels name no other spec.
 
     Attributes:
         counters: Gets every event, even during a flood.

@@ -38,7 +38,7 @@ def describe_refusal(record: ConnectionRecord) -> str:
 
 
 class Terminal:
-    """``total`` counts the refusals."""
+    """Prints each new refusal once, and a summary at the end. ``total`` counts the refusals."""
 
     def __init__(
         self, say: Callable[[str], None], advise: Advise, describe: Callable[[ConnectionRecord], str] = describe_refusal

@@ -89,7 +89,7 @@ class Reports:
 
 
 class PrivateReports(Reports):
-    """Answers only root, because the report shows which sites other users visit."""
+    """A report server that answers only root, because the report shows which sites other users visit."""
 
     def may_read(self, client: socket.socket, /) -> bool:
         return _is_root(client)

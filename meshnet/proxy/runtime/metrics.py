@@ -68,7 +68,10 @@ def _samples(source: MeteredProxy) -> Iterator[Sample]:
 
 
 class RationedPage:
-    """Calls ``make`` for each request, unless that would take a large share of the proxy's time."""
+    """A page that is cached if it is costly to build.
+
+    Calls ``make`` for each request, unless that would take a large share of the proxy's time.
+    """
 
     def __init__(self, make: Callable[[], str]) -> None:
         self._make = make

@@ -30,7 +30,10 @@ LIVENESS_REQUEST = re.compile(rb"GET /healthz[ ?]")
 
 
 class Readiness:
-    """Listens on ``settings.ready_port``, if there is one. ``problem`` returns why the proxy isn't ready, or ""."""
+    """The server for readiness probes and /metrics.
+
+    Listens on ``settings.ready_port``, if there is one. ``problem`` returns why the proxy isn't ready, or "".
+    """
 
     def __init__(self, settings: Settings, metrics_page: Callable[[], str], problem: Callable[[], str]) -> None:
         self._settings = settings

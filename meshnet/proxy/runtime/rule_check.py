@@ -48,7 +48,10 @@ def goes_to_passthrough(spec: Spec, port: int) -> bool:
 
 
 class RuleCheck:
-    """``problem`` says why the rules are not known to work, and is empty after a test connection has arrived."""
+    """Checks with a test connection that the pod's rules lead to the proxy.
+
+    ``problem`` says why the rules are not known to work, and is empty after a test connection has arrived.
+    """
 
     def __init__(self, settings: Settings, port: int) -> None:
         self._settings = settings

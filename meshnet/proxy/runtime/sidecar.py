@@ -32,7 +32,10 @@ CONFINED = "check whether a user namespace, seccomp, AppArmor or SELinux confine
 
 
 class Sidecar:
-    """Drops the process's privileges, and opens the listeners that it has not ``inherited``. Raises OSError."""
+    """One process of the embedded sidecar.
+
+    Drops the process's privileges, and opens the listeners that it has not ``inherited``. Raises OSError.
+    """
 
     def __init__(
         self,

@@ -17,7 +17,10 @@ from meshnet.proxy.tcp.open_connections import OpenConnections
 
 
 class Admitter(abc.ABC):
-    """``sidecar``, ``unwrap`` and ``up`` each have one."""
+    """Decides where each accepted connection goes, and opens its upstream side.
+
+    ``sidecar``, ``unwrap`` and ``up`` each have one.
+    """
 
     def __init__(self, connections: OpenConnections) -> None:
         self._open = connections

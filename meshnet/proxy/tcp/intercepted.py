@@ -24,7 +24,10 @@ from meshnet.proxy.tcp.open_connections import OpenConnections
 
 
 class InterceptedAdmitter(ConnectorAdmitter):
-    """Without a ``connector``, it connects directly."""
+    """Forwards each intercepted connection to its original destination.
+
+    Without a ``connector``, it connects directly.
+    """
 
     def __init__(self, connections: OpenConnections, connector: Connector | None = None) -> None:
         settings = connections.settings

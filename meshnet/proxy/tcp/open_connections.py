@@ -30,7 +30,10 @@ LIMIT_REACHED = "connection limit reached"
 
 
 class OpenConnections:
-    """``relay`` exists while the proxy serves. An admitter may set ``on_failure`` and ``on_close``."""
+    """The open connections of a proxy, with the operations that start and end them.
+
+    ``relay`` exists while the proxy serves. An admitter may set ``on_failure`` and ``on_close``.
+    """
 
     relay: Relay
 

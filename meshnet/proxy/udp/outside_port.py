@@ -36,7 +36,10 @@ Peer = tuple[str, int]
 
 
 class OutsidePort(abc.ABC):
-    """``flows`` has the client's flow for each peer. ``sockets`` starts with the one that carries the datagrams."""
+    """A port that carries the datagrams between one client socket and all of its peers.
+
+    ``flows`` has the client's flow for each peer. ``sockets`` starts with the one that carries the datagrams.
+    """
 
     files = 1
     fatal_errnos: tuple[int, ...] = (errno.ENODEV, errno.ENXIO)
@@ -125,7 +128,10 @@ class DirectPort(OutsidePort):
 
 @dataclass(slots=True)
 class _NamedPeer:
-    """``address`` gave the last reply, and ``sent`` is how much the flow had sent by then."""
+    """A peer that a flow addresses by name.
+
+    ``address`` gave the last reply, and ``sent`` is how much the flow had sent by then.
+    """
 
     flow: Flow
     address: str | None = None

@@ -39,7 +39,10 @@ class _Carried:
 
 
 class RoutedRelay(QueueingRelay):
-    """Ends each flow that the router would now refuse or send another way. Its next datagram then starts a new one."""
+    """A UDP relay whose open flows follow the router's decisions.
+
+    Ends each flow that the router would now refuse or send another way. Its next datagram then starts a new one.
+    """
 
     def __init__(
         self,

@@ -46,7 +46,10 @@ COUNTERS = (
 
 
 class UdpProxy:
-    """Opens its sockets at once, in ``stack``. Raises OSError if that fails."""
+    """The embedded proxy's UDP listeners and their relays.
+
+    Opens its sockets at once, in ``stack``. Raises OSError if that fails.
+    """
 
     def __init__(
         self,

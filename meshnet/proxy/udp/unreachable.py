@@ -24,7 +24,10 @@ HOP_LIMIT = 64
 
 
 class Unreachable:
-    """Opens its raw sockets at once, because that needs CAP_NET_RAW. Without them, it sends nothing."""
+    """Sends ICMP errors that tell redirected UDP clients that their destination is closed.
+
+    Opens its raw sockets at once, because that needs CAP_NET_RAW. Without them, it sends nothing.
+    """
 
     def __init__(self) -> None:
         self._sockets: dict[Family, socket.socket] = {}

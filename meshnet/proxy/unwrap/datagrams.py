@@ -32,7 +32,10 @@ _parse_destination = functools.lru_cache(maxsize=64)(sockets.parse_destination)
 
 
 class UnwrapRelay(DatagramRelay):
-    """A flow belongs to its client, so it keeps its source port when the sender changes its socket."""
+    """Relays datagrams to the application from the address of the client that a sender reports.
+
+    A flow belongs to its client, so it keeps its source port when the sender changes its socket.
+    """
 
     def __init__(
         self,

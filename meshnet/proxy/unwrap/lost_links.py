@@ -16,7 +16,10 @@ Link = tuple[Endpoint, Endpoint]
 
 
 class LostLinks:
-    """A link stays lost until it has been idle for as long as its sender keeps a socket open."""
+    """The links, or senders' UDP sockets, whose client is unknown.
+
+    A link stays lost until it has been idle for as long as its sender keeps a socket open.
+    """
 
     def __init__(self, limit: int = MAX_LINKS) -> None:
         self._limit = limit

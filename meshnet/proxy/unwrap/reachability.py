@@ -32,7 +32,10 @@ class Binding(enum.Enum):
 
 
 class Reachability:
-    """Answers for the current network namespace. If the kernel can't be asked, the client keeps its own family."""
+    """Finds out whether the application can serve a client in the client's IP family.
+
+    Answers for the current network namespace. If the kernel can't be asked, the client keeps its own family.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport

@@ -25,7 +25,9 @@ DEFER_ACCEPT_SECONDS = 1
 
 @dataclass(frozen=True, slots=True)
 class Unwrap:
-    """``targets`` has the application's address in one family or in both.
+    """The settings of ``meshnet unwrap``.
+
+    ``targets`` has the application's address in one family or in both.
 
     A target's port 0 stands for the listener's plus ``port_shift``. ``log`` is as in ``Settings``.
     """

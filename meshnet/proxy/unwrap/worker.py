@@ -49,7 +49,10 @@ def send_trust(workers: Workers, cidrs: Sequence[Cidr]) -> None:
 
 
 class Worker:
-    """``name`` is that of the command's spec. In the file ``sessions``, one worker leaves UDP sessions for the next."""
+    """Starts the processes that relay traffic in the application's namespace.
+
+    ``name`` is that of the command's spec. In the file ``sessions``, one worker leaves UDP sessions for the next.
+    """
 
     def __init__(
         self,

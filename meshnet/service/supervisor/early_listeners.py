@@ -33,7 +33,7 @@ KEEP_SECONDS = 60.0
 
 
 class Port(NamedTuple):
-    """``is_local``: only this host's processes are sent there."""
+    """A port for a proxy to listen on. ``is_local``: only this host's processes are sent there."""
 
     number: int
     is_local: bool

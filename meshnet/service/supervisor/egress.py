@@ -29,7 +29,10 @@ from meshnet.service.supervisor.service import Service
 
 
 class EgressService(Service):
-    """A port that can't be opened is tried again, and the others are served meanwhile."""
+    """The listeners and workers of one spec's egress proxy.
+
+    A port that can't be opened is tried again, and the others are served meanwhile.
+    """
 
     def __init__(
         self,

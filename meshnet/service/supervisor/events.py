@@ -47,7 +47,9 @@ def open_log(path: str | None) -> RecordWriter | None:
 
 
 class EventHub(Task):
-    """Workers publish through ``outlet``, and tasks through ``publish``.
+    """Collects the events of all workers and of the kernel in the supervisor.
+
+    Workers publish through ``outlet``, and tasks through ``publish``.
 
     ``reads_refusals`` says whether the kernel's refusals are wanted. Without a log, only a command that
     ``is_attended`` wants them.

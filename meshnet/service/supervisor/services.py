@@ -33,7 +33,9 @@ def prepare_process() -> None:
 
 
 class Supervisor:
-    """A context manager, in which signals wait for ``run``. ``events`` gets the events of workers and tasks.
+    """The loop that runs services and tasks.
+
+    It is a context manager, in which signals wait for ``run``. ``events`` gets the events of workers and tasks.
 
     With ``needs_proxies``, a proxy that lacks files or whose workers don't start is an error instead of a warning.
     """

@@ -40,7 +40,10 @@ RETRY_SECONDS = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """``folder`` is where the wanted specs come from, if they do from one."""
+    """The options for the proxies of the stored specs.
+
+    ``folder`` is where the wanted specs come from, if they do from one.
+    """
 
     passwords: Passwords = field(default_factory=dict, repr=False)
     workers: int | None = None

@@ -54,7 +54,10 @@ class Place:
 
 
 class UnwrapService(Service):
-    """With ``is_patient``, even the first start waits for an address or a container instead of failing."""
+    """The listeners, rules and workers of one ``unwrap``.
+
+    With ``is_patient``, even the first start waits for an address or a container instead of failing.
+    """
 
     def __init__(
         self,

@@ -99,7 +99,10 @@ def _rejects_the_rest(rule: HostRule) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Up:
-    """``on_applied`` gets the result of the start and of each reload, which may both reset connections."""
+    """One run of ``meshnet up``, which applies specs, serves their proxies and removes them at the end.
+
+    ``on_applied`` gets the result of the start and of each reload, which may both reset connections.
+    """
 
     source: SpecArguments
     backend: BackendOption

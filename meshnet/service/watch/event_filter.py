@@ -24,7 +24,10 @@ TAGS = (COMMENT_PREFIX.encode(), CHAIN_PREFIX.encode())
 
 @dataclass(slots=True)
 class NftReader:
-    """A transaction's author comes last, and maybe in a later read."""
+    """Reads nftables events, and names the cause of a relevant change.
+
+    A transaction's author comes last, and maybe in a later read.
+    """
 
     _urgency: Urgency | None = None
 

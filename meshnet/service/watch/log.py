@@ -15,7 +15,7 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """``details`` are the differences that a change resolved, or the rest of an error."""
+    """One log message. ``details`` are the differences that a change resolved, or the rest of an error."""
 
     event: Kind
     message: str

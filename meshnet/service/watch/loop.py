@@ -56,7 +56,10 @@ LAZY_MODULES = (
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """``is_applied``: this folder was applied before a crash, so what was removed or changed since must stay so."""
+    """A folder of specs for the watcher to apply.
+
+    ``is_applied``: this folder was applied before a crash, so what was removed or changed since must stay so.
+    """
 
     path: Path
     backend: BackendOption = "auto"
@@ -64,7 +67,10 @@ class Folder:
 
 
 class Watcher(Task):
-    """SIGHUP applies any ``folder`` again. If it ``waits``, it takes over when the namespace's watcher ends."""
+    """The task that restores the rules when another program changes them.
+
+    SIGHUP applies any ``folder`` again. If it ``waits``, it takes over when the namespace's watcher ends.
+    """
 
     def __init__(self, namespace: Namespace, log: Log, folder: Folder | None, apply: Apply, *, waits: bool) -> None:
         self._apply = apply

@@ -32,7 +32,10 @@ LEGACY_BACKENDS = ("iptables-legacy", "libiptc")
 
 
 class Subject(NamedTuple):
-    """``source`` says which events can change the reading. ``is_own`` marks what meshnet itself has installed."""
+    """Something that the stored specs depend on, and that the watcher takes readings of.
+
+    ``source`` says which events can change the reading. ``is_own`` marks what meshnet itself has installed.
+    """
 
     source: Literal["files", "network"]
     name: str

@@ -55,7 +55,9 @@ class State:
 
 @dataclass(slots=True)
 class RepairResult:
-    """``is_undone``: the rules were wrong again right after the repair. ``found_store``: its signature before.
+    """The result of one check and any repair.
+
+    ``is_undone``: the rules were wrong again right after the repair. ``found_store``: its signature before.
 
     ``has_unloaded_lists``: a list failed to load for a reason that can pass while its file stays the same.
     """

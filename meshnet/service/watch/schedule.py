@@ -24,7 +24,10 @@ FOLLOW_UP_SECONDS = (1.0, 4.0, 16.0)
 
 
 class Pace:
-    """All times are from one monotonic clock. ``due`` is when to check, and ``causes`` why."""
+    """The schedule of the watcher's checks.
+
+    All times are from one monotonic clock. ``due`` is when to check, and ``causes`` why.
+    """
 
     def __init__(self) -> None:
         self.due = math.inf

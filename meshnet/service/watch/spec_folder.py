@@ -30,7 +30,10 @@ from meshnet.service.watch.readings import store_signature
 
 @dataclass(slots=True)
 class Loaded:
-    """``pending`` are valid files that this host refused, for example because it doesn't know a user yet."""
+    """The result of applying a folder of specs.
+
+    ``pending`` are valid files that this host refused, for example because it doesn't know a user yet.
+    """
 
     exit_code: int = EXIT_OK
     pending: list[str] = field(default_factory=list)
@@ -57,7 +60,9 @@ def is_from_folder(folder: Path, entry: StoredSpec) -> bool:
 
 
 class Load:
-    """With ``only``, try those files again, and report nothing but success.
+    """One attempt to apply the specs in a folder.
+
+    With ``only``, try those files again, and report nothing but success.
 
     It is a start if ``is_start`` says so, or if no spec of the folder is applied.
     """
