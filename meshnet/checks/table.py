@@ -40,8 +40,9 @@ class Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """``subject`` completes "cannot check". ``limit`` is None if the function limits its own warnings.
+    """A check for one reason why a spec may not work on this host.
 
+    ``subject`` completes "cannot check". ``limit`` is None if the function limits its own warnings.
     ``misses_clients``: real clients are left out although test packets pass, so ``verify`` runs the check too.
     ``is_about_restarts``: a unit that applies the spec before each start of a service skips the check.
     """

@@ -38,8 +38,9 @@ class NameVerdict:
 
 
 class NameRoute(NamedTuple):
-    """``synthetic`` has the ranges in which the name gets an address, or is None if it gets its real ones.
+    """The verdict on a name, and how the name gets its addresses.
 
+    ``synthetic`` has the ranges in which the name gets an address, or is None if it gets its real ones.
     ``admitting`` is the sender, if the proxy admits those.
     """
 

@@ -14,7 +14,7 @@ from meshnet.diagnosis.subject import revise_rules
 
 @dataclass(frozen=True, slots=True)
 class Cgroup:
-    """``may_be_recreated``: a deleted sibling is still referred to, perhaps by a rule."""
+    """A cgroup that exists. ``may_be_recreated``: a deleted sibling is still referred to, perhaps by a rule."""
 
     path: str
     id: int
@@ -23,7 +23,10 @@ class Cgroup:
 
 @dataclass(frozen=True, slots=True)
 class Cgroups:
-    """``existing`` are those that the rules name. ``members`` has (pid, path) for the namespace's processes."""
+    """The cgroups that matter to a namespace's rules.
+
+    ``existing`` are those that the rules name. ``members`` has (pid, path) for the namespace's processes.
+    """
 
     is_visible: bool = False
     existing: tuple[Cgroup, ...] = ()
@@ -32,7 +35,10 @@ class Cgroups:
 
 @value
 class StaleCgroup(Match):
-    """``path`` is empty if nft shows only an id. ``state`` is deleted, recreated, or maybe for one of several."""
+    """A match on a cgroup that was, or may have been, deleted.
+
+    ``path`` is empty if nft shows only an id. ``state`` is deleted, recreated, or maybe for one of several.
+    """
 
     path: str
     negated: bool

@@ -12,7 +12,7 @@ from meshnet.core.model.ports import Transport
 
 @dataclass(frozen=True, slots=True)
 class PublishedPort:
-    """``address`` is None for all of the host's addresses."""
+    """A port of the host that is published for a container. ``address`` is None for all of the host's addresses."""
 
     transport: Transport
     family: Family
@@ -22,7 +22,7 @@ class PublishedPort:
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """Packets from ``addresses`` arrive on this bridge, with this MAC address."""
+    """A container's interface on a bridge. Packets from ``addresses`` arrive on this bridge, with this MAC address."""
 
     bridge: str
     mac: str
@@ -31,7 +31,10 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """``netns`` is the inode of its namespace. ``sockets`` is None if its listeners could not be read."""
+    """A Docker or podman container.
+
+    ``netns`` is the inode of its namespace. ``sockets`` is None if its listeners could not be read.
+    """
 
     name: str
     engine: str

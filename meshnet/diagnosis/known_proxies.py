@@ -10,8 +10,9 @@ from meshnet.diagnosis.envoy import ListenerMode
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """``tcp``, ``udp``: what a port expects, unless the configuration says. ``remedy``: how to accept captured traffic.
+    """What is known about one proxy program.
 
+    ``tcp``, ``udp``: what a port expects, unless the configuration says. ``remedy``: how to accept captured traffic.
     ``sets_marks``: whether it can mark its connections. ``picks_reply_address``: whether a wildcard UDP socket replies
     from the address that a datagram was sent to. ``is_resolver``: whether it serves only DNS.
     """

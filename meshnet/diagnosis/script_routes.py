@@ -17,7 +17,10 @@ SYNONYMS = {"table": "lookup", "dev": "iif", "pref": "priority", "preference": "
 
 
 class ScriptRoutes:
-    """``unreadable_line`` is that of a change that meshnet can't follow, or 0. The main table's routes are left out."""
+    """The policy rules and routes that a script sets up.
+
+    ``unreadable_line`` is that of a change that meshnet can't follow, or 0. The main table's routes are left out.
+    """
 
     def __init__(self, calls: Iterable[IpCall]) -> None:
         self.policy_rules: list[PolicyRule] = []

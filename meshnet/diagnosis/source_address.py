@@ -31,8 +31,9 @@ PORT_FORWARDERS = {
 
 @dataclass(frozen=True, slots=True)
 class SourceChange:
-    """The ``receiver`` sees the address ``seen`` instead of ``original``. ``seen`` is None if it is unknown.
+    """A change of a connection's source address.
 
+    The ``receiver`` sees the address ``seen`` instead of ``original``. ``seen`` is None if it is unknown.
     ``rule`` changed the address, and ``position`` is its table, chain and number. ``marked_at`` is the position of the
     rule that selected the packet for it, and ``service`` is the Kubernetes Service.
     """

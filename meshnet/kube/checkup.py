@@ -74,8 +74,9 @@ class Unreachable:
 
 @dataclass(frozen=True, slots=True)
 class Checkup:
-    """``app_sees`` has ``CLIENT`` or an address for each way in. It ``is_assumed`` if the proxy was idle.
+    """A summary of what doctor found in one namespace.
 
+    ``app_sees`` has ``CLIENT`` or an address for each way in. It ``is_assumed`` if the proxy was idle.
     ``failure`` says why there is no result. ``proxy_ports`` are all that the proxy listens on.
     """
 

@@ -20,7 +20,10 @@ REINJECT = "recreate the pod; if it still has no proxy, check the mesh's injecti
 
 
 class Membership(NamedTuple):
-    """``evidence`` says why the pod should be redirected. It is empty for a member that needs no rules."""
+    """The mesh that a pod belongs to, according to its manifest.
+
+    ``evidence`` says why the pod should be redirected. It is empty for a member that needs no rules.
+    """
 
     mesh: str = ""
     evidence: str = ""

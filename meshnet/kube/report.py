@@ -23,7 +23,10 @@ ADDRESS = re.compile(r"\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*")
 
 
 class Row(NamedTuple):
-    """A pod has a ``node``, and a namespace of this host has a ``pid``. ``reason`` says why it wasn't checked."""
+    """One pod or namespace in the report.
+
+    A pod has a ``node``, and a namespace of this host has a ``pid``. ``reason`` says why it wasn't checked.
+    """
 
     name: str
     node: str
@@ -38,14 +41,14 @@ class Row(NamedTuple):
 
 @dataclass(slots=True)
 class Group:
-    """``problem`` is that of the first member."""
+    """The rows that have the same finding. ``problem`` is that of the first member."""
 
     problem: Problem
     members: list[Row] = field(default_factory=list)
 
 
 class Report:
-    """``noun`` is "pod" or "namespace"."""
+    """The results for many pods or namespaces. ``noun`` is "pod" or "namespace"."""
 
     def __init__(self, noun: str) -> None:
         self.noun = noun

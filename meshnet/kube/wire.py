@@ -22,7 +22,7 @@ MAX_OTHER_LINES = 3
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """``snapshot`` is a compressed snapshot file, if one was asked for."""
+    """A Job's result for one subject. ``snapshot`` is a compressed snapshot file, if one was asked for."""
 
     subject: str
     checkup: Checkup

@@ -36,7 +36,10 @@ TESTED_FIELDS = {
 
 
 class Test(NamedTuple):
-    """A rule compared ``number``, which may be one of these fields of the flow, with ``ranges``."""
+    """A recorded test of an address or a port.
+
+    A rule compared ``number``, which may be one of these fields of the flow, with ``ranges``.
+    """
 
     fields: tuple[str, ...]
     number: int

@@ -21,7 +21,10 @@ class _Change(NamedTuple):
 
 
 class ClientLists:
-    """Each packet holds its own changes, so that they are undone when chains of equal priority are tried in turn."""
+    """The simulated lists of ``-m recent`` and nft's dynamic sets.
+
+    Each packet holds its own changes, so that they are undone when chains of equal priority are tried in turn.
+    """
 
     def __init__(self) -> None:
         self._packets: dict[Packet, None] = {}

@@ -16,7 +16,10 @@ from meshnet.core.rules.ruleset import Rule, Table
 
 
 class Applied(NamedTuple):
-    """``target`` is the simple target that took effect. If it is a jump, the caller follows it."""
+    """The result of applying a target to a packet.
+
+    ``target`` is the simple target that took effect. If it is a jump, the caller follows it.
+    """
 
     verdict: str | None
     description: str

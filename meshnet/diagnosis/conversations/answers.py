@@ -36,7 +36,10 @@ SPEC_REJECTIONS = ("filter.in.reject", "filter.out.reject", "filter.out.otherwis
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """``proxy`` is the socket that the connection is sent to, and ``way`` is how its owner connects onward."""
+    """The result of simulating a question's connection.
+
+    ``proxy`` is the socket that the connection is sent to, and ``way`` is how its owner connects onward.
+    """
 
     question: Question
     result: Literal["works", "fails", "unknown"]

@@ -28,7 +28,7 @@ Upstream = tuple[ListeningSocket, Connection]
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """Does this connection work?
+    """A connection to check.
 
     ``direction``: inbound, outbound, forwarded or local.
     ``capture``: a path whose rules all match the flow. ``hop``: the rule that does capture it.

@@ -61,7 +61,10 @@ SERVICE_CHAINS = ("KUBE-S", "KUBE-EXT-", "service-", "endpoint-", "external-")
 
 @dataclass(frozen=True)
 class System:
-    """Unless ``is_live``, the network and the sockets are assumptions."""
+    """One address family of a snapshot, ready to simulate.
+
+    Unless ``is_live``, the network and the sockets are assumptions.
+    """
 
     snapshot: Snapshot
     rules: RuleSet

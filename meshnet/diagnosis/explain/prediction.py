@@ -51,7 +51,7 @@ def _meets_tproxy(trace: Trace) -> bool:
 
 
 class Predictor:
-    """``sockets`` is None if the listeners are unknown."""
+    """Predicts the possible paths of a packet. ``sockets`` is None if the listeners are unknown."""
 
     def __init__(
         self,

@@ -47,8 +47,9 @@ class TooManyRules(Exception):
 
 
 class FirewallVerdict(NamedTuple):
-    """``link`` is where the proxy would send a flow, or empty. ``hop`` is the rule that has ``effect`` on the sender.
+    """What other programs' rules and the routes do with a flow.
 
+    ``link`` is where the proxy would send a flow, or empty. ``hop`` is the rule that has ``effect`` on the sender.
     ``table`` is the routing table that a mark selects.
     """
 
@@ -80,7 +81,10 @@ class _UnindexedPod(RecordingPod):
 
 
 class Firewall:
-    """The search raises TooManyRules when it has taken MAX_STEPS."""
+    """Simulates one address family of a namespace without meshnet's rules.
+
+    The search raises TooManyRules when it has taken MAX_STEPS.
+    """
 
     def __init__(self, rules: RuleSet, network: NetworkConfig, other_family: RuleSet) -> None:
         self.family = rules.family

@@ -33,8 +33,9 @@ Keys = frozenset[tuple[str, tuple[str, ...]]]
 
 
 class Sender(NamedTuple):
-    """``keys`` has only what the other rules test, so it also selects the senders that have more keys.
+    """One kind of sender that uses the proxy.
 
+    ``keys`` has only what the other rules test, so it also selects the senders that have more keys.
     ``sources`` are an arriving sender's addresses. ``groups`` has its group in each proxy, with that spec's name.
     """
 

@@ -45,7 +45,10 @@ class Survey(NamedTuple):
 
 
 class Passage(NamedTuple):
-    """The proxy of ``spec`` would carry ``flow`` past ``rule``, which is empty for a chain's policy."""
+    """A flow that bypasses another program's rule through the proxy.
+
+    The proxy of ``spec`` would carry ``flow`` past ``rule``, which is empty for a chain's policy.
+    """
 
     culprit: Culprit
     rule: str

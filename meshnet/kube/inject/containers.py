@@ -66,7 +66,10 @@ PLAIN_COMMANDS = {
 
 @dataclass(frozen=True, slots=True)
 class Additions:
-    """``ports`` are those that the proxy listens on. ``record`` has further entries for meshnet/injected."""
+    """The containers, volumes and annotations that inject adds to a pod.
+
+    ``ports`` are those that the proxy listens on. ``record`` has further entries for meshnet/injected.
+    """
 
     spec: Spec
     annotations: dict[str, str]

@@ -29,7 +29,10 @@ class Kind(NamedTuple):
 
 
 class Header(NamedTuple):
-    """``client_address`` and ``peers`` are the values of inbound.clientAddress and inbound.trustedPeers."""
+    """The header that carries the client's address, and the flag that chose it.
+
+    ``client_address`` and ``peers`` are the values of inbound.clientAddress and inbound.trustedPeers.
+    """
 
     flag: str
     client_address: str

@@ -28,7 +28,10 @@ from meshnet.proxy.settings import DEFAULT_FLOWS, MAX_CONNECTIONS
 
 
 class Planner:
-    """``flags`` has the values from the command line, by the names of the flags. None resets an option."""
+    """Decides what inject adds to each pod.
+
+    ``flags`` has the values from the command line, by the names of the flags. None resets an option.
+    """
 
     def __init__(self, flags: Mapping[str, Any]) -> None:
         self._flags = flags

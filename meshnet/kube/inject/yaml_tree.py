@@ -39,7 +39,10 @@ class Unquoted(str):
 
 @dataclass(eq=False, slots=True)
 class Node:
-    """``children`` alternate between keys and values in a mapping. ``size`` counts values with aliases expanded."""
+    """A YAML value and its position in the text.
+
+    ``children`` alternate between keys and values in a mapping. ``size`` counts values with aliases expanded.
+    """
 
     start: int
     end: int

@@ -15,7 +15,10 @@ from meshnet.kube.plugin.pods import Pod, to_pod
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """``node`` is empty for a client outside the cluster. One that ``is_host_network`` is a process of that node."""
+    """A client whose connections ``explain`` follows.
+
+    ``node`` is empty for a client outside the cluster. One that ``is_host_network`` is a process of that node.
+    """
 
     name: str
     address: str

@@ -11,8 +11,9 @@ from meshnet.kube.objects import Object, all_containers, mapping_at, objects_at,
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """``ports`` has the target's number for each (name, protocol) of the Service. ``pod`` is namespace/name, or "".
+    """One endpoint of a Service.
 
+    ``ports`` has the target's number for each (name, protocol) of the Service. ``pod`` is namespace/name, or "".
     An endpoint that ``is_draining`` is terminating, but still passes its readiness probe.
     """
 

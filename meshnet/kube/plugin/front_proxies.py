@@ -41,7 +41,7 @@ class FrontProxy:
 
 @dataclass(slots=True)
 class FrontProxies:
-    """``unseen`` says which kinds could not be listed, and why."""
+    """The Ingresses and routes that point at a Service. ``unseen`` says which kinds could not be listed, and why."""
 
     found: list[FrontProxy] = field(default_factory=list)
     unseen: list[str] = field(default_factory=list)

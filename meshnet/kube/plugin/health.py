@@ -22,7 +22,10 @@ DESCRIBE = "see its probes and events with kubectl describe pod"
 
 
 class Trouble(NamedTuple):
-    """``numbers`` are those in the container's manifest that may be ports. ``container`` is empty for the whole pod."""
+    """A problem that a pod's status shows.
+
+    ``numbers`` are those in the container's manifest that may be ports. ``container`` is empty for the whole pod.
+    """
 
     kind: Literal["crashing", "restarted", "not-ready"]
     container: str

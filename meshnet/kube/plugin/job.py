@@ -19,7 +19,10 @@ CAPABILITIES = ("NET_ADMIN", "NET_RAW", "SYS_ADMIN", "SYS_PTRACE", "DAC_READ_SEA
 
 @dataclass(frozen=True, slots=True)
 class JobSettings:
-    """``seconds`` is the time limit for one node, and ``parallel`` the number of nodes at a time."""
+    """The settings of the Jobs that scan the nodes.
+
+    ``seconds`` is the time limit for one node, and ``parallel`` the number of nodes at a time.
+    """
 
     image: str
     namespace: str = "kube-system"

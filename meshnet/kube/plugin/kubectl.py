@@ -25,7 +25,7 @@ class Output(NamedTuple):
 
 
 class Kubectl:
-    """``flags``, such as ``--context=prod``, are passed to every call."""
+    """Runs kubectl. ``flags``, such as ``--context=prod``, are passed to every call."""
 
     def __init__(self, flags: Sequence[str] = ()) -> None:
         self._command = ("kubectl", *flags)

@@ -32,7 +32,7 @@ RBAC_HINT = "ask for create and delete on jobs, list on pods and get on pods/log
 
 @dataclass(frozen=True, slots=True)
 class NodeResult:
-    """``problem`` says why subjects are missing from ``entries``."""
+    """The result of scanning one node. ``problem`` says why subjects are missing from ``entries``."""
 
     node: str
     entries: Mapping[str, wire.Entry] = field(default_factory=dict)
@@ -67,7 +67,10 @@ def read_nodes(kubectl: Kubectl) -> dict[str, Object]:
 
 
 class NodeScan:
-    """``subjects`` lists what to examine on each node. ``warn`` gets messages for the user."""
+    """Runs a Job on each node and collects the results.
+
+    ``subjects`` lists what to examine on each node. ``warn`` gets messages for the user.
+    """
 
     def __init__(
         self,

@@ -27,7 +27,10 @@ OPERATORS = {
 
 
 class Pod(NamedTuple):
-    """``name`` includes the namespace. ``idle`` says why it needs no check, and ``obstacle`` why it can't get one."""
+    """What the plugin needs to know about a pod.
+
+    ``name`` includes the namespace. ``idle`` says why it needs no check, and ``obstacle`` why it can't get one.
+    """
 
     name: str
     node: str

@@ -30,8 +30,9 @@ MAX_PODS_PER_NODE = 4
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """A client's first packet arrives at ``node``. ``kind`` is a word such as ClusterIP.
+    """An address and port at which a client reaches a Service.
 
+    A client's first packet arrives at ``node``. ``kind`` is a word such as ClusterIP.
     ``service_port`` is the port of the Service that ``port`` stands for.
     """
 
@@ -46,8 +47,9 @@ class Entrance:
 
 @dataclass(slots=True)
 class Service:
-    """``endpoints`` are the usable ones. ``backends`` has the chosen ones by address, with None for one that is no pod.
+    """A Service, with the endpoints, nodes and clients to follow.
 
+    ``endpoints`` are the usable ones. ``backends`` has the chosen ones by address, with None for one that is no pod.
     ``nodes`` has the addresses of each chosen node. ``dead_ports`` says why a (port, transport) has no endpoint.
     """
 

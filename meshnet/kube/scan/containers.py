@@ -17,8 +17,9 @@ UNKNOWN = "unknown"
 
 @dataclass(frozen=True, slots=True)
 class HostSide:
-    """``names``: each container's namespace inode and name. ``sees``: by name or address, its view of clients.
+    """What a host's diagnosis says about its containers.
 
+    ``names``: each container's namespace inode and name. ``sees``: by name or address, its view of clients.
     ``problems``: by name or address, the host's findings about it.
     ``hides_clients``: the host replaces some clients' addresses on their way to something that is no known container.
     """

@@ -23,7 +23,10 @@ START_TIME_FIELD = 19  # in /proc/PID/stat, after the command's name
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """``pid`` is the oldest process in the namespace, or 0 if there is none. ``is_host``: process 1 is in it."""
+    """A network namespace to scan.
+
+    ``pid`` is the oldest process in the namespace, or 0 if there is none. ``is_host``: process 1 is in it.
+    """
 
     ref: NamespaceRef
     inode: int

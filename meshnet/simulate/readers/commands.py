@@ -45,7 +45,10 @@ RULES_IN_FILE = re.compile(r"\s*+(?:\*(?:raw|mangle|nat|filter)|table \S|add tab
 
 
 class Commands:
-    """Outside a script, a line that isn't understood matters only if the text also has firewall commands."""
+    """Finds the commands in a text and passes them to the shell.
+
+    Outside a script, a line that isn't understood matters only if the text also has firewall commands.
+    """
 
     def __init__(self, lines: list[Line], originals: dict[int, str], firewall: Firewall, run: Run) -> None:
         """``lines`` is shared with the caller, and has the next line at its end."""

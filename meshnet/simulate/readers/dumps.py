@@ -44,7 +44,10 @@ class Section:
 
 
 class Dumps:
-    """Sections wait until a command needs their rules, because later ones can show their family and variant."""
+    """Loads the iptables dumps and listings of a text.
+
+    Sections wait until a command needs their rules, because later ones can show their family and variant.
+    """
 
     def __init__(self, run: Run, name: str, family: Family | None) -> None:
         self.sections: list[Section] = []

@@ -99,7 +99,10 @@ class ConnectionResult(NamedTuple):
 
 
 class OutcomeResult(NamedTuple):
-    """``is_about_host`` tells whether the example is a connection to the host's own address."""
+    """The result of comparing what two rule sets do with every connection.
+
+    ``is_about_host`` tells whether the example is a connection to the host's own address.
+    """
 
     comparison: ComparisonResult
     is_about_host: bool = False

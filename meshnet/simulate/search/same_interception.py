@@ -22,7 +22,10 @@ MAX_PACKET_CLASSES = 50_000
 
 
 class InterceptionComparison(NamedTuple):
-    """``reason`` is the packet that is treated differently, or why the result is unknown."""
+    """Whether a pod's rules intercept traffic as the reference rules do.
+
+    ``reason`` is the packet that is treated differently, or why the result is unknown.
+    """
 
     result: Literal["same", "different", "unknown"]
     reason: str = ""

@@ -25,7 +25,10 @@ UNREADABLE = (OSError, ValueError, AttributeError, TypeError, RecursionError)  #
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """``mention`` finds a setting that makes the program connect from its client's address."""
+    """How to read one proxy program's configuration.
+
+    ``mention`` finds a setting that makes the program connect from its client's address.
+    """
 
     title: str
     read: Callable[[ConfigFiles], Iterable[EnvoyListener]]

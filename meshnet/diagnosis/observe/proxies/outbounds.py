@@ -16,7 +16,10 @@ OVER_UDP = ("kcp", "mkcp", "quic", "hysteria", "hysteria2", "tuic", "wireguard")
 
 @dataclass(frozen=True, slots=True)
 class Outbound:
-    """``servers`` are (host, port), and empty if unknown. ``network`` is what carries the protocol, such as ws."""
+    """An outbound in the configuration of V2Ray, Xray or sing-box.
+
+    ``servers`` are (host, port), and empty if unknown. ``network`` is what carries the protocol, such as ws.
+    """
 
     protocol: str
     tag: object = None

@@ -21,7 +21,10 @@ NARROW_MILLISECONDS = 3000
 
 
 class Budget:
-    """Times are milliseconds of the recording. ``blind`` has the spans in which other connections were missed."""
+    """Limits how many packets a recording reads.
+
+    Times are milliseconds of the recording. ``blind`` has the spans in which other connections were missed.
+    """
 
     def __init__(self) -> None:
         self.muted: dict[PortPair, int] = {}  # until when

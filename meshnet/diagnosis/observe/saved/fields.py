@@ -16,7 +16,10 @@ MAX_TEXT_LENGTH = 4096
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """Both functions take a value, and the IP family of the record that holds it."""
+    """How to read and write one type of JSON value.
+
+    Both functions take a value, and the IP family of the record that holds it.
+    """
 
     read: Callable[[Any, Any], Any]
     write: Callable[[Any, Any], Any] = lambda value, _: value

@@ -166,7 +166,10 @@ class Run:
 
 @dataclass
 class Streams:
-    """``stdin`` is None for the terminal. ``outputs`` has the descriptors whose output is kept."""
+    """The input and outputs of a command.
+
+    ``stdin`` is None for the terminal. ``outputs`` has the descriptors whose output is kept.
+    """
 
     stdin: deque[Line] | None = None
     outputs: dict[str, list[Line]] = field(default_factory=dict)

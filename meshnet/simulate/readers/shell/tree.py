@@ -13,7 +13,10 @@ class Text:
 
 @value
 class Parameter:
-    """``$name`` or ``${name[index] operator argument}``. The operator "length" stands for ``${#name}``."""
+    """A parameter expansion: ``$name`` or ``${name[index] operator argument}``.
+
+    The operator "length" stands for ``${#name}``.
+    """
 
     name: str
     is_quoted: bool
@@ -24,7 +27,10 @@ class Parameter:
 
 @value
 class Substitution:
-    """``sign`` is "$" for a command substitution, and "<" or ">" for a process substitution."""
+    """A command or process substitution.
+
+    ``sign`` is "$" for a command substitution, and "<" or ">" for a process substitution.
+    """
 
     body: Block
     is_quoted: bool
@@ -51,7 +57,10 @@ class Assignment:
 
 @value
 class Redirection:
-    """``body`` holds the numbered lines of a here-document. The parser fills it when it reaches them."""
+    """A redirection of a file descriptor.
+
+    ``body`` holds the numbered lines of a here-document. The parser fills it when it reaches them.
+    """
 
     descriptor: str
     operator: str
@@ -61,7 +70,7 @@ class Redirection:
 
 @value
 class Simple:
-    """``declared`` holds the assignments after a command such as ``local``."""
+    """A simple command. ``declared`` holds the assignments after a command such as ``local``."""
 
     line: int
     assignments: tuple[Assignment, ...]
@@ -119,7 +128,7 @@ class If:
 
 @value
 class While:
-    """Also ``until``, and bash's ``for ((…))``, which has a ``step``."""
+    """A ``while`` or ``until`` loop, or bash's ``for ((…))``, which has a ``step``."""
 
     line: int
     condition: Command

@@ -23,7 +23,10 @@ VERBS = {
 
 
 class IpSets:
-    """A set with any part that isn't understood is left out, so that rules which use it are undecided."""
+    """The ipsets that a text defines.
+
+    A set with any part that isn't understood is left out, so that rules which use it are undecided.
+    """
 
     def __init__(self) -> None:
         self._types: dict[str, str] = {}

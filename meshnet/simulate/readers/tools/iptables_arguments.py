@@ -28,7 +28,10 @@ ATTACHED_VALUE = re.compile(r"(-[AIDRCNXEPFZLStpsdiojgm])(.+)")
 
 @value
 class Arguments:
-    """``operands`` follow the verb, such as a chain and a position. ``rule`` holds the other words."""
+    """A parsed iptables command line.
+
+    ``operands`` follow the verb, such as a chain and a position. ``rule`` holds the other words.
+    """
 
     verb: str
     table: str

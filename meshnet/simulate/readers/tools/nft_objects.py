@@ -97,7 +97,10 @@ def _references(text: str) -> Iterator[tuple[str, str]]:
 
 
 class Objects:
-    """Pasted text is checked less, because it may be a listing in any order, or expect what an earlier run left."""
+    """The tables, chains and sets of nftables.
+
+    Pasted text is checked less, because it may be a listing in any order, or expect what an earlier run left.
+    """
 
     def __init__(self, run: Run) -> None:
         self.ruleset = Block("ruleset", "", 0, None)
