@@ -33,7 +33,10 @@ SEE_PATH = "run with -v to see the packet's path"
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """``candidates`` are tried before the general fixes. ``advice`` is given if no fix cures."""
+    """The explanation of a problem, with the edits that may fix it.
+
+    ``candidates`` are tried before the general fixes. ``advice`` is given if no fix cures.
+    """
 
     kind: str
     summary: str

@@ -61,8 +61,9 @@ OTHER_CONDITIONS: dict[type[Match], str] = {
 
 @dataclass(frozen=True, slots=True)
 class NearMiss:
-    """``hop`` has the unmet ``condition``, which is None if the packet never gets to the rule.
+    """A rule that may be meant for a packet, but doesn't apply to it.
 
+    ``hop`` has the unmet ``condition``, which is None if the packet never gets to the rule.
     ``reason`` completes the sentence "the rule ...". ``likeness`` weighs the evidence that it is meant for the packet.
     """
 

@@ -71,7 +71,10 @@ class Problem:
 
 
 class Remedies:
-    """``sibling`` reviews the other family, which shares the rules of nft's inet tables."""
+    """Chooses a fix for each problem of one address family.
+
+    ``sibling`` reviews the other family, which shares the rules of nft's inet tables.
+    """
 
     def __init__(self, reviewer: Reviewer, answers: Sequence[Answer], sibling: Reviewer | None) -> None:
         self._system = reviewer.survey.system

@@ -61,8 +61,9 @@ def arrival_clause(link: str) -> Clause:
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """``commands`` is empty if a person must make the change. ``chains`` are those whose rule numbers shift.
+    """A proposed change, with its commands and the system as it would be afterwards.
 
+    ``commands`` is empty if a person must make the change. ``chains`` are those whose rule numbers shift.
     ``deleted`` has the rules that it deletes. ``reconnects`` is the network whose traffic it is meant to restore.
     ``changes`` is its effect on the traffic, once that is reviewed.
     """

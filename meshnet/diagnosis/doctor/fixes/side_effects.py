@@ -34,7 +34,10 @@ class Review(NamedTuple):
 
 
 class Reviewer:
-    """``answers`` are doctor's own, with the real connections. ``failures`` are those that it reports."""
+    """Finds an edit's side effects by comparing the simulated traffic before and after it.
+
+    ``answers`` are doctor's own, with the real connections. ``failures`` are those that it reports.
+    """
 
     def __init__(self, survey: Survey, answers: Sequence[Answer], failures: Sequence[Answer]) -> None:
         self.survey = survey

@@ -63,7 +63,10 @@ class Service:
 
 
 class Publications:
-    """With ``only``, the other containers are left out."""
+    """The ports that a host publishes for its containers, and where connections to them end.
+
+    With ``only``, the other containers are left out.
+    """
 
     def __init__(self, surveys: Sequence[Survey], only: Container | None = None) -> None:
         self._only = only

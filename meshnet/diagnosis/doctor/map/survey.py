@@ -39,7 +39,10 @@ MAX_CLASSES = 1500
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """``flow`` goes from one of the addresses ``sources`` to one of the other hosts ``servers``."""
+    """A source of traffic in the survey, such as local users or the clients on an interface.
+
+    ``flow`` goes from one of the addresses ``sources`` to one of the other hosts ``servers``.
+    """
 
     name: str
     flow: Flow

@@ -46,8 +46,9 @@ class MapEntry:
 
 @dataclass(frozen=True, slots=True)
 class MapClient:
-    """``sees`` is the address that the listener sees, or None if it is the client's own or nothing arrives.
+    """What happens to one sender's connections to a listener.
 
+    ``sees`` is the address that the listener sees, or None if it is the client's own or nothing arrives.
     For a container, ``hop`` replaces the address, and ``uplink`` is the interface or relay that brings outside clients.
     """
 
@@ -76,7 +77,10 @@ class MapListener:
 
 @dataclass(frozen=True, slots=True)
 class TrafficMap:
-    """``classes`` counts the simulated classes of connections, and ``omitted`` says what was too much to follow."""
+    """A summary of where each sender's traffic goes, and of who reaches each listener.
+
+    ``classes`` counts the simulated classes of connections, and ``omitted`` says what was too much to follow.
+    """
 
     entries: tuple[MapEntry, ...] = ()
     listeners: tuple[MapListener, ...] = ()

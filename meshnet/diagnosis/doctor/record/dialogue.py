@@ -77,8 +77,9 @@ class Side:
 
 
 class Dialogue:
-    """``requests`` and ``answers`` are the messages after a PROXY ``header`` and after the opening of a ``tunnel``.
+    """The messages that the client and the server of one connection sent each other.
 
+    ``requests`` and ``answers`` are the messages after a PROXY ``header`` and after the opening of a ``tunnel``.
     ``tunnel_replies`` has what a SOCKS or HTTP proxy said to that opening.
     """
 

@@ -10,8 +10,9 @@ from meshnet.diagnosis.doctor.report import RuleLocation
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """``outcome`` is a few words for the headline, such as "answered with 503". ``advice`` is what to do about it.
+    """The verdict on how a recorded connection ended.
 
+    ``outcome`` is a few words for the headline, such as "answered with 503". ``advice`` is what to do about it.
     ``is_proven``: the answer's own class says that it is a success, so no other leg can cast doubt on it.
     """
 

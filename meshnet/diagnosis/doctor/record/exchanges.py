@@ -22,7 +22,10 @@ TRANSIT_MILLISECONDS = 100
 
 @dataclass(frozen=True, eq=False)
 class Exchange:
-    """``requests``: the first packet. ``replies``: its SYN-ACK, RST, ICMP error or datagram. ``segments``: the rest."""
+    """The recorded packets of one connection, or of one request on an open connection.
+
+    ``requests``: the first packet. ``replies``: its SYN-ACK, RST, ICMP error or datagram. ``segments``: the rest.
+    """
 
     requests: tuple[Sighting, ...]
     replies: tuple[Sighting, ...]

@@ -49,8 +49,9 @@ class FailedLeg:
 
 @dataclass(frozen=True, slots=True)
 class Followed:
-    """``source_nat`` is the rule that hid the client's address from a container.
+    """The result of following a recorded attempt through all of its legs.
 
+    ``source_nat`` is the rule that hid the client's address from a container.
     ``next_step`` is what to try if no cause is known. ``path`` is the headline, made only of what was seen.
     """
 

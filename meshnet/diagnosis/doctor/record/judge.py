@@ -59,7 +59,10 @@ ANSWERED = Ending("answered", "the server answered")
 
 
 class Judge:
-    """``client`` and ``server`` name the two ends."""
+    """Decides how an exchange ended, from what its two ends sent.
+
+    ``client`` and ``server`` name the two ends.
+    """
 
     def __init__(self, exchange: Exchange, recording: Recording, client: str, server: str) -> None:
         dialogue = exchange.dialogue

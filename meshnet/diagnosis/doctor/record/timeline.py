@@ -46,8 +46,9 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """``end`` is a stable code for how the attempt ended, and ``summary`` says it in words.
+    """The observed steps of one connection attempt, and its result.
 
+    ``end`` is a stable code for how the attempt ended, and ``summary`` says it in words.
     ``interface``: where the request came in. ``server_sees``: the source address of the last leg, if it is known.
     ``address_note`` says why it is unknown, or where the client's address is lost.
     ``attempts``: how many were seen. The steps are those of one.
