@@ -283,7 +283,11 @@ def _report_changes(session: Session, changes: ChangeSet, output_format: str, ac
 
 def _session_info(session: Session) -> dict[str, Any]:
     """Return the JSON fields for the chosen backend, the reason for choosing it, and any notices."""
-    return {"backend": session.backend, "reason": session.reason, "notices": [one.text for one in session.notices]}
+    return {
+        "backend": session.backend,
+        "reason": session.reason,
+        "notices": [notice.text for notice in session.notices],
+    }
 
 
 def _log_session_info(session: Session) -> None:

@@ -29,8 +29,11 @@ def format_metrics(reports: Sequence[PodReport] | None, node: str) -> str:
     if reports is None:
         return text
     pods = [
-        ({"node": node, "namespace": one.namespace, "pod": one.name, "state": one.state}, one.has_correct_rules)
-        for one in reports
+        (
+            {"node": node, "namespace": report.namespace, "pod": report.name, "state": report.state},
+            report.has_correct_rules,
+        )
+        for report in reports
     ]
     description = "1 if the pod is known to be intercepted as configured, otherwise 0."
     text += format_metric("cni_pod_captured", "gauge", description, pods)

@@ -250,7 +250,11 @@ class NetworkFiles:
         if self._exists(copy):
             source = self._source_of(copy)
             if not self._exists(source):
-                later = (one for one in list_networks(self._directory) if one.file > copy and not multus.is_multus(one))
+                later = (
+                    other
+                    for other in list_networks(self._directory)
+                    if other.file > copy and not multus.is_multus(other)
+                )
                 source = next((network.file for network in later), source)
             self._redirect_multus(copy, source)
             self._remove(copy)

@@ -66,7 +66,7 @@ def folder_files(directory: str, file: str, data: dict[str, Any]) -> list[str]:
     loads_folder = file.endswith(".conflist") and str(data.get("loadOnlyInlinedPlugins")).lower() != "true"
     if not (loads_folder and isinstance(name, str) and is_valid_name(name)):
         return []
-    return [f"{name}/{one}" for one in _files_with_extension(f"{directory}/{name}", (".conf",))]
+    return [f"{name}/{file}" for file in _files_with_extension(f"{directory}/{name}", (".conf",))]
 
 
 def _files_with_extension(directory: str, extensions: tuple[str, ...]) -> list[str]:

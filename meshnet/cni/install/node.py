@@ -90,7 +90,7 @@ def installed_config(paths: NodePaths, *, any_network: bool = False) -> Config:
 
 def _first_entry(directory: str, first: Network) -> dict[str, Any] | None:
     """Return the entry of ``first``, or else of the next network for pods that has one."""
-    for network in (first, *(one for one in list_networks(directory) if not one.unsuitable_reason)):
+    for network in (first, *(network for network in list_networks(directory) if not network.unsuitable_reason)):
         with contextlib.suppress(NotReady):
             if entry := NetworkFiles(directory).find_entry(network):
                 return entry

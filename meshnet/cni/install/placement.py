@@ -34,18 +34,22 @@ def find_paths(
     Raises NotReady if that can't be read.
     """
     paths = resolve_paths(profile, binaries, networks, root, network)
-    is_podman_network = any(one.name == network and one.owner == "podman" for one in _networks_of(paths))
+    is_podman_network = any(other.name == network and other.owner == "podman" for other in _networks_of(paths))
     if paths.multus or is_podman_network or (binaries and networks):
         return paths
     runtimes = _plausible(read_runtimes(paths), paths)
-    has_named_network = bool(network) and any(one.name == network for one in _networks_of(paths))
+    has_named_network = bool(network) and any(other.name == network for other in _networks_of(paths))
     if runtimes and not (networks or has_named_network or _readers(runtimes, paths)):
         paths = replace(paths, conf_dir=runtimes[0].conf_dir)
     readers = _readers(runtimes, paths)
     if readers and not binaries:
         candidates = (paths.bin_dir, *readers[0].bin_dirs)
-        shared = [one for one in candidates if all(_searches(runtime, one, paths.root) for runtime in readers)]
-        installed = [one for one in shared if os.path.lexists(f"{paths.root}{one}/{PLUGIN_TYPE}")]
+        shared = [
+            directory
+            for directory in candidates
+            if all(_searches(runtime, directory, paths.root) for runtime in readers)
+        ]
+        installed = [directory for directory in shared if os.path.lexists(f"{paths.root}{directory}/{PLUGIN_TYPE}")]
         paths = replace(paths, bin_dir=(*installed, *shared, paths.bin_dir)[0])
     return paths
 
@@ -89,7 +93,7 @@ def runtime_directories(paths: NodePaths) -> tuple[list[str], list[str]]:
         runtimes = read_runtimes(paths)
     except NotReady:
         return [], []
-    return [one for runtime in runtimes for one in runtime.bin_dirs], [runtime.conf_dir for runtime in runtimes]
+    return [bin_dir for runtime in runtimes for bin_dir in runtime.bin_dirs], [runtime.conf_dir for runtime in runtimes]
 
 
 def _place(paths: NodePaths, readers: list[Runtime]) -> Placement:
@@ -103,9 +107,9 @@ def _place(paths: NodePaths, readers: list[Runtime]) -> Placement:
         notice = f"Kubernetes pods will not use {network}: they use {pod_network}"
         return Placement(network, (), can_add_file, () if pod_network == network else (notice,))
     network = choose_target_network(paths, _pod_network(paths, readers))
-    skipped = tuple(one for one in _networks_of(paths) if one.file < network.file)
-    defects = {one: _defect(one, runtime, paths.root) for one in skipped for runtime in readers}
-    notices = tuple(f"{readers[0].name} skips {one}: {defect}" for one, defect in defects.items() if defect)
+    skipped = tuple(other for other in _networks_of(paths) if other.file < network.file)
+    defects = {other: _defect(other, runtime, paths.root) for other in skipped for runtime in readers}
+    notices = tuple(f"{readers[0].name} skips {other}: {defect}" for other, defect in defects.items() if defect)
     return Placement(network, skipped, can_add_file, notices)
 
 
@@ -175,7 +179,7 @@ def _readers(runtimes: list[Runtime], paths: NodePaths) -> list[Runtime]:
 
 
 def _searches(runtime: Runtime, directory: str, root: str) -> bool:
-    return any(_is_same_directory(root, directory, one) for one in runtime.bin_dirs)
+    return any(_is_same_directory(root, directory, bin_dir) for bin_dir in runtime.bin_dirs)
 
 
 def _is_same_directory(root: str, first: str, second: str) -> bool:

@@ -197,5 +197,9 @@ def containerd_bin_dirs(root: str) -> tuple[str, ...]:  # deprecated
         runtimes = read_runtimes(NodePaths(root=root))
     except NotReady:
         return ()
-    configured = (one for one in runtimes if one.name == CONTAINERD and one.bin_dirs != Runtime(CONTAINERD).bin_dirs)
+    configured = (
+        runtime
+        for runtime in runtimes
+        if runtime.name == CONTAINERD and runtime.bin_dirs != Runtime(CONTAINERD).bin_dirs
+    )
     return next((runtime.bin_dirs for runtime in configured), ())

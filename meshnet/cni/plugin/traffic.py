@@ -70,11 +70,14 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
         rules = {family: _without_clash_rules(rule_set, spec) for family, rule_set in rules.items()}
     facts = replace(session.facts, has_clash_modules=has_clash_rules)
     references = ((reference, is_starting) for reference in _references(spec, facts))
-    has_validation_rule = any(rule.id.is_within(VALIDATION_RULE) for one in rules.values() for rule in one.rules())
+    has_validation_rule = any(
+        rule.id.is_within(VALIDATION_RULE) for rule_set in rules.values() for rule in rule_set.rules()
+    )
     earlier = _references_of_0_5_0(spec, facts) if has_validation_rule or not is_starting else ()
-    for reference, compares_validation in itertools.chain(references, ((one, False) for one in earlier)):
+    for reference, compares_validation in itertools.chain(references, ((older, False) for older in earlier)):
         if skips_clash_rules:
-            reference = replace(reference, rules=tuple(_without_clash_rules(one, spec) for one in reference.rules))
+            compared_rules = tuple(_without_clash_rules(rule_set, spec) for rule_set in reference.rules)
+            reference = replace(reference, rules=compared_rules)
         reason = ""
         for family in families or spec_families:
             verdict = _compare_family(reference, rules[family], routing[family], compares_validation)

@@ -56,11 +56,11 @@ def _takes(earlier: HostRule, listed: frozenset[str], rule: HostRule, domain: st
     ports = _ports(rule)
     if port_text:
         named = parse_port_range(port_text)
-        patterns = [*patterns, *(f"{one}:{port_text}" for one in patterns)]
+        patterns = [*patterns, *(f"{pattern}:{port_text}" for pattern in patterns)]
         ports = ((named.first, named.last),)
     lists: tuple[Domains, ...] = (listed, *(file.domains for file in earlier.to.domain_files if file.domains))
-    return any(not one.isdisjoint(patterns) for one in lists) and not subtract_ranges(ports, _ports(earlier))
+    return any(not domains.isdisjoint(patterns) for domains in lists) and not subtract_ranges(ports, _ports(earlier))
 
 
 def _ports(rule: HostRule) -> Ranges:
-    return merge_ranges((one.first, one.last) for one in rule.to.ports) or ((1, MAX_PORT),)
+    return merge_ranges((port_range.first, port_range.last) for port_range in rule.to.ports) or ((1, MAX_PORT),)

@@ -50,8 +50,10 @@ def hidden_entries(spec: HostSpec, facts: Facts, own: Addresses = NO_ADDRESSES) 
     with suppress(TooComplex):
         for number, entry in enumerate(entries):
             origin = f"rules[{entry.position}]"
-            whole = [index for index, one in enumerate(ordered) if one.origin == origin]
-            parts = [len(ordered) + index for index, one in enumerate(narrowed) if one.origin == f"rules[{number}]"]
+            whole = [index for index, capture in enumerate(ordered) if capture.origin == origin]
+            parts = [
+                len(ordered) + index for index, capture in enumerate(narrowed) if capture.origin == f"rules[{number}]"
+            ]
             is_unsure = whole and own == NO_ADDRESSES and may_name_the_host(ordered, whole[0])
             if whole and not is_unsure and (takers := _takers(space, ordered, whole, parts)):
                 problem = (

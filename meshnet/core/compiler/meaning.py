@@ -93,9 +93,9 @@ def _decisions(lists: list[CaptureList], flow: Flow) -> list[tuple[str, Capture]
     decisions = []
     for spec, capture in zip(lists, unrouted, strict=True):
         earlier = takewhile(partial(is_not, capture), spec.captures) if capture and capture.action == "reject" else ()
-        exemptions = [one for one in earlier if one.selector.exits and selects(one.selector, flow)]
+        exemptions = [capture for capture in earlier if capture.selector.exits and selects(capture.selector, flow)]
         if not (proxy and proxy.is_own_proxy):  # which looks at the route itself
-            exemptions = [one for one in exemptions if not proxy and _has_exit(one.selector, flow)]
+            exemptions = [exemption for exemption in exemptions if not proxy and _has_exit(exemption.selector, flow)]
         if capture:
             decisions.append((spec.name, next(iter(exemptions), capture)))
     return decisions
@@ -129,7 +129,8 @@ def _takes_local_traffic(capture: Capture) -> bool:
 
 
 def _first_match(captures: Iterable[Capture], flow: Flow) -> Capture | None:
-    return next((one for one in captures if not one.selector.exits and selects(one.selector, flow)), None)
+    matching = (capture for capture in captures if not capture.selector.exits and selects(capture.selector, flow))
+    return next(matching, None)
 
 
 def selects(selector: Selector, flow: Flow) -> bool:

@@ -35,7 +35,8 @@ def unmatchable_rules(
     ``unknown`` has the origins of the rules whose addresses aren't known yet.
     """
     ordered = (*captures.proxy, *captures.captures)
-    space = PacketSpace([one.selector for one in ordered], [captures.families] * len(ordered), own, may_move=True)
+    selectors = [capture.selector for capture in ordered]
+    space = PacketSpace(selectors, [captures.families] * len(ordered), own, may_move=True)
     rules: dict[str, list[int]] = {}
     for index in range(len(captures.proxy), len(ordered)):
         # An empty list file has its own warning.
@@ -131,7 +132,8 @@ def find_overlaps(lists: Sequence[CaptureList], own: Addresses = NO_ADDRESSES) -
         return
     owners = [captures for captures in lists for _ in (*captures.proxy, *captures.captures)]
     ordered = [capture for captures in lists for capture in (*captures.proxy, *captures.captures)]
-    space = PacketSpace([one.selector for one in ordered], [one.families for one in owners], own, may_move=False)
+    selectors = [capture.selector for capture in ordered]
+    space = PacketSpace(selectors, [owner.families for owner in owners], own, may_move=False)
     proxied = _bits(ordered, lambda capture: capture.diverts)
     rejecting = _bits(ordered, lambda capture: capture.action == "reject")
     spans = []

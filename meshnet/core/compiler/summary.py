@@ -50,7 +50,7 @@ def summarise(spec: AnySpec, facts: Facts) -> tuple[str, ...]:
 
 def container_notes(spec: AnySpec, facts: Facts) -> tuple[str, ...]:
     """Say for which of the spec's containers and networks there are no rules, and why."""
-    known = {one.name: one.problems for one in facts.containers}
+    known = {container.name: container.problems for container in facts.containers}
     offline = "the rules for the container {} are left out, because only a live host knows its addresses"
     notes = tuple(text for name in spec.container_names for text in known.get(name, (offline.format(name),)))
     if isinstance(spec, HostSpec) and spec.follows_networks and facts.attached is None:
@@ -110,27 +110,29 @@ class _Writer:
         self._list = captures
         self._sizes = sizes
         self._users = {number: name for name, number in facts.uids}
-        self._containers = {link.mac: one.name for one in facts.containers for link in one.links}
+        self._containers = {link.mac: container.name for container in facts.containers for link in container.links}
         self._groups = {number: name for name, number in facts.gids}
 
     def lines(self) -> Iterator[str]:
         """Yield a line for each rule. Each looks at all earlier rules, so those that are never shown stay empty."""
         merged = _merge_transports(self._list.captures)
-        captures = [one for one in merged if self._domains(one) or not _is_empty(one.selector)]
+        captures = [capture for capture in merged if self._domains(capture) or not _is_empty(capture.selector)]
         acting = (index for index, capture in enumerate(captures) if capture.action != "direct")
         for number, index in enumerate(acting):
             yield self._line(captures[index], captures[:index]) if number < MAX_LINES else ""
 
     def _line(self, capture: Capture, before: list[Capture]) -> str:
         selector = capture.selector
-        earlier = [one for one in before if _may_meet(one.selector, selector)]
-        by_name = [one for one in before if self._domains(one) and _may_meet(_to_anywhere(one.selector), selector)]
-        exemptions = [one for one in earlier if one.action == "direct"]
-        takers = (one for one in earlier if one.action != "direct")
-        is_rest = any(not any(_covers(exempt.selector, one.selector) for exempt in exemptions) for one in takers)
+        earlier = [other for other in before if _may_meet(other.selector, selector)]
+        by_name = [
+            other for other in before if self._domains(other) and _may_meet(_to_anywhere(other.selector), selector)
+        ]
+        exemptions = [other for other in earlier if other.action == "direct"]
+        takers = (other for other in earlier if other.action != "direct")
+        is_rest = any(not any(_covers(exempt.selector, taker.selector) for exempt in exemptions) for taker in takers)
         left_out = _left_out(capture)
         still_open = list(_still_open(selector, left_out, before))
-        is_rest = is_rest or any(one.action != "direct" for one in by_name) or len(still_open) < len(left_out)
+        is_rest = is_rest or any(other.action != "direct" for other in by_name) or len(still_open) < len(left_out)
         subject = ("other " if is_rest else "") + (_transports(selector) or "traffic")
         is_narrower = capture.action == "proxy" or self._domains(capture)
         if selector.transports is None and not (still_open or is_narrower):
@@ -142,7 +144,9 @@ class _Writer:
         if blocks_all and THIS_HOST not in left_out:
             parts.append(f"even to {THIS_HOST}")
         exceptions = self._exceptions(selector, exemptions)
-        exceptions += (self._domains(one) for one in by_name if one.action == "direct" and one not in exemptions)
+        exceptions += (
+            self._domains(other) for other in by_name if other.action == "direct" and other not in exemptions
+        )
         if selector.direction == "out" and self._list.proxy:
             exceptions.insert(0, "the proxy")
         if exceptions or still_open:
@@ -154,7 +158,9 @@ class _Writer:
     def _outcome(self, capture: Capture) -> str:
         verb = "are" if len(set(capture.selector.transports or ())) > 1 else "is"
         if capture.action == "proxy":
-            upstreams = (f"{one.name} ({one.url})" for one in self._spec.upstreams_of(self._rules[capture.origin]))
+            upstreams = (
+                f"{upstream.name} ({upstream.url})" for upstream in self._spec.upstreams_of(self._rules[capture.origin])
+            )
             return f"{verb} sent through " + (" or else ".join(upstreams) or "meshnet's proxy")
         outcomes = {"reject": "blocked", "forward": f"forwarded to {capture.target}"}
         return f"{verb} " + outcomes.get(capture.action, f"redirected to {capture.target}")
@@ -188,7 +194,9 @@ class _Writer:
         sources = Addresses.union(source_lists)
         networks = Addresses.union(network_lists)
         ports = merge_ranges(port_ranges)
-        singles = Addresses(*(tuple(pair for pair in sources.ranges(one) if pair[0] == pair[1]) for one in FAMILIES))
+        singles = Addresses(
+            *(tuple(pair for pair in sources.ranges(family) if pair[0] == pair[1]) for family in FAMILIES)
+        )
         devices = len(macs) + _count(singles)
         subnets = sources - singles
         counted = [
@@ -266,7 +274,7 @@ class _Writer:
 def _unwrap_line(entry: UnwrapEntry) -> str:
     transports = " and ".join(map(str.upper, entry.transports))
     place = f" in the container {entry.container}" if entry.container else ""
-    listeners, targets = (_join([str(one) for one in some], "or") for some in (entry.listen, entry.to))
+    listeners, targets = (_join([str(sockets) for sockets in some], "or") for some in (entry.listen, entry.to))
     verb = "are" if len(entry.transports) > 1 else "is"
     return f"{transports} to {listeners} {verb} unwrapped and sent to {targets}{place}"
 
@@ -290,7 +298,11 @@ def _left_out(capture: Capture) -> dict[str, Destinations]:
         return {}
     if destinations is None:  # an Interception, which rejects nothing on lo
         return {THIS_HOST: NEARBY[THIS_HOST]}
-    return {name: one for name, one in NEARBY.items() if destinations.remote and not _includes(destinations, one)}
+    return {
+        name: addresses
+        for name, addresses in NEARBY.items()
+        if destinations.remote and not _includes(destinations, addresses)
+    }
 
 
 def _still_open(selector: Selector, left_out: Mapping[str, Destinations], before: list[Capture]) -> Iterator[str]:
@@ -307,12 +319,12 @@ def _still_open(selector: Selector, left_out: Mapping[str, Destinations], before
 
 def _is_taken(selector: Selector, places: Destinations, before: list[Capture]) -> bool:
     """Return whether an earlier rule proxies or rejects all that ``selector``'s senders send to these places."""
-    for one in before:
-        destinations = one.selector.destinations
+    for earlier in before:
+        destinations = earlier.selector.destinations
         if destinations is None or _includes(destinations, places):
-            others = replace(one.selector, destinations=None)
-            if _covers(others, selector) or (one.action == "direct" and _may_meet(others, selector)):
-                return one.action != "direct"
+            others = replace(earlier.selector, destinations=None)
+            if _covers(others, selector) or (earlier.action == "direct" and _may_meet(others, selector)):
+                return earlier.action != "direct"
     return False
 
 
@@ -339,8 +351,8 @@ def _widest(captures: list[Capture]) -> list[Capture]:
         return captures
     kept: list[Capture] = []
     for capture in captures:
-        if not any(_covers(one.selector, capture.selector) for one in kept):
-            kept = [*(one for one in kept if not _covers(capture.selector, one.selector)), capture]
+        if not any(_covers(other.selector, capture.selector) for other in kept):
+            kept = [*(other for other in kept if not _covers(capture.selector, other.selector)), capture]
     return kept
 
 
@@ -389,7 +401,7 @@ def _are_apart(first: Destinations, second: Destinations) -> bool:
     if (first.own and second.own) or set(first.remote) & set(second.remote):
         return False
     pairs = ((first, second), (second, first))
-    if any(one.listed.ranges(family) for one, other in pairs for family in (FAMILIES if other.own else other.remote)):
+    if any(side.listed.ranges(family) for side, other in pairs for family in (FAMILIES if other.own else other.remote)):
         return False
     return first.listed - second.listed == first.listed
 
@@ -405,7 +417,7 @@ def _takes_ssh(capture: Capture, earlier: list[Capture]) -> bool:
     destinations = selector.destinations
     ssh = replace(selector, transports=("tcp",), ports=((SSH_PORT, SSH_PORT),))
     is_to_host = destinations is None or (destinations.own and selector.direction == "in")
-    return is_to_host and _covers(selector, ssh) and not any(_covers(one.selector, ssh) for one in earlier)
+    return is_to_host and _covers(selector, ssh) and not any(_covers(capture.selector, ssh) for capture in earlier)
 
 
 def _transports(selector: Selector) -> str:

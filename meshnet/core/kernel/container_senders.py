@@ -39,8 +39,10 @@ def sender_of(name: str, engines: tuple[Engine, ...]) -> NamedSender:
         if network.mac and BRIDGE.fullmatch(network.bridge)
     }
     silent = {engine.name: str(engine) for engine in engines if engine.state != "ready"}
-    hidden = {one.engine: f"{one.engine}'s processes are not visible here" for one in owners if not one.pid}
-    problems = [problem for one, owner in zip(running, owners, strict=True) for problem in _problems(one, owner)]
+    hidden = {owner.engine: f"{owner.engine}'s processes are not visible here" for owner in owners if not owner.pid}
+    problems = [
+        problem for container, owner in zip(running, owners, strict=True) for problem in _problems(container, owner)
+    ]
     if not running:
         reasons = [str(engine) for engine in engines if engine.state not in ("ready", "not-installed")]
         if all(engine.state == "not-installed" for engine in engines):
@@ -51,7 +53,7 @@ def sender_of(name: str, engines: tuple[Engine, ...]) -> NamedSender:
         tuple(sorted(links, key=lambda link: (link.bridge, link.mac))),
         unanswered=tuple((silent | hidden).items()),
         problems=tuple(problems),
-        can_forge=any(one.can_forge for one in running),
+        can_forge=any(container.can_forge for container in running),
         is_worth_retrying=any(engine.state == "failed" for engine in engines),
     )
 

@@ -54,7 +54,8 @@ def read_engines(timeout: float = TIMEOUT_SECONDS) -> tuple[Engine, ...]:
     """Return each engine's containers, also the stopped ones, or why there are none. ``timeout`` is for each."""
     docker, podman = (read_engine(name, timeout) for name in ENGINES)
     ids = {container.id for container in podman.containers}  # `docker` may be another name for podman
-    return replace(docker, containers=tuple(one for one in docker.containers if one.id not in ids)), podman
+    docker_only = tuple(container for container in docker.containers if container.id not in ids)
+    return replace(docker, containers=docker_only), podman
 
 
 def read_engine(name: str, timeout: float = TIMEOUT_SECONDS) -> Engine:
@@ -89,7 +90,9 @@ def find_container(name: str, engines: tuple[Engine, ...] | None = None) -> Cont
             "stopped", f"container {name} is not running", f"{matches[0].engine} start {matches[0].name}"
         )
     if len(running) > 1:
-        choices = ", ".join(f"{one.name} ({one.engine}, id {one.id[:12]})" for one in running[:10])
+        choices = ", ".join(
+            f"{container.name} ({container.engine}, id {container.id[:12]})" for container in running[:10]
+        )
         raise ContainerError("ambiguous", f"{name} names several containers: {choices}", "use the id of one")
     container = running[0]
     if container.is_swarm_task:
@@ -279,7 +282,7 @@ def _with_bridges(networks: tuple[Attachment, ...], namespace_fd: int) -> tuple[
     In Docker's isolated mode a bridge has no address. It is then named after the network's id, or is the only one left.
     """
     veths = {bridge: veth for veth, bridge in veths_into(namespace_fd).items() if bridge}
-    subnets = [(one.link, one.subnet) for one in (*addresses(4), *addresses(6)) if one.link in veths]
+    subnets = [(address.link, address.subnet) for address in (*addresses(4), *addresses(6)) if address.link in veths]
     bridges = []
     for network in networks:
         by_subnet = (bridge for bridge, subnet in subnets if any(map(subnet.covers, network.addresses)))

@@ -77,7 +77,8 @@ def _reply_links(names: set[str]) -> tuple[ReplyLink, ...]:
 
 def _with_containers(facts: Facts, specs: tuple[AnySpec, ...]) -> Facts:
     """Asking an engine is slow, so a name that ``facts`` has is not looked up again."""
-    names = {name for spec in specs for name in spec.container_names} - {one.name for one in facts.containers}
+    names = {name for spec in specs for name in spec.container_names}
+    names -= {container.name for container in facts.containers}
     if not names:
         return facts
     from meshnet.core.kernel.container_senders import look_up_senders

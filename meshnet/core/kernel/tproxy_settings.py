@@ -42,7 +42,9 @@ def bridges_defeating_tproxy(namespace: Namespace, intent: Intent, simulate: Sim
     masters = {interface.master for interface in interfaces}
     addressed = {(address.link, address.family) for address in links.addresses(namespace) if address.is_global}
     bridges = []
-    named = [name for spec in intent.captures for one in spec.captures for name in one.selector.interfaces or ()]
+    named = [
+        name for spec in intent.captures for capture in spec.captures for name in capture.selector.interfaces or ()
+    ]
     for family in intent.families:
         key = BRIDGE_SYSCTLS[family]
         for bridge in interfaces:

@@ -27,4 +27,6 @@ def neighbour_networks(networks: Iterable[AttachedNetwork], server: Cidr) -> tup
     subnet = max(containing, key=lambda network: network.cidr.prefix, default=None)
     if subnet is None:
         return ()
-    return (subnet,) if server.family == 4 else tuple(one for one in candidates if one.link == subnet.link)
+    if server.family == 4:
+        return (subnet,)
+    return tuple(candidate for candidate in candidates if candidate.link == subnet.link)

@@ -40,11 +40,12 @@ class Addresses:
 
     @staticmethod
     def union(sets: Iterable[Addresses]) -> Addresses:
-        distinct = list({id(one): one for one in sets}.values())  # a list may be long, and shared by many rules
+        # A list may be long, and shared by many rules.
+        distinct = list({id(address_set): address_set for address_set in sets}.values())
         if len(distinct) == 1:
             return distinct[0]
-        ipv4 = (pair for one in distinct for pair in one.ipv4)
-        ipv6 = (pair for one in distinct for pair in one.ipv6)
+        ipv4 = (pair for address_set in distinct for pair in address_set.ipv4)
+        ipv6 = (pair for address_set in distinct for pair in address_set.ipv6)
         return Addresses(merge_ranges(ipv4), merge_ranges(ipv6))
 
     @staticmethod

@@ -43,7 +43,9 @@ class Confinement(NamedTuple):
                 is_proxied = True
             elif bound and (rule.action == "reject" or not is_proxied):
                 # A rule for a name or for other ports doesn't widen the way to an address that has rules of its own.
-                exact = tuple(one for one in bound if one.takes_address(address) and one.takes_port(transport, port))
+                exact = tuple(
+                    other for other in bound if other.takes_address(address) and other.takes_port(transport, port)
+                )
                 return exact if exact and self.is_indirect else bound
         return ()
 

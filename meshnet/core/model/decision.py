@@ -131,7 +131,7 @@ def decide_answer(sender: SenderGroup, name: str, address: Address) -> Decision:
     listing = sender.listing(name)
     rules = [rule for spec in sender.specs for rule in spec.rules if rule in listing or rule.takes_address(address)]
     is_ordinary = address.place == "remote" and not _is_localhost(address)
-    is_listed = any(one.lists_address(address) for rule in rules for one in (rule, *rule.overrides))
+    is_listed = any(candidate.lists_address(address) for rule in rules for candidate in (rule, *rule.overrides))
     key = (listing, address.family) if is_ordinary and not is_listed else None
     if key in sender.decisions:
         known: Decision = sender.decisions[key]
@@ -168,7 +168,7 @@ def _first_match(rules: Rules, target: _Target) -> _Match:
 
 def _combine(matches: Sequence[_Match], target: _Target, subject: str, otherwise: Verdict) -> Decision:
     """Return the decision of all specs. ``otherwise`` is the verdict if none refuses or proxies the target."""
-    match = matches[0] if len(matches) == 1 else max(matches, key=lambda one: _precedence(one.rule, target))
+    match = matches[0] if len(matches) == 1 else max(matches, key=lambda candidate: _precedence(candidate.rule, target))
     rule = match.rule
     if rule is None or rule.action == "direct":
         return Decision(otherwise, rule)
@@ -179,7 +179,8 @@ def _combine(matches: Sequence[_Match], target: _Target, subject: str, otherwise
     for other in matches:
         if other.bound and other.last and _bars_upstreams(other.last, other.bound):
             return _rejection(other.last, subject)
-    return Decision(Verdict.RELAY, rule, rule.via, "", tuple([name for one in match.bound for name in one.interfaces]))
+    direct_through = tuple([name for bound_rule in match.bound for name in bound_rule.interfaces])
+    return Decision(Verdict.RELAY, rule, rule.via, "", direct_through)
 
 
 def _precedence(rule: NameRule | None, target: _Target) -> tuple[bool, ...]:
@@ -190,7 +191,7 @@ def _precedence(rule: NameRule | None, target: _Target) -> tuple[bool, ...]:
 
 def _bars_upstreams(rule: NameRule, bound: Rules) -> bool:
     """Return whether only some addresses are confined to an interface, so that the way to an upstream is not."""
-    confines_everything = rule.destinations.remote and any(one.destinations.remote for one in bound)
+    confines_everything = rule.destinations.remote and any(bound_rule.destinations.remote for bound_rule in bound)
     return rule.action == "reject" and not confines_everything
 
 
@@ -211,9 +212,9 @@ def _decide_name(specs: Sequence[SpecRules], target: _Target) -> Decision:
         rule = match.rule
         by_address = _address_rules(rules, match.last, target)
         if rule is None or not rule.refuses:
-            needs_address |= any(one.action == "reject" for one in by_address)
+            needs_address |= any(other.action == "reject" for other in by_address)
         elif rule not in target.listing:
-            allowing = next((one for one in by_address if not one.refuses), None)
+            allowing = next((other for other in by_address if not other.refuses), None)
             if looks_up and (allowing or len(rule.destinations.remote) < len(FAMILIES)):
                 needs_address = True
                 unchecked = _rejection(rule, "it").refusal
@@ -259,7 +260,7 @@ def _with_fallback(specs: Sequence[SpecRules], target: _Target, address: Address
     rule = decision.rule
     if rule is None or not rule.interfaces or rule not in target.listing:
         return decision
-    others = tuple(one for one in target.listing if one is not rule)
+    others = tuple(other for other in target.listing if other is not rule)
     later = _decide_resolved(specs, target._replace(listing=others), address)
     return later._replace(direct_through=rule.interfaces + later.direct_through) if later.via else decision
 
@@ -272,10 +273,10 @@ def _decide_answered(specs: Sequence[SpecRules], target: _Target, address: Addre
 
 def _prevailing(decisions: Sequence[Decision], *order: Verdict) -> Decision:
     """Return the decision whose verdict comes first in ``order``. An ADMIT gets the sets of all."""
-    decision = min(decisions, key=lambda one: order.index(one.verdict))
+    decision = min(decisions, key=lambda candidate: order.index(candidate.verdict))
     if decision.verdict is not Verdict.ADMIT:
         return decision
-    return decision._replace(sets=tuple(dict.fromkeys(key for one in decisions for key in one.sets)))
+    return decision._replace(sets=tuple(dict.fromkeys(key for candidate in decisions for key in candidate.sets)))
 
 
 def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
@@ -284,8 +285,9 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
     rule = _first_match(rules, target).rule
     unlisted = _first_match(rules, target._replace(listing=()))
     if rule is not None and rule.action == "reject":
-        admitted = _first_match(rules, target._replace(listing=tuple(one for one in target.listing if one.admits)))
-        kernel_agrees = all(one.rule and one.rule.action == "reject" for one in (unlisted, admitted))
+        admitting = tuple(other for other in target.listing if other.admits)
+        admitted = _first_match(rules, target._replace(listing=admitting))
+        kernel_agrees = all(match.rule and match.rule.action == "reject" for match in (unlisted, admitted))
         return _rejection(rule, subject) if kernel_agrees else Decision(Verdict.RELAY, rule)
     if rule is None or rule not in target.listing:
         return Decision(Verdict.KERNEL, rule)
@@ -295,7 +297,7 @@ def _admission(rules: Rules, target: _Target, address: Address) -> Decision:
         return Decision(Verdict.RELAY, rule)
     if address.place != "remote" or _is_localhost(address):
         return Decision(Verdict.REJECT, rule, refusal=f"{subject} is this host, link-local or multicast")
-    if not any(one.lists_address(address) for one in rule.overrides):
+    if not any(override.lists_address(address) for override in rule.overrides):
         return Decision(Verdict.ADMIT, rule, sets=(rule.admits,))
     # If the address is rejected only for other senders or ports, the set can't tell them apart, but the proxy can.
     explicit = _later_rejection(rules, target, address)
@@ -328,7 +330,9 @@ def _treatment(sender: SenderGroup, listing: Rules) -> NameDecision:
     by_family = {
         family: [_decide_name(specs, _Target(listing, None, family, *use)).rule for use in uses] for family in FAMILIES
     }
-    families = tuple(key for key, some in by_family.items() if not all(one and one.action == "reject" for one in some))
+    families = tuple(
+        key for key, some in by_family.items() if not all(rule and rule.action == "reject" for rule in some)
+    )
     if not families:
         return NameDecision(Treatment.REJECT, max(filter(None, by_family[4]), key=lambda rule: rule.takes_every_port))
     decision = _open_treatment(sender, listing, [rule for family in families for rule in by_family[family] if rule])

@@ -34,7 +34,7 @@ def _to_punycode(text: str) -> str:
     from unicodedata import normalize
 
     labels = normalize("NFKC", text[: 2 * MAX_NAME_LENGTH]).lower().replace("\u3002", ".").split(".")
-    return ".".join(one if one.isascii() else f"xn--{one.encode('punycode').decode()}" for one in labels)
+    return ".".join(label if label.isascii() else f"xn--{label.encode('punycode').decode()}" for label in labels)
 
 
 def parse_domain(text: str) -> str:

@@ -78,10 +78,10 @@ class Facts:
 def joined_facts(parts: list[Facts]) -> Facts:
     """Return what the names in several specs stand for, given the facts of each."""
     return Facts(
-        uids=tuple(pair for one in parts for pair in one.uids),
-        gids=tuple(pair for one in parts for pair in one.gids),
-        resolvers=tuple(cidr for one in parts for cidr in one.resolvers),
-        node=tuple(cidr for one in parts for cidr in one.node),
-        containers=tuple(sender for one in parts for sender in one.containers),
-        attached=next((one.attached for one in parts if one.attached is not None), None),
+        uids=tuple(pair for part in parts for pair in part.uids),
+        gids=tuple(pair for part in parts for pair in part.gids),
+        resolvers=tuple(cidr for part in parts for cidr in part.resolvers),
+        node=tuple(cidr for part in parts for cidr in part.node),
+        containers=tuple(sender for part in parts for sender in part.containers),
+        attached=next((part.attached for part in parts if part.attached is not None), None),
     )

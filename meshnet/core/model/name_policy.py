@@ -212,7 +212,7 @@ class SenderGroup:
     @cached_property
     def specs(self) -> tuple[SpecRules, ...]:
         # A spec without names never kept one from the resolver, and ``run --allow CIDR`` was released that way.
-        return tuple(SpecRules(one, self.is_sandbox or not uses_names(one)) for one in (self.rules, *self.others))
+        return tuple(SpecRules(rules, self.is_sandbox or not uses_names(rules)) for rules in (self.rules, *self.others))
 
     @cached_property
     def specs_with_names(self) -> tuple[SpecRules, ...]:

@@ -93,10 +93,10 @@ class UnwrapEntry:
 
     def port_shift(self) -> int:
         """Return how far a range in ``to`` lies from that in ``listen``. Raises InvalidValue if they don't fit."""
-        targets = {one.ports for one in self.to}
+        targets = {target.ports for target in self.to}
         if all(ports is None or ports.is_single for ports in targets):
             return 0
-        match (*targets, *{one.ports for one in self.listen}):
+        match (*targets, *{listener.ports for listener in self.listen}):
             case (PortRange() as to, PortRange() as listen) if to.last - to.first == listen.last - listen.first:
                 return to.first - listen.first
         hint = "give all listeners one range, and all targets one of the same length"

@@ -170,7 +170,7 @@ def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -
     new_ports = udp_redirect_ports(after)
     abandoned = abandoned_udp_marks(before, after)
     if stale := [
-        one for one in entries if is_stale_udp_entry(one, old_ports, new_ports) or abandoned.matches_mark(one)
+        entry for entry in entries if is_stale_udp_entry(entry, old_ports, new_ports) or abandoned.matches_mark(entry)
     ]:
         kernel.delete_connections(stale)
 

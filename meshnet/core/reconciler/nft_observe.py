@@ -62,7 +62,9 @@ def normalise_table(listing: ListedTable) -> ObservedTable:
     nft's output varies between versions, so rules must be normalised before they are compared with a plan.
     """
     # The proxy fills its sets, so their members are no part of a plan.
-    planned_sets = (replace(one, ranges=()) if admitted_family(one.name) else one for one in listing.table.sets)
+    planned_sets = (
+        replace(nft_set, ranges=()) if admitted_family(nft_set.name) else nft_set for nft_set in listing.table.sets
+    )
     table = replace(listing.table, sets=tuple(planned_sets))
     sets = SetIndex({nft_set.name: nft_set for nft_set in table.sets})
     packets: dict[tuple[str, str], int] = {}

@@ -48,7 +48,9 @@ def reconcile_tables(
 
 def _with_missing_sets(old: NftTable, planned: Iterable[NftTable]) -> NftTable:
     names = {nft_set.name for nft_set in old.sets}
-    added = (one for table in planned if table.name == old.name for one in table.sets if one.name not in names)
+    added = (
+        nft_set for table in planned if table.name == old.name for nft_set in table.sets if nft_set.name not in names
+    )
     return replace(old, sets=(*old.sets, *added))
 
 
@@ -102,7 +104,7 @@ def _merge(new: NftTable, old: NftTable) -> NftTable:
     return replace(
         new,
         chains=tuple(chains[name] for name in sorted(chains)),
-        sets=(*new.sets, *(replace(one, name=rename(f"@{one.name}")[1:]) for one in old_sets)),
+        sets=(*new.sets, *(replace(nft_set, name=rename(f"@{nft_set.name}")[1:]) for nft_set in old_sets)),
     )
 
 

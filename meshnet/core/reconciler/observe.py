@@ -84,7 +84,9 @@ def _with_own_protocol(routing: RoutingState, managed: Container[RoutingEntry]) 
     return replace(
         routing,
         rules=tuple(replace(rule, protocol=ROUTE_PROTOCOL) if rule in managed else rule for rule in routing.rules),
-        routes=tuple(replace(one, protocol=ROUTE_PROTOCOL) if one in managed else one for one in routing.routes),
+        routes=tuple(
+            replace(route, protocol=ROUTE_PROTOCOL) if route in managed else route for route in routing.routes
+        ),
     )
 
 

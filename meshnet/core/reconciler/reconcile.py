@@ -113,7 +113,7 @@ def _localnet_step(*, enable: bool) -> Step:
 
 def _reconcile_early_demux(plan: Plan, observed: Observed) -> tuple[list[Step], list[str]]:
     """Return the step and the diff line that turn the sysctl off while its marker route exists, and on afterwards."""
-    is_planned, is_marked = (any(map(is_early_demux_marker, one.routing)) for one in (plan, observed.managed))
+    is_planned, is_marked = (any(map(is_early_demux_marker, state.routing)) for state in (plan, observed.managed))
     if is_planned and observed.early_demux:
         return [Step("sysctl", 4, names=(EARLY_DEMUX,), enables=False)], [f"+ sysctl {EARLY_DEMUX}=0"]
     if is_marked and not is_planned and not observed.early_demux:
@@ -254,7 +254,9 @@ def _switch_order(
 ) -> tuple[tuple[TableName, ...], dict[TableName, TableText | None]]:
     """Return the order of a family's tables, and the tables with both old and new rules to write before them all."""
     order = _table_order(planned.get((family, "nat")), plan_has_filter=(family, "filter") in planned)
-    inbound_move, outbound_move = (_move(family, planned, current, one) for one in (INBOUND_CHAINS, TPROXY_CHAINS))
+    inbound_move, outbound_move = (
+        _move(family, planned, current, chains) for chains in (INBOUND_CHAINS, TPROXY_CHAINS)
+    )
     if outbound_move:
         tables = TPROXY_FIRST if 1 in (inbound_move, outbound_move) else REDIRECT_FIRST
         order = ("filter", *tables) if order[0] == "filter" else (*tables, "filter")

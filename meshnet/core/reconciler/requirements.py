@@ -68,8 +68,12 @@ def with_remembered(facts: Facts, remembered: Facts) -> Facts:
         uids = dict((*facts.uids, *remembered.uids))
         gids = dict((*facts.gids, *remembered.gids))
         facts = replace(facts, uids=tuple(uids.items()), gids=tuple(gids.items()))
-    if earlier := {one.name: one for one in remembered.containers}:  # these count only if the engine is silent
-        senders = (one.keeping(earlier[one.name]) if one.name in earlier else one for one in facts.containers)
+    # These count only if the engine is silent.
+    if earlier := {container.name: container for container in remembered.containers}:
+        senders = (
+            container.keeping(earlier[container.name]) if container.name in earlier else container
+            for container in facts.containers
+        )
         facts = replace(facts, containers=tuple(senders))
     if remembered.resolvers:
         facts = replace(facts, resolvers=remembered.resolvers)

@@ -160,8 +160,11 @@ class Session:
         """Return whether the namespace has exactly the spec's other rules, as 0.2.0 wrote them."""
         facts = replace(self._facts_for((spec,)), has_clash_modules=False, zones_tcp_queries=True)
         plan = self._build_plan((spec,), facts)
-        plans = {plan, replace(plan, routing=tuple(one for one in plan.routing if not is_early_demux_marker(one)))}
-        return spec.profile != "istio" and any(not pending_changes(self.kernel, one).differences for one in plans)
+        without_marker = tuple(entry for entry in plan.routing if not is_early_demux_marker(entry))
+        plans = {plan, replace(plan, routing=without_marker)}
+        if spec.profile == "istio":
+            return False
+        return any(not pending_changes(self.kernel, candidate).differences for candidate in plans)
 
     def preview(self, specs: Specs, transaction: Transaction = RULES_ONLY) -> ChangeSet:
         """Return the changes that ``apply`` would make, which include replacing a table that nft can't list."""

@@ -62,9 +62,9 @@ def render(program: Program, name: str, *, traced: bool = False) -> NftTable:
     renderer = _TableRenderer(program, traced)
     chains = [chain for program_chain in program.chains for chain in renderer.render_chain(program_chain)]
     bases = [renderer.render_base_chain(table, hook) for table in TABLES for hook in HOOKS]
-    bases += [renderer.render_base_chain(one.table, one.hook, late=True) for one in program.entries if one.late]
+    bases += [renderer.render_base_chain(entry.table, entry.hook, late=True) for entry in program.entries if entry.late]
     chains += filter(None, bases)
-    admitted = (NftSet(one, SET_TYPES[family], ()) for one, family in program.admitted_sets().items())
+    admitted = (NftSet(name, SET_TYPES[family], ()) for name, family in program.admitted_sets().items())
     return NftTable(name, (*renderer.sets.values(), *admitted), tuple(sorted(chains, key=lambda chain: chain.name)))
 
 
@@ -75,7 +75,7 @@ def _without_idle_raw_chains(program: Program) -> Program:
     if not idle:
         return program
     jumps = [Jump(chain.name) for chain in idle]
-    entries = tuple(one for one in program.entries if one.table != "raw" or one.rule.target not in jumps)
+    entries = tuple(entry for entry in program.entries if entry.table != "raw" or entry.rule.target not in jumps)
     return replace(program, chains=tuple(chain for chain in program.chains if chain not in idle), entries=entries)
 
 
@@ -164,7 +164,9 @@ class _TableRenderer:
     def render_base_chain(self, table: TableName, hook: Hook, *, late: bool = False) -> NftChain | None:
         """Render the base chain for a table and hook, or return None if it would have no rules."""
         program = self._program
-        hook_rules = [one.rule for one in program.entries if (one.table, one.hook, one.late) == (table, hook, late)]
+        hook_rules = [
+            entry.rule for entry in program.entries if (entry.table, entry.hook, entry.late) == (table, hook, late)
+        ]
         texts = [
             text
             for rule in self._applicable_rules(self._restrict_family(hook_rules))

@@ -133,7 +133,9 @@ def rule_reason(rule_id: RuleId, spec: AnySpec) -> str:
         action = spec.rules[int(index)].action
         return f"Match the traffic of rules[{index}] (action: {action}). The first rule that matches decides."
     rows = RULE_REASONS.items()
-    matches = (reason for patterns, reason in rows if any(fnmatchcase(rule_id.base, one) for one in patterns.split()))
+    matches = (
+        reason for patterns, reason in rows if any(fnmatchcase(rule_id.base, pattern) for pattern in patterns.split())
+    )
     return next(matches, SELECTION)
 
 

@@ -63,9 +63,11 @@ class SetIndex(dict[str, NftSet]):
 
     def __init__(self, sets: Mapping[str, NftSet]) -> None:
         super().__init__(sets)
-        self._names = {(one.type, one.ranges): one.name for one in sets.values()}
+        self._names = {(nft_set.type, nft_set.ranges): nft_set.name for nft_set in sets.values()}
         # Hashing a long list for each of its rules would be slow.
-        self._by_identity = {(one.type, id(one.ranges)): self._names[one.type, one.ranges] for one in sets.values()}
+        self._by_identity = {
+            (nft_set.type, id(nft_set.ranges)): self._names[nft_set.type, nft_set.ranges] for nft_set in sets.values()
+        }
 
     def owns(self, set_type: SetType, ranges: Ranges) -> bool:
         return (set_type, id(ranges)) in self._by_identity

@@ -77,12 +77,16 @@ class ChainWalker:
     def from_hooks(self, selects: Callable[[BaseChain], bool] = lambda _: True) -> list[Chain]:
         """Return the selected base chains and all that they lead to."""
         table = self._table
-        return self.from_chains(one for one in table.chains if (base := table.base_chain_info(one)) and selects(base))
+        return self.from_chains(
+            chain for chain in table.chains if (base := table.base_chain_info(chain)) and selects(base)
+        )
 
     def unused(self) -> list[Chain]:
         """Return the chains that have no hook, and that nothing jumps to."""
         used = {name for chain in self._table.chains for name in self._callees(chain)}
-        return [one for one in self._table.chains if one.name not in used and not self._table.base_chain_info(one)]
+        return [
+            chain for chain in self._table.chains if chain.name not in used and not self._table.base_chain_info(chain)
+        ]
 
     def _callees(self, chain: Chain) -> Iterator[str]:
         for rule in chain.rules:

@@ -133,7 +133,9 @@ def _for_own_proxy(spec: HostSpec) -> Iterator[Note]:
     if spec.names != Names() and not takes_names:
         text = "has no effect, because no rule has domains, or action: proxy for any address"
         yield "names", f"{text}; move it to the spec with those rules, or remove it"
-    elif spec.names.has_real_addresses and not any(one.action == "direct" and one.to.has_domains for one in spec.rules):
+    elif spec.names.has_real_addresses and not any(
+        rule.action == "direct" and rule.to.has_domains for rule in spec.rules
+    ):
         text = "has no effect, because only the domains of a rule with action: direct keep their real addresses"
         yield "names.addresses", f"{text}; use that action, or remove the field"
     elif spec.names.resolver and not spec.names.has_real_addresses and not any(rule.via for rule in spec.rules):
@@ -156,7 +158,7 @@ def _in_domains(rule: HostRule, path: str) -> Iterator[Note]:
     files = [(f"domainFiles[{index}]", file.domains or ()) for index, file in enumerate(to.domain_files)]
     ports = merge_ranges((entry.first, entry.last) for entry in to.ports)
     for field, domains in (*entries, *files) if ports else ():
-        if domain := next((one for one in with_ports(domains) if not _has_port_in(one, ports)), None):
+        if domain := next((domain for domain in with_ports(domains) if not _has_port_in(domain, ports)), None):
             text = f"{domain} can never match, because to.ports doesn't have its port"
             yield f"{path}.to.{field}", f"{text}; add the port there, or give the name a rule of its own"
 

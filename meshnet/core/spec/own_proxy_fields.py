@@ -185,12 +185,12 @@ def _check_rule(spec: HostSpec, rule: HostRule, path: str) -> Iterator[Conflict]
         yield Conflict(via, "list must not be empty", "name an upstream, or remove it", ())
     elif unknown := [name for name in rule.upstreams if spec.upstream(name) is None]:
         for name in unknown:
-            suggestion = closest_match(name, [one.name for one in spec.upstreams])
+            suggestion = closest_match(name, [upstream.name for upstream in spec.upstreams])
             hint = f"did you mean {suggestion}?" if suggestion else f"add upstreams: {{{name}: {{url: …}}}}"
             yield Conflict(via, f"unknown upstream ({name})", hint, ("upstreams",))
     elif rule.transport == "udp":
         hint = "use a SOCKS5 upstream, or action: reject"
-        for upstream in (one for one in upstreams if not one.carries_udp):
+        for upstream in (upstream for upstream in upstreams if not upstream.carries_udp):
             yield Conflict(via, f"{upstream.name} is an HTTP proxy, which can't carry UDP", hint, ("upstreams",))
 
 
@@ -204,12 +204,13 @@ def _check_unwrap(entry: UnwrapEntry, earlier: tuple[UnwrapEntry, ...], path: st
     if entry.udp_headers and "udp" not in entry.transports:
         yield Conflict(f"{path}.udpHeaders", "only UDP has this option", "add transport: udp, or remove it", ())
     for listen in entry.listen:
-        targets = (SocketRange(one.address, one.ports or listen.ports) for one in entry.to)
+        targets = (SocketRange(target.address, target.ports or listen.ports) for target in entry.to)
         if entry.container is None and any(_overlap(listen, target) for target in targets):
             hint = "give the application another port or address, or name its container"
             yield Conflict(f"{path}.to", f"this is the address of listen ({listen})", hint, ())
         for index, other in enumerate(earlier):
-            if set(entry.transports) & set(other.transports) and any(_overlap(listen, one) for one in other.listen):
+            shared_transports = set(entry.transports) & set(other.transports)
+            if shared_transports and any(_overlap(listen, other_listen) for other_listen in other.listen):
                 yield Conflict(f"{path}.listen", f"unwrap[{index}] also listens on {listen}", "use other ports", ())
 
 
@@ -217,7 +218,7 @@ def _overlap(first: SocketRange, second: SocketRange) -> bool:
     """Return whether two listeners would share a socket. A target of another host may have a wildcard's port."""
     assert first.ports and second.ports
     addresses = {first.address, second.address}
-    local = {one for one in addresses if not one.network or LOOPBACK[one.family].covers(one)}
-    has_wildcard = local == addresses and any(not one.network for one in addresses)
+    local = {address for address in addresses if not address.network or LOOPBACK[address.family].covers(address)}
+    has_wildcard = local == addresses and any(not address.network for address in addresses)
     is_same_host = len(addresses) == 1 or (has_wildcard and first.address.family == second.address.family)
     return is_same_host and first.ports.first <= second.ports.last and second.ports.first <= first.ports.last

@@ -62,7 +62,7 @@ def from_record(record: Any, name: str, appendix: bytes | memoryview = b"") -> A
         )
         notes = tuple(map(str, entry.get("notes", ())))
         stamp = str(entry.get("stamp", ""))
-        omission = next((one for one in get_args(Omission) if one == entry.get("omission")), None)
+        omission = next((omission for omission in get_args(Omission) if omission == entry.get("omission")), None)
         return replace(content, notes=notes, omission=omission, stamp=stamp)
 
     try:

@@ -53,7 +53,7 @@ def raw_header_warnings(spec: Spec, is_own: Callable[[Cidr], bool] = lambda _: F
             f"inbound.trustedPeers has {peer}, but connections from this host are not intercepted, {outcome}; "
             "use `meshnet unwrap` for a sender on the same host"
         )
-    if peer := next((one for one in inbound.trusted_peers if _is_excluded(spec, one)), None):
+    if peer := next((peer for peer in inbound.trusted_peers if _is_excluded(spec, peer)), None):
         yield f"the trusted peer {peer} is in inbound.excludeSources, {outcome}; remove it from one of the two lists"
     if inbound.udp_active:
         yield (

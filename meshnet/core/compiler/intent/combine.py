@@ -63,12 +63,12 @@ def policy_of(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[H
 
 def _require_separate_ports(lists: Sequence[CaptureList]) -> None:
     """Raise SpecError if a port of one spec's own proxy also gets another spec's traffic."""
-    own = {capture.port: one.name for one in lists for capture in one.captures if capture.is_own_proxy}
-    for one in lists if own else ():
-        for capture in one.captures:
+    own = {capture.port: spec.name for spec in lists for capture in spec.captures if capture.is_own_proxy}
+    for spec in lists if own else ():
+        for capture in spec.captures:
             owner = own.get(capture.port) if capture.is_proxied else None
-            if owner is not None and (owner != one.name or not capture.is_own_proxy):
-                message = f"{capture.origin} of {one.name} uses port {capture.port}, like the proxy of {owner}"
+            if owner is not None and (owner != spec.name or not capture.is_own_proxy):
+                message = f"{capture.origin} of {spec.name} uses port {capture.port}, like the proxy of {owner}"
                 raise SpecError(message, f"set proxy.ports in {owner} to another range, such as 65000-65100")
 
 
@@ -78,7 +78,7 @@ def _reply_interfaces(hosts: Sequence[HostSpec]) -> tuple[str, ...]:
 
 def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
     specs: list[Spec | HostSpec] = [*hosts, *([spec] if spec else [])]
-    backends = [one.name for one in specs if one.routing.reply_via]
+    backends = [spec.name for spec in specs if spec.routing.reply_via]
     if len(backends) > 1:
         yield f"routing.replyVia: the specs {' and '.join(backends)} both set it; list all ports in one of them"
     if len(names := _reply_interfaces(hosts)) > len(LINK_TABLES):

@@ -54,14 +54,19 @@ def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), a
     admitting = [rule for _, rule in policy.rules if rule.admits]
     for captures in filter(None, written):
         own = (rule for rule in admitting if rule.origin == captures[0].origin)
-        captures += [one for rule in own for one in admitting_captures(rule, captures)]
+        captures += [capture for rule in own for capture in admitting_captures(rule, captures)]
     return OwnProxy(spec, written, SenderGroups(policy, others, avoid))
 
 
 def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
     """Return the spec's rules as meshnet's proxy evaluates them. Raises SpecError."""
     written = zip(spec.rules, _captures_by_rule(spec, facts), strict=True)
-    rules = [(rule.senders, one) for rule, captures in written if captures for one in name_rules(rule, captures[0])]
+    rules = [
+        (rule.senders, name_rule)
+        for rule, captures in written
+        if captures
+        for name_rule in name_rules(rule, captures[0])
+    ]
     keys = dict.fromkeys(key for key, _ in rules if key != EVERYONE)
     policy = SpecPolicy(spec.name, spec, rules, {key: tuple(_senders(key, facts)) for key in keys})
     return with_admissions(policy) if spec.names.has_real_addresses else policy
@@ -88,7 +93,11 @@ def host_return_path(spec: HostSpec, captures: CaptureList) -> ReturnPath | None
     """The return path serves every process, so that naming one proxy doesn't cut off another."""
     if not (spec.routing.return_path or spec.proxy.original_source):
         return None
-    taken = [one.selector for one in captures.captures if one.action == "tproxy" and one.selector.direction == "in"]
+    taken = [
+        capture.selector
+        for capture in captures.captures
+        if capture.action == "tproxy" and capture.selector.direction == "in"
+    ]
     names = tuple(dict.fromkeys(name for selector in taken for name in selector.interfaces or ()))
     return ReturnPath(
         "routing.returnPath" if spec.routing.return_path else "proxy.originalSource",
@@ -107,7 +116,9 @@ def host_return_path(spec: HostSpec, captures: CaptureList) -> ReturnPath | None
 def _hairpin(rule: HostRule, facts: Facts) -> Addresses | None:
     if not rule.hairpin:
         return None
-    return Addresses.of(one.cidr for server in rule.address for one in neighbour_networks(facts.attached or (), server))
+    return Addresses.of(
+        network.cidr for server in rule.address for network in neighbour_networks(facts.attached or (), server)
+    )
 
 
 def _unknown_names(spec: HostSpec, facts: Facts) -> Iterator[str]:

@@ -96,7 +96,7 @@ class OwnProxy:
         upstreams = self._spec.upstreams_of(rule)
         carries_udp = not upstreams or any(upstream.carries_udp for upstream in upstreams)
         selected = first.selector.transports or TCP_AND_UDP
-        carried = tuple(one for one in selected if one == "tcp" or carries_udp)
+        carried = tuple(transport for transport in selected if transport == "tcp" or carries_udp)
         for senders, keys in self._regions:
             if carried and rule.senders in keys:
                 places, ports = first.selector.destinations, first.selector.ports
@@ -113,9 +113,11 @@ def _synthetic(spec: HostSpec) -> Destinations:
 def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     """Yield the rule for the proxy, and another one for each port that its domains name, as in ``example.org:443``."""
     selector = capture.selector
-    lists = [one for one in (frozenset(rule.to.domains), *(file.domains for file in rule.to.domain_files)) if one]
+    lists = [
+        domains for domains in (frozenset(rule.to.domains), *(file.domains for file in rule.to.domain_files)) if domains
+    ]
     by_ports: dict[str, set[str]] = {}
-    for pattern, _, ports in (domain.partition(":") for one in lists for domain in with_ports(one)):
+    for pattern, _, ports in (domain.partition(":") for domains in lists for domain in with_ports(domains)):
         by_ports.setdefault(ports, set()).add(pattern)
     domains: Domains = DomainUnion(tuple(lists)) if len(lists) > 1 else next(iter(lists), frozenset())
     places = selector.destinations or Destinations()

@@ -49,14 +49,19 @@ class Policy:
             for rule in rules
             for via in rule.upstreams
         }
-        every = {qualified(one.name, host.name): (host, one) for host in self.hosts.values() for one in host.upstreams}
-        return {one.name: (own, one) for one in own.upstreams} | {key: every[key] for key in every if key in foreign}
+        every = {
+            qualified(upstream.name, host.name): (host, upstream)
+            for host in self.hosts.values()
+            for upstream in host.upstreams
+        }
+        own_upstreams = {upstream.name: (own, upstream) for upstream in own.upstreams}
+        return own_upstreams | {key: every[key] for key in every if key in foreign}
 
     def capture_lists(self) -> list[CaptureList]:
         """Return the captures of the hosts in the order of their names, and then those of the ``Interception``."""
         lists = [host_captures(host, self._facts, self.proxies.get(name)) for name, host in self.hosts.items()]
         lists += [self._interception] if self._interception else []
-        return [_with_names_exempt(one, lists) for one in lists] if self.proxies else lists
+        return [_with_names_exempt(captures, lists) for captures in lists] if self.proxies else lists
 
 
 def _with_names_exempt(spec: CaptureList, lists: Sequence[CaptureList]) -> CaptureList:
@@ -65,10 +70,14 @@ def _with_names_exempt(spec: CaptureList, lists: Sequence[CaptureList]) -> Captu
     start = max((index + 1 for index, origin in enumerate(origins) if origin in (DNS_ORIGIN, NAMES_ORIGIN)), default=0)
     foreign = (capture for other in lists if other is not spec for capture in other.captures)
     exemptions: list[Capture] = []
-    for names in (one.selector for one in foreign if one.origin == NAMES_ORIGIN and one.is_own_proxy):
-        meeting = [one for one in spec.captures[start:] if one.action != "direct" and _may_meet(one.selector, names)]
+    for names in (capture.selector for capture in foreign if capture.origin == NAMES_ORIGIN and capture.is_own_proxy):
+        meeting = [
+            capture
+            for capture in spec.captures[start:]
+            if capture.action != "direct" and _may_meet(capture.selector, names)
+        ]
         # Another program's proxy for the same addresses stays an overlap, which ``apply`` reports.
-        if meeting and all(one.action == "reject" or one.is_own_proxy for one in meeting):
+        if meeting and all(capture.action == "reject" or capture.is_own_proxy for capture in meeting):
             origin = NAMES_ORIGIN if spec.is_host else meeting[0].origin
             exemptions += (Capture(selector, "reject", origin) for selector in _never_redirected(names, lists))
             exemptions.append(Capture(names, "direct", origin))
@@ -84,7 +93,7 @@ def _may_meet(selector: Selector, names: Selector) -> bool:
 
 def _never_redirected(names: Selector, lists: Sequence[CaptureList]) -> Iterator[Selector]:
     """Yield the part of ``names`` that belongs to each spec's ``proxy``."""
-    for exempt in (capture.selector for one in lists for capture in one.proxy):
+    for exempt in (capture.selector for spec in lists for capture in spec.proxy):
         if common := common_senders(names, exempt):
             yield replace(common, marks=exempt.marks, transports=TCP_AND_UDP, destinations=names.destinations)
 

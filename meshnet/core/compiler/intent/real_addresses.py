@@ -24,7 +24,7 @@ def with_admissions(spec: SpecPolicy) -> SpecPolicy:
     """Return the policy with the key of each rule's sets. A key stays the same while domains and other rules change."""
     rules = list(spec.rules)
     rejecting = [
-        (index, *one) for index, one in enumerate(rules) if one[1].action == "reject" and one[1].lists_addresses
+        (index, *entry) for index, entry in enumerate(rules) if entry[1].action == "reject" and entry[1].lists_addresses
     ]
     uses: Counter[str] = Counter()
     for index, (senders, rule) in enumerate(spec.rules):
@@ -34,12 +34,12 @@ def with_admissions(spec: SpecPolicy) -> SpecPolicy:
         uses[traffic] += 1
         key = hashlib.sha256(f"{traffic} {uses[traffic]}".encode()).hexdigest()[:KEY_LENGTH]
         later = (
-            one for position, others, one in rejecting if position > index and _share_senders(spec, senders, others)
+            rejection
+            for position, others, rejection in rejecting
+            if position > index and _share_senders(spec, senders, others)
         )
-        rules[index] = (
-            senders,
-            replace(rule, admits=key, overrides=tuple(one for one in later if _share_ports(rule, one))),
-        )
+        overrides = tuple(rejection for rejection in later if _share_ports(rule, rejection))
+        rules[index] = (senders, replace(rule, admits=key, overrides=overrides))
     return spec._replace(rules=rules)
 
 
@@ -47,8 +47,9 @@ def admitting_captures(rule: NameRule, written: Sequence[Capture]) -> Iterator[C
     """Yield the captures for the addresses in a rule's sets. ``written`` are those of the rule in the spec."""
     transports = rule.transports or (("tcp", "udp") if rule.ports else None)
     places = Destinations(admitted=rule.admits)
-    for one in written:
-        yield replace(one, selector=replace(one.selector, transports=transports, destinations=places, ports=rule.ports))
+    for capture in written:
+        selector = replace(capture.selector, transports=transports, destinations=places, ports=rule.ports)
+        yield replace(capture, selector=selector)
 
 
 def with_admitted(intent: Intent, read_sets: Callable[[], Mapping[str, Collection[bytes]]]) -> Intent:
@@ -73,7 +74,9 @@ def with_admitted(intent: Intent, read_sets: Callable[[], Mapping[str, Collectio
 def _share_senders(spec: SpecPolicy, first: Key, second: Key) -> bool:
     if first == second or EVERYONE in (first, second):
         return True
-    return any(common_senders(one, other) for one in spec.selectors[first] for other in spec.selectors[second])
+    return any(
+        common_senders(selector, other) for selector in spec.selectors[first] for other in spec.selectors[second]
+    )
 
 
 def _share_ports(first: NameRule, second: NameRule) -> bool:

@@ -36,11 +36,11 @@ def stated_proxy(spec: AnySpec, intent: Intent) -> StatedProxy:
         sidecar, outbound = spec.sidecar, spec.outbound
         identity = (sidecar.uids or (0,), sidecar.gids or (0,), sidecar.mark or 0, "")
         return StatedProxy(*identity, outbound.original_source, outbound.original_port, spec.routing.return_path)
-    own = [capture.selector for one in intent.captures if one.name == spec.name for capture in one.proxy]
+    own = [capture.selector for captures in intent.captures if captures.name == spec.name for capture in captures.proxy]
     taken = [capture.selector for capture in acting_captures(intent)]
     return StatedProxy(
-        _ids((one.users for one in own), (one.users for one in taken)),
-        _ids((one.groups for one in own), (one.groups for one in taken)),
+        _ids((selector.users for selector in own), (selector.users for selector in taken)),
+        _ids((selector.groups for selector in own), (selector.groups for selector in taken)),
         next(iter(spec.proxy.marks), 0),
         next(iter(spec.proxy.cgroups), ""),
         spec.proxy.original_source,
@@ -53,7 +53,11 @@ def _ids(stated: Iterable[Ranges | None], taken: Iterable[Ranges | None]) -> tup
     """Return the ids that a spec gives its proxy, or else one that no rule singles out."""
     spans = [span for ranges in taken for span in ranges or ()]
     candidates = (SIDECAR_ID, *(last + 1 for _, last in spans if last < 0xFFFF), *(first - 1 for first, _ in spans))
-    free = (one for one in candidates if one >= 0 and not any(first <= one <= last for first, last in spans))
+    free = (
+        candidate
+        for candidate in candidates
+        if candidate >= 0 and not any(first <= candidate <= last for first, last in spans)
+    )
     return tuple(first for ranges in stated for first, _ in ranges or ()) or (next(free, SIDECAR_ID),)
 
 

@@ -61,7 +61,7 @@ class SenderGroups:
         self.regions: list[Region] = []
         self.groups: dict[frozenset[Key], SenderGroup] = {}
         self.name_servers: dict[frozenset[Key], HostSpec | None] = {}
-        foreign = {key: some for one in specs[1:] for key, some in one.selectors.items() if key not in own.selectors}
+        foreign = {key: some for spec in specs[1:] for key, some in spec.selectors.items() if key not in own.selectors}
         port_keys: dict[frozenset[Key], frozenset[Key]] = {}
         for region in self._own_regions(own):
             parts = self._split_all([region], foreign, MAX_SHARED_REGIONS, len(self.regions))
@@ -145,7 +145,7 @@ def _seen_from_outside(spec: SpecPolicy) -> SpecPolicy:
 def _rank(server: tuple[HostSpec, Rules]) -> tuple[bool, bool, str]:
     """Prefer the spec that relays. Only its own supervisor knows a password from the command line."""
     spec, rules = server
-    has_private_password = any(one.user and not one.password_file for one in spec.upstreams)
+    has_private_password = any(upstream.user and not upstream.password_file for upstream in spec.upstreams)
     return not has_private_password, all(rule.action != "proxy" for rule in rules), spec.name
 
 

@@ -56,8 +56,8 @@ def _bind_unjudged(draft: Draft, origin: str) -> None:
 
 def by_sender(spec: CaptureList, direction: Direction) -> list[Capture]:
     """Return the spec's bound captures, widened to all traffic of their senders through their interface."""
-    bound = (one for one in spec.captures if one.is_bound and one.selector.direction == direction)
-    return [replace(one, selector=_to_anywhere(one.selector)) for one in bound]
+    bound = (capture for capture in spec.captures if capture.is_bound and capture.selector.direction == direction)
+    return [replace(capture, selector=_to_anywhere(capture.selector)) for capture in bound]
 
 
 def _to_anywhere(selector: Selector) -> Selector:

@@ -51,7 +51,7 @@ class CaptureChain:
 
     def decide(self, captures: Sequence[Capture], name: str, step: str) -> None:
         """End the chain with the captures of the spec ``name``. The ids of its other rules start with ``step``."""
-        if any(one.selector.destinations and one.selector.destinations.remote for one in captures):
+        if any(capture.selector.destinations and capture.selector.destinations.remote for capture in captures):
             self._split_destinations(captures, name, step)
         else:
             self._add(self._chain, captures, name, "everywhere")
@@ -64,7 +64,7 @@ class CaptureChain:
         near = (table, f"{chain}_OWN")
         self._add(near, captures, name, "near")
         leave = Jump(near[1], goto=True) if draft.trim(near) else Return()
-        origin = next((one for one in captures if one.action != "direct"), captures[0]).origin
+        origin = next((capture for capture in captures if capture.action != "direct"), captures[0]).origin
         draft.add(self._chain, f"{step}.own", [TO_THIS_HOST], leave, origin, spec=name)
         draft.add(self._chain, f"{step}.broadcast", [TO_BROADCAST], leave, origin, 4, name)
         for family in draft.families:

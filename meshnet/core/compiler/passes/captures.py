@@ -141,8 +141,8 @@ class _Chains:
     @cached_property
     def _log_chains(self) -> dict[str, str]:
         """The name of a chain for each of the spec's fields that rejects."""
-        number = [one.name for one in self._draft.intent.captures].index(self._spec.name) + 1
-        origins = dict.fromkeys(one.origin for one in self._spec.captures if one.action == "reject")
+        number = [spec.name for spec in self._draft.intent.captures].index(self._spec.name) + 1
+        origins = dict.fromkeys(capture.origin for capture in self._spec.captures if capture.action == "reject")
         return {origin: f"{CHAIN_PREFIX}LOG{number}_{index}" for index, origin in enumerate(origins, 1)}
 
     def _rejecting_chain(self, capture: Capture) -> str:
@@ -197,7 +197,7 @@ class _Chains:
 
 def _with_action(draft: Draft, direction: Direction, *actions: str) -> Iterator[Capture]:
     captures = (capture for spec in draft.intent.captures for capture in spec.captures)
-    return (one for one in captures if one.selector.direction == direction and one.action in actions)
+    return (capture for capture in captures if capture.selector.direction == direction and capture.action in actions)
 
 
 def _add_rejection(draft: Draft, direction: Direction) -> None:
@@ -212,7 +212,7 @@ def _add_rejection(draft: Draft, direction: Direction) -> None:
 
 def _assign_proxy_zone(draft: Draft) -> None:
     """Keep a proxy's datagrams from joining a local flow that was redirected earlier from the same source port."""
-    if not any("udp" in (one.selector.transports or ()) for one in _with_action(draft, "out", "redirect")):
+    if not any("udp" in (capture.selector.transports or ()) for capture in _with_action(draft, "out", "redirect")):
         return
     for spec in draft.intent.captures:
         chain = PROXY_ZONE_CHAIN if spec.is_host else OUTPUT_CHAIN

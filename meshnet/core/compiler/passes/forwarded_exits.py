@@ -37,7 +37,7 @@ IS_DEFERRED = HasLabel(labels.DEFERRED)
 def judge(draft: Draft, spec: CaptureList, chain: Chain, target: Targets, exemption: Targets) -> None:
     """Fill a spec's chain for arriving traffic. ``target`` and ``exemption`` are as for a ``CaptureChain``."""
     captures = [capture for capture in spec.captures if capture.selector.direction == "in"]
-    number = [one.name for one in draft.intent.captures].index(spec.name) + 1
+    number = [captures.name for captures in draft.intent.captures].index(spec.name) + 1
     unrouted: Chain = ("mangle", f"{CHAIN_PREFIX}UNROUTED{number}")
     later = captures[[capture.is_bound for capture in captures].index(True) :]
 
@@ -49,12 +49,14 @@ def judge(draft: Draft, spec: CaptureList, chain: Chain, target: Targets, exempt
             return exemption(capture)
         return Jump(unrouted[1], goto=True) if draft.rules(unrouted) else Return()
 
-    without_exits = CaptureChain(draft, unrouted, defer, _counting(lambda one: one.action != "reject"), exemption)
-    without_exits.decide([one for one in later if not one.is_bound], spec.name, "in.capture")
-    any_exit = [replace(one, selector=replace(one.selector, exits=None)) for one in captures]
-    first = CaptureChain(draft, chain, target, _counting(lambda one: not one.is_bound), postpone)
+    without_exits = CaptureChain(
+        draft, unrouted, defer, _counting(lambda capture: capture.action != "reject"), exemption
+    )
+    without_exits.decide([capture for capture in later if not capture.is_bound], spec.name, "in.capture")
+    any_exit = [replace(capture, selector=replace(capture.selector, exits=None)) for capture in captures]
+    first = CaptureChain(draft, chain, target, _counting(lambda capture: not capture.is_bound), postpone)
     first.decide(any_exit, spec.name, "in.capture")
-    if rejection := next((one for one in later if one.action == "reject"), None):
+    if rejection := next((capture for capture in later if capture.action == "reject"), None):
         _add_shared_chains(draft, target(rejection), later[0].origin)
         _judge_routed(draft, ("mangle", f"{ROUTED_CHAIN[1]}{number}"), spec.name, captures, target)
 
@@ -86,7 +88,7 @@ def _reject_before_tproxy(draft: Draft, origin: str) -> None:
     selections: list[Match] = [
         has_connection_mark(spec.tproxy_mark) if spec.tproxy_mark else HasLabel(labels.TPROXY)
         for spec in draft.intent.captures
-        if any(one.action == "tproxy" and one.selector.direction == "in" for one in spec.captures)
+        if any(capture.action == "tproxy" and capture.selector.direction == "in" for capture in spec.captures)
     ]
     chain: Chain = ("mangle", JUDGE_CHAINS["in"])
     for selected in dict.fromkeys(selections):
@@ -98,7 +100,7 @@ def _judge_routed(draft: Draft, chain: Chain, name: str, captures: Sequence[Capt
         return target(capture) if capture.action == "reject" else Return()
 
     draft.add(ROUTED_CHAIN, "in.capture.routed", [], Jump(chain[1]), captures[0].origin, spec=name)
-    rule_id = _counting(lambda one: one.is_bound or one.action == "reject")
+    rule_id = _counting(lambda capture: capture.is_bound or capture.action == "reject")
     CaptureChain(draft, chain, reject, rule_id).decide(captures, name, "in.capture")
 
 
@@ -122,8 +124,9 @@ def _binding_chain(draft: Draft, label: int, origin: str) -> str:
     chain: Chain = ("mangle", f"{CHAIN_PREFIX}BIND_IN{label}")
     sides = ((ORIGINAL, labels.CLIENT_BOUND, labels.SERVER_BOUND), (REPLY, labels.SERVER_BOUND, labels.CLIENT_BOUND))
     for direction, side, other in () if draft.rules(chain) else sides:
-        for one in (label, side):
-            draft.add(chain, f"forward.seal.bind-{one}", [direction, lacks_label(other)], SetLabel(one), origin)
+        for new_label in (label, side):
+            step = f"forward.seal.bind-{new_label}"
+            draft.add(chain, step, [direction, lacks_label(other)], SetLabel(new_label), origin)
     return chain[1]
 
 

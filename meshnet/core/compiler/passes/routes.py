@@ -20,7 +20,7 @@ def add_policy_routing(draft: Draft) -> None:
     for_inbound = (inbound.active or inbound.udp_active) and (inbound.mode == "tproxy" or inbound.original_source)
     needed = {*(draft.families if for_inbound else ()), *(path.families if path else ())}
     for captures in draft.intent.captures:
-        needed.update(captures.families if any(one.action == "tproxy" for one in captures.captures) else ())
+        needed.update(captures.families if any(capture.action == "tproxy" for capture in captures.captures) else ())
     families = sorted(needed & {*draft.families, *draft.facts.families})  # a disabled family takes rules, but no routes
     priority = draft.facts.rule_priority
     for family in families:

@@ -84,7 +84,7 @@ def begin_judgement(draft: Draft, direction: Direction) -> None:
     if acting or any(spec.is_host for spec in specs):
         _begin_chain(draft, direction, acting[0].origin if acting else "rules")
     selectors = (capture.selector for spec in specs for capture in spec.captures)
-    if acting and any(one.destinations and one.destinations.admitted for one in selectors):
+    if acting and any(selector.destinations and selector.destinations.admitted for selector in selectors):
         # An unanswered flow is judged with each packet, and must outlast its address's entry. With a single label, one
         # spec's admission would take a first packet past the other specs.
         rule_id = f"{direction}.seal.stays-admitted"
@@ -204,8 +204,8 @@ def _late_judge(draft: Draft, specs: Sequence[CaptureList], direction: Direction
 
 def _by_sender(spec: CaptureList, direction: Direction) -> CaptureList:
     """Return a spec that rejects the senders of this one's sealed captures, for every destination."""
-    captures = {_to_anywhere(one.selector): one for one in _sealed_captures((spec,), direction)}
-    rejections = (replace(one, selector=selector, action="reject") for selector, one in captures.items())
+    captures = {_to_anywhere(capture.selector): capture for capture in _sealed_captures((spec,), direction)}
+    rejections = (replace(capture, selector=selector, action="reject") for selector, capture in captures.items())
     return replace(spec, captures=tuple(rejections))
 
 
@@ -220,8 +220,10 @@ def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList], judge: str
     A segment with SYN comes from an open socket, or answers a connection.
     """
     for number, spec in enumerate(specs, 1):
-        by_owner = [one for one in _sealed_captures((spec,), "out") if _as_anyone(one.selector) != one.selector]
-        captures = [_for_closed_sockets(one) for one in spec.captures if _can_select_closed_sockets(one)]
+        by_owner = [
+            capture for capture in _sealed_captures((spec,), "out") if _as_anyone(capture.selector) != capture.selector
+        ]
+        captures = [_for_closed_sockets(capture) for capture in spec.captures if _can_select_closed_sockets(capture)]
         if not by_owner or all(capture.action == "direct" for capture in captures):
             continue
         origin = by_owner[0].origin
@@ -231,7 +233,9 @@ def _judge_closed_sockets(draft: Draft, specs: Sequence[CaptureList], judge: str
             _add(draft, closed, "out.seal.owned", [Owner("uid", ALL_IDS)], Return(), origin)
         view = draft.limited_to(spec.families)
         _add(view, closed, "out.seal.closed-enter", [], Jump(name), origin)
-        chain = CaptureChain(view, ("mangle", name), lambda one: Jump(sealing_chain(draft, one), goto=True), _check_id)
+        chain = CaptureChain(
+            view, ("mangle", name), lambda capture: Jump(sealing_chain(draft, capture), goto=True), _check_id
+        )
         chain.exempt_proxies((replace(spec, proxy=tuple(filter(_can_select_closed_sockets, spec.proxy))),))
         chain.decide(captures, spec.name, "out.seal")
 
@@ -287,7 +291,9 @@ def _stop_redirects(draft: Draft, captures: Sequence[Capture]) -> None:
 
 def _sealed_captures(specs: Sequence[CaptureList], direction: Direction) -> list[Capture]:
     captures = (capture for spec in specs if spec.is_sealed for capture in spec.captures)
-    return [one for one in captures if one.selector.direction == direction and one.action in SEALED_ACTIONS]
+    return [
+        capture for capture in captures if capture.selector.direction == direction and capture.action in SEALED_ACTIONS
+    ]
 
 
 def _check_id(capture: Capture, name: str) -> str:

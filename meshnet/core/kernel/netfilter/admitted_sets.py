@@ -29,7 +29,9 @@ from meshnet.core.kernel.netlink.client import (
 from meshnet.core.model.names import NFT_TABLE_COMMENT, admitted_family
 
 # From linux/netfilter/nf_tables.h.
-GET_SET, NEW_ELEMENTS, GET_ELEMENTS, DELETE_ELEMENTS = (nft_table.SUBSYSTEM << 8 | one for one in (10, 12, 13, 14))
+GET_SET, NEW_ELEMENTS, GET_ELEMENTS, DELETE_ELEMENTS = (
+    nft_table.SUBSYSTEM << 8 | message for message in (10, 12, 13, 14)
+)
 TABLE = 1
 SET = 2
 ELEMENTS = 3
@@ -41,7 +43,7 @@ CREATE = 0x400
 BATCH_ELEMENTS = 256
 
 # From linux/netfilter/ipset/ip_set.h.
-IPSET_ADD, IPSET_DELETE, IPSET_TEST = (ipsets.SUBSYSTEM << 8 | one for one in (9, 10, 11))
+IPSET_ADD, IPSET_DELETE, IPSET_TEST = (ipsets.SUBSYSTEM << 8 | command for command in (9, 10, 11))
 IPSET_TIMEOUT = 6
 IPSET_FULL = 4352
 
@@ -71,7 +73,7 @@ def find_sets(netlink: Netlink) -> dict[str, AdmittedSet]:
 def read_admitted() -> dict[str, set[bytes]]:
     """Return the addresses in each set of the current namespace."""
     with Netlink(NETFILTER, "admitted addresses") as netlink:
-        return {name: one.addresses() for name, one in find_sets(netlink).items()}
+        return {name: admitted_set.addresses() for name, admitted_set in find_sets(netlink).items()}
 
 
 class _NftSet:
@@ -133,7 +135,9 @@ class _Ipset:
 
     def addresses(self) -> set[bytes]:
         bodies = self._netlink.dump(ipsets.LIST, self._header, repeat_until_stable=False)
-        lists = (parse_attribute_list(parse_attributes(one, NFGENMSG_SIZE).get(ipsets.MEMBERS, b"")) for one in bodies)
+        lists = (
+            parse_attribute_list(parse_attributes(body, NFGENMSG_SIZE).get(ipsets.MEMBERS, b"")) for body in bodies
+        )
         return {parse_attribute_list(parse_attributes(item)[ipsets.IP])[0] for items in lists for item in items}
 
     def add(self, seconds: Mapping[bytes, int]) -> None:

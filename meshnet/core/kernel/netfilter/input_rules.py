@@ -29,12 +29,14 @@ NFT_FAMILIES = {4: "ip", 6: "ip6"}
 
 def with_obstacles(link: ReplyLink) -> ReplyLink:
     """Return the link with the obstacle of each of its ``udp_sources`` in the current namespace."""
-    return replace(link, udp_sources=tuple(replace(one, obstacle=_obstacle(one)) for one in link.udp_sources))
+    return replace(link, udp_sources=tuple(replace(source, obstacle=_obstacle(source)) for source in link.udp_sources))
 
 
 def _obstacle(source: UdpSource) -> str:
     try:
-        rules = [rule for one in _read_rules(source) if one.family == source.family for rule in _input_rules(one)]
+        rules = [
+            rule for ruleset in _read_rules(source) if ruleset.family == source.family for rule in _input_rules(ruleset)
+        ]
     except (MissingToolError, RulesError, ToolError) as error:
         return f"the firewall can't be read ({printable(error.message, MAX_DISPLAY_LENGTH)})"
     for rule in rules:
@@ -70,14 +72,17 @@ def _input_rules(rules: RuleSet) -> Iterator[Rule]:
 
 
 def _notices(conditions: Sequence[Match], source: UdpSource) -> bool:
-    excludes_udp = any(isinstance(one, Protocol) and (IPPROTO_UDP in one.numbers) == one.negated for one in conditions)
-    return not excludes_udp and any(_differs(one, source) for one in conditions)
+    excludes_udp = any(
+        isinstance(condition, Protocol) and (IPPROTO_UDP in condition.numbers) == condition.negated
+        for condition in conditions
+    )
+    return not excludes_udp and any(_differs(condition, source) for condition in conditions)
 
 
 def _differs(part: Match, source: UdpSource) -> bool:
     if isinstance(part, AnyOf):
         return any(_notices(key, source) for key in part.keys)
     if isinstance(part, Address) and part.side == "destination":
-        numbers = (one.network for one in (source.address, *source.link_addresses))
+        numbers = (address.network for address in (source.address, *source.link_addresses))
         return len({any(first <= number <= last for first, last in part.ranges) for number in numbers}) > 1
     return isinstance(part, Conntrack) and "DNAT" in part.states

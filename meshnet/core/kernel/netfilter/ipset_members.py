@@ -46,5 +46,6 @@ def _parse_set(name: str, messages: list[dict[int, bytes]]) -> IpSet | None:
         port = int.from_bytes(attrs.get(ipsets.PORT, b""))
         members.append(SetMember(cidr, (port, port) if ipsets.PORT in attrs else None, protocol))
     if dimensions == ("port",):
-        members = [SetMember(ports=ports) for ports in merge_ranges([one.ports for one in members if one.ports])]
+        port_ranges = merge_ranges([member.ports for member in members if member.ports])
+        members = [SetMember(ports=ports) for ports in port_ranges]
     return IpSet(name, dimensions, tuple(members))

@@ -14,7 +14,8 @@ NFT_FILES = ("/etc/connlabel.conf", "/etc/nftables/connlabel.conf", "/usr/local/
 def numbered_iptables(dump: str) -> str:
     if not (numbers := _read_numbers(IPTABLES_FILES)):
         return dump
-    return re.sub(r'(-m connlabel (?:! )?--label ")([^"\n]*)', lambda one: one[1] + numbers.get(one[2], one[2]), dump)
+    label_option = r'(-m connlabel (?:! )?--label ")([^"\n]*)'
+    return re.sub(label_option, lambda match: match[1] + numbers.get(match[2], match[2]), dump)
 
 
 def numbered_nft(listing: str) -> str:

@@ -95,9 +95,9 @@ class QuestionTrace:
         """Yield each traced packet with its rules."""
         for packet, bodies in self._packets:
             events = filter(None, (tracing.parse_trace_event(self._family, numbers, body) for body in bodies))
-            rules = tuple(RuleHit(one.table, one.chain, one.number, one.verdict == "DROP") for one in events)
+            rules = tuple(RuleHit(event.table, event.chain, event.number, event.verdict == "DROP") for event in events)
             attributes = (client.parse_attributes(body, client.NFGENMSG_SIZE) for body in reversed(bodies))
-            index = next((one[TRACE_OUT_INTERFACE] for one in attributes if TRACE_OUT_INTERFACE in one), b"")
+            index = next((attrs[TRACE_OUT_INTERFACE] for attrs in attributes if TRACE_OUT_INTERFACE in attrs), b"")
             yield replace(packet, rules=rules, link=self._links.get(int.from_bytes(index), ""))
 
     def _add(self, body: bytes, milliseconds: int) -> Sighting | None:
@@ -200,8 +200,8 @@ def _skip_without_syn() -> bytes:
 
 def _turn_tracing_on() -> bytes:
     rate = attribute(1, PACKETS_PER_SECOND.to_bytes(8)) + attribute(2, (1).to_bytes(8)) + _number(3, BURST)
-    one = _expression("immediate", _number(1, REGISTER) + _data(2, b"\1"))
-    return _expression("limit", rate) + one + _expression("meta", _number(2, META_TRACE) + _number(3, REGISTER))
+    load_one = _expression("immediate", _number(1, REGISTER) + _data(2, b"\1"))
+    return _expression("limit", rate) + load_one + _expression("meta", _number(2, META_TRACE) + _number(3, REGISTER))
 
 
 def _field(header: int, offset: int, value: bytes) -> bytes:

@@ -136,7 +136,9 @@ class Xtables:
             return deferred_task(lambda: "")
         argv = [tool_name(family, self.variant, "save"), *(["-c"] if counters else [])]
         if is_gvisor():  # iptables-save can't list the tables there
-            return deferred_task(lambda: "".join(_output_or_raise(run([*argv, "-t", one]), (one,)) for one in tables))
+            return deferred_task(
+                lambda: "".join(_output_or_raise(run([*argv, "-t", table]), (table,)) for table in tables)
+            )
         return process_task(start(argv), lambda result: _output_or_raise(result, tables))
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:

@@ -39,7 +39,7 @@ def read_attached() -> tuple[AttachedNetwork, ...]:
         for index, cidr in entries
         if index in links and not _is_special(cidr)
     )
-    return tuple(sorted(networks, key=lambda one: (one.cidr.family, one.cidr.network, one.cidr.prefix, one.link)))
+    return tuple(sorted(networks, key=lambda net: (net.cidr.family, net.cidr.network, net.cidr.prefix, net.link)))
 
 
 def _is_special(cidr: Cidr) -> bool:

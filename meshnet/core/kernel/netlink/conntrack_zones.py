@@ -75,7 +75,7 @@ class _Entry:
         self._tcp_state = int.from_bytes(tcp.get(ct.TCP_STATE, b""))
         self.is_open = self._protocol == ct.UDP or self._tcp_state in ct.OPEN_TCP_STATES
         original_zone, reply_zone = (
-            int.from_bytes(one.get(TUPLE_ZONE, attrs.get(ct.ZONE, b""))) for one in (original, reply)
+            int.from_bytes(direction.get(TUPLE_ZONE, attrs.get(ct.ZONE, b""))) for direction in (original, reply)
         )
         self.flow = Flow(
             family, self._protocol, self._source[0], self._destination[0], (original_zone, reply_zone), self._source[1]

@@ -48,7 +48,9 @@ def other_addresses(family: Family, address: int, other: Family) -> list[int]:
         if len(mac := attributes.get(NDA_LLADDR, b"")) == MAC_BYTES:
             hosts[kind, int.from_bytes(attributes.get(NDA_DST, b""))] = link, mac
     host = hosts.get((PROTOCOL_FAMILY[family], address))
-    return [number for (kind, number), one in hosts.items() if one == host and kind == PROTOCOL_FAMILY[other]]
+    return [
+        number for (kind, number), neighbour in hosts.items() if neighbour == host and kind == PROTOCOL_FAMILY[other]
+    ]
 
 
 def neighbour_macs() -> dict[tuple[Family, int], str]:

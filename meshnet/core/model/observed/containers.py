@@ -150,14 +150,16 @@ class NamedSender:
 def named(engines: tuple[Engine, ...], name: str) -> tuple[Container, ...]:
     """Return the containers with this name, or else this id, or else of this Compose service."""
     containers = [container for engine in engines for container in engine.containers]
-    by_name = tuple(one for one in containers if one.name == name)
-    by_id = tuple(one for one in containers if len(name) >= SHORT_ID_LENGTH and one.id.startswith(name))
-    return by_name or by_id or tuple(one for one in containers if one.is_replica_of(name))
+    by_name = tuple(container for container in containers if container.name == name)
+    by_id = tuple(
+        container for container in containers if len(name) >= SHORT_ID_LENGTH and container.id.startswith(name)
+    )
+    return by_name or by_id or tuple(container for container in containers if container.is_replica_of(name))
 
 
 def network_owner(engines: tuple[Engine, ...], container: Container) -> Container:
     """Return the container that has this one's networks, which is usually itself."""
-    by_id = {one.id: one for engine in engines for one in engine.containers}
+    by_id = {container.id: container for engine in engines for container in engine.containers}
     for _ in by_id:  # a bound, in case they refer to each other
         if container.shares not in by_id:
             break

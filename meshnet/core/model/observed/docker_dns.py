@@ -25,8 +25,8 @@ def major_version(engine: Engine) -> int:
 
 def servers_asked_from_host(engine: Engine, container: Container, resolvers: Sequence[Cidr]) -> tuple[Cidr, ...]:
     """Return those of the host's ``resolvers`` that Docker asks for the container, from the host's namespace."""
-    has_embedded_dns = engine.name == "docker" and any(one.network != "bridge" for one in container.networks)
-    is_internal = not any(one.gateways for one in container.networks)
+    has_embedded_dns = engine.name == "docker" and any(joined.network != "bridge" for joined in container.networks)
+    is_internal = not any(attachment.gateways for attachment in container.networks)
     is_cut_off = is_internal and major_version(engine) >= SPARES_INTERNAL_NETWORKS
     if container.has_own_dns or is_cut_off or not has_embedded_dns:
         return ()
@@ -36,7 +36,7 @@ def servers_asked_from_host(engine: Engine, container: Container, resolvers: Seq
 def reached_from_host(engine: Engine, resolvers: Sequence[Cidr]) -> tuple[Cidr, ...]:
     """Return the servers that this version asks from the host's namespace, for a container on an ordinary network."""
     asks_all = major_version(engine) >= ASKS_ALL_FROM_HOST
-    return tuple(one for one in resolvers if asks_all or LOOPBACK[one.family].covers(one))
+    return tuple(resolver for resolver in resolvers if asks_all or LOOPBACK[resolver.family].covers(resolver))
 
 
 def own_queries(addresses: Sequence[Cidr], server: Cidr, remote: Mapping[Family, int]) -> list[tuple[Cidr, int]]:

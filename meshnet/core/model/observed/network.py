@@ -85,7 +85,8 @@ class IpSet:
     @property
     def address_ranges(self) -> Ranges:
         """The addresses of all members, as sorted ranges that don't overlap."""
-        return merge_ranges([(one.cidr.network, one.cidr.last) for one in self.members if one.cidr is not None])
+        ranges = [(member.cidr.network, member.cidr.last) for member in self.members if member.cidr is not None]
+        return merge_ranges(ranges)
 
     @property
     def port_ranges(self) -> Ranges:

@@ -118,7 +118,9 @@ def stranded_tcp_entries(
         is_unmarked = None in abandoned and is_waiting and not entry.mark & MARK_MASK
         return has_nat and (marked.matches_mark(entry) or is_unmarked)
 
-    untranslated = (one for one in list_connections() if one.protocol == IPPROTO_TCP and not one.status & ANY_NAT)
+    untranslated = (
+        entry for entry in list_connections() if entry.protocol == IPPROTO_TCP and not entry.status & ANY_NAT
+    )
     return list(filter(is_stranded, untranslated))
 
 
@@ -147,7 +149,8 @@ def _abandoned_ports(old_plan: Plan, new_plan: Plan, protocol: int) -> Connectio
 
 
 def _required_labels(rule: Rule) -> int:
-    return labels.label_bits(*(one.number for one in rule.matches if isinstance(one, HasLabel) and not one.negated))
+    numbers = (match.number for match in rule.matches if isinstance(match, HasLabel) and not match.negated)
+    return labels.label_bits(*numbers)
 
 
 def udp_redirect_ports(plan: Plan) -> frozenset[int]:

@@ -53,16 +53,16 @@ def _local_connections() -> Iterator[tuple[Family, Ends]]:
     with open_namespace(NamespaceRef()) as namespace:
         listeners = sockets.read_listeners(namespace).values()
         connections = sockets.read_connections(namespace, listeners).values()
-    served = {one.port for one in listeners if one.transport == "tcp"}
-    peers = {(one.peer_address, one.peer_port) for one in connections}
-    for one in connections:
-        own = (one.address, one.port)
-        peer = (one.peer_address, one.peer_port)
-        is_remote_tcp = one.transport == "tcp" and not LOOPBACK[one.family].contains(one.family, one.address)
-        is_outgoing = one.port not in served
-        may_be_proxied = one.transparent or (is_outgoing and (own in peers or one.state != "established"))
+    served = {listener.port for listener in listeners if listener.transport == "tcp"}
+    peers = {(connection.peer_address, connection.peer_port) for connection in connections}
+    for sock in connections:
+        own = (sock.address, sock.port)
+        peer = (sock.peer_address, sock.peer_port)
+        is_remote_tcp = sock.transport == "tcp" and not LOOPBACK[sock.family].contains(sock.family, sock.address)
+        is_outgoing = sock.port not in served
+        may_be_proxied = sock.transparent or (is_outgoing and (own in peers or sock.state != "established"))
         if is_remote_tcp and not may_be_proxied:
-            yield one.family, (own, peer) if is_outgoing else (peer, own)
+            yield sock.family, (own, peer) if is_outgoing else (peer, own)
 
 
 def _judges_forwarded_packets(plan: Plan) -> bool:

@@ -91,7 +91,7 @@ def holding_plan(plan: Plan) -> Plan:
 
     def hold(table: Table) -> Table:
         return replace(
-            table, chains=tuple(replace(one, rules=first.get(one.name, ()) + one.rules) for one in table.chains)
+            table, chains=tuple(replace(chain, rules=first.get(chain.name, ()) + chain.rules) for chain in table.chains)
         )
 
     tables = tuple(hold(table) if table.table == "mangle" else table for table in plan.tables)
@@ -137,7 +137,7 @@ def move_own_proxy_flows(old: Plan, new: Plan) -> None:
     with open_namespace() as namespace:
         sockets: list[ListeningSocket | Connection] = [*read_listeners(namespace).values()]
         sockets += read_connections(namespace, ()).values()
-    ports = {(one.family, one.port) for one in sockets if one.transport == "udp" and one.uid == PROXY_ID}
+    ports = {(sock.family, sock.port) for sock in sockets if sock.transport == "udp" and sock.uid == PROXY_ID}
     before, after = (NO_ZONES, (ZONE_SIDECAR, 0)) if has_zone else ((ZONE_SIDECAR, 0), NO_ZONES)
 
     def zones_for(flow: Flow) -> Zones:

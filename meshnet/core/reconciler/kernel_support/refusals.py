@@ -145,7 +145,10 @@ class _Trials:
     def loads_rules(self, rules: Sequence[tuple[TableName, SpecRule]], *, sets: bool) -> bool:
         name = self._next_chain()
         tables = dict.fromkeys(table for table, _ in rules)
-        chains = (SpecChain(one, name, tuple(rule for table, rule in rules if table == one)) for one in tables)
+        chains = (
+            SpecChain(chain_table, name, tuple(rule for table, rule in rules if table == chain_table))
+            for chain_table in tables
+        )
         return self._loads(tuple(chains), sets=sets)
 
     def _next_chain(self) -> str:

@@ -156,7 +156,9 @@ class _Grouper:
         if unknown_match is None and not is_chain_or_unknown_target:
             candidates += [(None, option) for option in SHORT_OPTIONS if option.startswith(name)]
         if not candidates:
-            candidates = [(one, option) for one in implicit for option in one.known_options if option.startswith(name)]
+            candidates = [
+                (clause, option) for clause in implicit for option in clause.known_options if option.startswith(name)
+            ]
         if len({option for _, option in candidates}) == 1:
             return candidates[0]
         if not self.clauses:

@@ -131,7 +131,9 @@ def _parse_any_rule(text: str, family: Family, line: int) -> list[Rule]:
     target: Target | None = None
     matches: list[Match] = []
     comment = ""
-    only_sets_label = clauses and clauses[-1].name == "connlabel" and all(one.flag in ("-m", "-p") for one in clauses)
+    only_sets_label = (
+        clauses and clauses[-1].name == "connlabel" and all(clause.flag in ("-m", "-p") for clause in clauses)
+    )
     if only_sets_label and (target := connlabel.target_from_iptables(clauses[-1].options)):
         clauses = clauses[:-1]
     for clause in clauses:
