@@ -151,7 +151,8 @@ def _with_exec_credentials(
         raise CniError(NOT_AVAILABLE, f"{failure} exited with code {result.code}", "run it by hand to see why")
     try:
         status = decode(result.out)["status"]
-        token, certificate = str(status.get("token") or ""), str(status.get("clientCertificateData") or "")
+        token = str(status.get("token") or "")
+        certificate = str(status.get("clientCertificateData") or "")
         key = str(status["clientKeyData"]) if certificate else ""
     except (ValueError, LookupError, TypeError, AttributeError):
         token = certificate = key = ""

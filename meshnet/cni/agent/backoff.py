@@ -6,9 +6,9 @@ import random
 import time
 from collections.abc import Callable
 
+# The same as in client-go.
 FIRST_SECONDS = 0.8
 MAX_SECONDS = 30.0
-"""The same as in client-go."""
 
 
 class Backoff:

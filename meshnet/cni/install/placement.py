@@ -68,12 +68,13 @@ def find_placement(paths: NodePaths) -> Placement:
         )
     placement = _place(paths, readers)
     # podman searches all the usual directories.
-    for runtime in readers if placement.network.owner != "podman" else ():
-        if not _searches(runtime, paths.bin_dir, paths.root):
-            raise NotReady(
-                f"{_subject(runtime, runtimes)} for plugins in {runtime.bin_dirs[0]} instead of {paths.bin_dir}",
-                _fix(readers, f"pass --binaries {runtime.bin_dirs[0]} to install the plugin there"),
-            )
+    if placement.network.owner != "podman":
+        for runtime in readers:
+            if not _searches(runtime, paths.bin_dir, paths.root):
+                raise NotReady(
+                    f"{_subject(runtime, runtimes)} for plugins in {runtime.bin_dirs[0]} instead of {paths.bin_dir}",
+                    _fix(readers, f"pass --binaries {runtime.bin_dirs[0]} to install the plugin there"),
+                )
     if others and not readers:
         notice = f"{others[0].name} will not use {placement.network}: it reads the networks in {others[0].conf_dir}"
         return replace(placement, notices=(*placement.notices, notice))

@@ -104,7 +104,8 @@ class AttachmentStore:
 
         If ``network`` is empty, as in a DEL with an incomplete configuration, search all networks.
         """
-        for network_name in [network] if network else _list_directory(self.directory):
+        network_names = [network] if network else _list_directory(self.directory)
+        for network_name in network_names:
             for name in self._record_names(network_name, container, interface):
                 _remove(f"{self.directory}/{network_name}/{name}")
 

@@ -19,8 +19,10 @@ from meshnet.cni.protocol import Request, parse_request
 from meshnet.core.model.errors import CniError
 
 TIMEOUT_SECONDS = 3.0
+"""DEL is interrupted after this time."""
+
 GRACE_SECONDS = 0.9
-"""DEL is interrupted after the timeout. The process exits at most two grace periods later."""
+"""The process exits at most two grace periods after the timeout."""
 
 
 def delete(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> None:

@@ -20,8 +20,10 @@ DIRECTORY = ".plans"
 """In the state directory. No network's name starts with a dot."""
 
 SLOTS = 64
-MAX_BYTES = 128 * 1024
 """Annotations can make any number of specs, so plans share a fixed number of files."""
+
+MAX_BYTES = 128 * 1024
+"""The size limit of each file."""
 
 
 @rare_value

@@ -96,28 +96,53 @@ def _candidates(spec: HostSpec, ordered: Sequence[Capture]) -> Iterator[_Entry]:
     interfaces: set[str] = set()
     sources, targets = ({family: _Earlier() for family in FAMILIES} for _ in range(2))
     for position, rule in enumerate(spec.rules):
-        senders, to = rule.senders, rule.to
-        for cidr in to.cidrs if len(to.cidrs) + len(to.files) > 1 else ():
-            if isinstance(cidr, Cidr) and not cidr.covers_all and targets[cidr.family].touches(cidr.network, cidr.last):
-                yield _Entry(position, "to.cidrs", str(cidr), replace(rule, to=replace(to, cidrs=(cidr,), files=())))
-        for cidr in senders.cidrs if len(senders.cidrs) > 1 else ():
-            if isinstance(cidr, Cidr) and sources[cidr.family].touches(cidr.network, cidr.last):
-                yield _Entry(position, "from.cidrs", str(cidr), replace(rule, senders=replace(senders, cidrs=(cidr,))))
-        for port in to.ports if len(to.ports) > 1 else ():
-            if ports.touches(port.first, port.last):
-                yield _Entry(position, "to.ports", str(port), replace(rule, to=replace(to, ports=(port,))))
-        for name in senders.interfaces if len(senders.interfaces) > 1 else ():
-            if any(name.startswith(other.removesuffix("+")) for other in interfaces):
-                narrowed = replace(senders, interfaces=(name,))
-                yield _Entry(position, "from.interfaces", name, replace(rule, senders=narrowed))
+        yield from _destination_entries(position, rule, targets)
+        yield from _source_entries(position, rule, sources)
+        yield from _port_entries(position, rule, ports)
+        yield from _interface_entries(position, rule, interfaces)
         if selector := by_origin.get(f"rules[{position}]"):
             ports.add(selector.ports or ())
-            interfaces.update(senders.interfaces)
+            interfaces.update(rule.senders.interfaces)
             destinations = selector.destinations or Destinations()
             for family in FAMILIES:
                 sources[family].add((selector.sources or NO_ADDRESSES).ranges(family))
                 everywhere = ((0, Cidr(family, 0, 0).last),)
                 targets[family].add(everywhere if family in destinations.remote else destinations.listed.ranges(family))
+
+
+def _destination_entries(position: int, rule: HostRule, earlier: dict[Family, _Earlier]) -> Iterator[_Entry]:
+    to = rule.to
+    if len(to.cidrs) + len(to.files) <= 1:
+        return
+    for cidr in to.cidrs:
+        if isinstance(cidr, Cidr) and not cidr.covers_all and earlier[cidr.family].touches(cidr.network, cidr.last):
+            yield _Entry(position, "to.cidrs", str(cidr), replace(rule, to=replace(to, cidrs=(cidr,), files=())))
+
+
+def _source_entries(position: int, rule: HostRule, earlier: dict[Family, _Earlier]) -> Iterator[_Entry]:
+    senders = rule.senders
+    if len(senders.cidrs) <= 1:
+        return
+    for cidr in senders.cidrs:
+        if isinstance(cidr, Cidr) and earlier[cidr.family].touches(cidr.network, cidr.last):
+            yield _Entry(position, "from.cidrs", str(cidr), replace(rule, senders=replace(senders, cidrs=(cidr,))))
+
+
+def _port_entries(position: int, rule: HostRule, earlier: _Earlier) -> Iterator[_Entry]:
+    if len(rule.to.ports) <= 1:
+        return
+    for port in rule.to.ports:
+        if earlier.touches(port.first, port.last):
+            yield _Entry(position, "to.ports", str(port), replace(rule, to=replace(rule.to, ports=(port,))))
+
+
+def _interface_entries(position: int, rule: HostRule, earlier: set[str]) -> Iterator[_Entry]:
+    if len(rule.senders.interfaces) <= 1:
+        return
+    for name in rule.senders.interfaces:
+        if any(name.startswith(other.removesuffix("+")) for other in earlier):
+            narrowed = replace(rule.senders, interfaces=(name,))
+            yield _Entry(position, "from.interfaces", name, replace(rule, senders=narrowed))
 
 
 class _Earlier:

@@ -401,8 +401,10 @@ def _are_apart(first: Destinations, second: Destinations) -> bool:
     if (first.own and second.own) or set(first.remote) & set(second.remote):
         return False
     pairs = ((first, second), (second, first))
-    if any(side.listed.ranges(family) for side, other in pairs for family in (FAMILIES if other.own else other.remote)):
-        return False
+    for side, other in pairs:
+        families = FAMILIES if other.own else other.remote
+        if any(side.listed.ranges(family) for family in families):
+            return False
     return first.listed - second.listed == first.listed
 
 

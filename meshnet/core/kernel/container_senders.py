@@ -59,7 +59,12 @@ def sender_of(name: str, engines: tuple[Engine, ...]) -> NamedSender:
 
 
 def _absence(name: str, reasons: list[str], *, exists: bool) -> str:
-    state = "is not running" if exists else "is not found" if reasons else "does not exist"
+    if exists:
+        state = "is not running"
+    elif reasons:
+        state = "is not found"
+    else:
+        state = "does not exist"
     because = f" ({', and '.join(reasons)})" if reasons and not exists else ""
     text = f"the container {name} {state}{because}, so no rule selects it until it runs and watch or apply sees it"
     return text if exists else f"{text}. For Incus or LXC, select its bridge with --from-interface or from.interfaces"

@@ -109,7 +109,8 @@ def container_pid(name: str) -> ContainerPid:
     engines = read_engines()
     container = find_container(name, engines)
     pid = ContainerPid(container.pid)
-    pid.name, pid.is_on_host = name, network_owner(engines, container).mode == "host"
+    pid.name = name
+    pid.is_on_host = network_owner(engines, container).mode == "host"
     return pid
 
 

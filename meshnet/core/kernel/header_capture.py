@@ -27,6 +27,7 @@ HEADER_BYTES = 128
 BUFFER_BYTES = 2 << 20
 CONTAINER_BUFFER_BYTES = 1 << 20
 
+# Opcodes of classic BPF.
 WORD = 0x20
 HALF = 0x28
 BYTE = 0x30
@@ -39,9 +40,10 @@ HAS_BITS = 0x45
 RETURN = 0x06
 IPV4_HEADER_SIZE = 0xB1
 CONSTANT_HEADER_SIZE = 0x01
-"""Opcodes of classic BPF."""
 
-ETHERTYPE, PACKET_TYPE, INTERFACE = 0xFFFFF000, 0xFFFFF004, 0xFFFFF008  # SKF_AD_PROTOCOL and the next two
+ETHERTYPE = 0xFFFFF000  # SKF_AD_PROTOCOL
+PACKET_TYPE = 0xFFFFF004  # SKF_AD_PKTTYPE
+INTERFACE = 0xFFFFF008  # SKF_AD_IFINDEX
 LOOPBACK_INDEX = 1
 ETHERTYPES: dict[Family, int] = {4: 0x0800, 6: 0x86DD}
 PROTOCOL_OFFSET = {4: 9, 6: 6}
@@ -109,6 +111,7 @@ class HeaderCapture:
             if segment is None or not (headers := as_sighting(segment)):
                 continue
             milliseconds, microseconds = divmod(max(frame.nanoseconds - self._origin, 0) // 1000, 1000)
+            payload = b"" if headers.error else segment.payload
             yield replace(
                 headers,
                 point="out" if frame.kind == socket.PACKET_OUTGOING else "in",
@@ -116,7 +119,7 @@ class HeaderCapture:
                 link=self._link_name(frame.interface),
                 milliseconds=milliseconds,
                 microseconds=microseconds,
-                contents=classify(headers, b"" if headers.error else segment.payload) if headers.size else (),
+                contents=classify(headers, payload) if headers.size else (),
             )
 
     def _is_muted(self, packet: bytes) -> bool:
@@ -161,7 +164,8 @@ def _data(symptom: Symptom) -> Iterator[list[Test]]:
         words = struct.iter_unpack("!I", address.to_bytes(ADDRESS_BITS[family] // 8))
         host = [Test(WORD, address_offset + 4 * index, word) for index, (word,) in enumerate(words)]
         # UDP has no handshake to follow through NAT, so either half is enough.
-        yield from ([protocol, *tests] for tests in ([port + host] if is_tcp else [port, host]))
+        alternatives = [port + host] if is_tcp else [port, host]
+        yield from ([protocol, *tests] for tests in alternatives)
 
 
 def _mute(family: Family, words: Collection[int]) -> list[Instruction]:

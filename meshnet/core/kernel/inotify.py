@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from meshnet.core.kernel import libc
 
+# From linux/inotify.h.
 ATTRIB = 0x4
 CLOSE_WRITE = 0x8
 CLOSE_NOWRITE = 0x10
@@ -19,7 +20,6 @@ DELETE = 0x200
 DELETE_SELF = 0x400
 MOVE_SELF = 0x800
 MASK_ADD = 0x20000000
-"""From linux/inotify.h."""
 
 ENTRIES = CREATE | DELETE | MOVED_FROM | MOVED_TO | DELETE_SELF | MOVE_SELF
 CONTENT = CLOSE_WRITE | ATTRIB | DELETE_SELF | MOVE_SELF

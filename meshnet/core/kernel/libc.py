@@ -11,7 +11,10 @@ import signal
 from typing import Any
 
 MFD_CLOEXEC = 1
-SYS_PIDFD_SEND_SIGNAL, SYS_PIDFD_OPEN = 424, 434  # the same on every architecture except Alpha and MIPS
+
+# The same on every architecture except Alpha and MIPS.
+SYS_PIDFD_SEND_SIGNAL = 424
+SYS_PIDFD_OPEN = 434
 
 
 def call(name: str, *arguments: object) -> int:

@@ -33,9 +33,10 @@ def culprits(names: Iterable[str]) -> list[str]:
     """
     suspects = unloaded(names)
     paths = {}
-    for line in _read(f"{_directory()}/modules.dep").splitlines() if suspects else ():
-        path, _, dependencies = line.partition(":")
-        paths[_module_name(path)] = (path, *dependencies.split())
+    if suspects:
+        for line in _read(f"{_directory()}/modules.dep").splitlines():
+            path, _, dependencies = line.partition(":")
+            paths[_module_name(path)] = (path, *dependencies.split())
     absent = [name for name in suspects if paths and name not in paths]
     for path in (path for name in suspects for path in paths.get(name, ())):
         if not os.path.exists(os.path.join(_directory(), path)):

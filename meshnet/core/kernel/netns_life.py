@@ -18,9 +18,10 @@ from meshnet.core.kernel.netns import Namespace, missing_capabilities, open_name
 SO_NETNS_COOKIE = 71
 AT_EMPTY_PATH = 0x1000
 MAX_HANDLE_BYTES = 128
+
+# PROC_PID_INIT_INO and PROC_USER_INIT_INO from linux/proc_ns.h.
 INITIAL_PID_NAMESPACE = 0xEFFFFFFC
 INITIAL_USER_NAMESPACE = 0xEFFFFFFD
-"""PROC_PID_INIT_INO and PROC_USER_INIT_INO from linux/proc_ns.h."""
 
 NAMESPACE_LINK = re.compile(r"\bnet:\[(\d+)\]")
 SEARCH_SECONDS = 1.0

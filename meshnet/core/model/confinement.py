@@ -55,7 +55,8 @@ def confinement(sender: SenderGroup, name: str | None, *, is_indirect: bool) -> 
     specs = sender.specs_with_interfaces
     if not specs:
         return None
-    listing = (rule for rule in (sender.listing(name) if name else ()) if any(rule in rules for rules in specs))
+    name_rules = sender.listing(name) if name else ()
+    listing = (rule for rule in name_rules if any(rule in rules for rules in specs))
     return Confinement(specs, tuple(listing), is_indirect)
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+# In characters, excluding the trailing dot (RFC 1035 section 2.3.4).
 MAX_NAME_LENGTH = 253
 MAX_LABEL_LENGTH = 63
-"""In characters, excluding the trailing dot (RFC 1035 section 2.3.4)."""
 
 LABEL_CHARS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-_")
 

@@ -5,8 +5,10 @@ it. A conntrack entry has room for labels only if some rule used labels when the
 """
 
 ADMITTED = 37
+"""Its destination was an admitted address."""
+
 STAYS_ADMITTED = 38
-"""Its destination was an admitted address. The second label follows with the next packet that is judged."""
+"""Follows ``ADMITTED`` with the next packet that is judged."""
 
 PROBE = 33
 """``verify`` sent the packet, so its refusal is no event."""
@@ -14,9 +16,9 @@ PROBE = 33
 DEFERRED = 34
 """A spec rejects the arriving connection, unless it is forwarded through one of ``to.interfaces``."""
 
+# In a forwarded connection, the side whose packets BOUND applies to.
 CLIENT_BOUND = 35
 SERVER_BOUND = 36
-"""In a forwarded connection, the side whose packets ``BOUND`` applies to."""
 
 BOUND = range(39, 47)
 """A rule let the connection pass because it left through the corresponding one of ``to.interfaces``."""

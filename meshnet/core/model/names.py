@@ -26,10 +26,10 @@ ISTIO_TABLES = ("istio-proxy-nat", "istio-proxy-mangle", "istio-proxy-raw")
 """The ``inet`` tables that Istio creates in native nftables mode (istio/istio, tools/istio-nftables). Ambient mode
 uses different names."""
 
+# Chains that identify Istio's ambient mode (istio/istio, cni/pkg/iptables). Its agent also creates an ISTIO_OUTPUT
+# chain, but istio-iptables never creates these two. meshnet never manages them.
 AMBIENT_POD_CHAIN = "ISTIO_PRERT"
 AMBIENT_NODE_CHAIN = "ISTIO_POSTRT"
-"""Chains that identify Istio's ambient mode (istio/istio, cni/pkg/iptables). Its agent also creates an ISTIO_OUTPUT
-chain, but istio-iptables never creates these two. meshnet never manages them."""
 
 COMMENT_PREFIX = "meshnet:"
 """Managed rules have the comment ``meshnet:<rule-id>``. The id links a rule to its compiler pass and spec line."""
@@ -73,8 +73,10 @@ ROUTE_LOCALNET = "net.ipv4.conf.all.route_localnet"
 that it first picks for a reply from 127.0.0.1. That can be any interface, so meshnet sets ``all``."""
 
 EARLY_DEMUX = "net.ipv4.ip_early_demux"
+"""This sysctl covers TCP and UDP in both families."""
+
 EARLY_DEMUX_MARKER = "0.0.0.110"
-"""The sysctl covers TCP and UDP in both families. A local route to this unused address records that meshnet set it."""
+"""A local route to this unused address records that meshnet set ``EARLY_DEMUX``."""
 
 INBOUND_MARK = 0x539
 OUTBOUND_MARK = 0x53A
@@ -92,19 +94,23 @@ FORWARD_MARK = 0x53D
 """The connection mark that 0.3.0 set for ``action: forward``."""
 
 LINK_MARK = 0x540
-LINK_CONNECTION_MASK = 0xF000
-"""The first packet mark for replies through an interface, and the bits of the connection mark that name it if a
-connection has no room for labels. wg-quick's own marks have 0xC000 there."""
+"""The first packet mark for replies through an interface."""
 
+LINK_CONNECTION_MASK = 0xF000
+"""The bits of the connection mark that name the reply interface if a connection has no room for labels.
+
+wg-quick's own marks have 0xC000 there.
+"""
+
+# The connection marks in which 0.3.0 kept the port of a Host spec that takes a connection by TPROXY.
 PORT_MARK = 0x580
 PORT_MARK_COUNT = 64
-"""The connection marks in which 0.3.0 kept the port of a ``Host`` spec that takes a connection by TPROXY."""
 
 SIDECAR_ID = 1337
 
+# Source addresses that the sidecar binds to forward an inbound connection. They identify it as already proxied.
 PASSTHROUGH4 = "127.0.0.6"
 PASSTHROUGH6 = "::6"
-"""Source addresses that the sidecar binds to forward an inbound connection. They identify it as already proxied."""
 
 VALIDATION_PORT = 15002
 """Istio's istio-validation container connects to this port on the passthrough address, and expects to be redirected."""

@@ -16,9 +16,9 @@ from meshnet.core.model.names import COMMENT_PREFIX, is_spec_name, parse_rule_id
 DIRECTIONS = ("in", "input", "forward", "out", "post")
 """The names of the hooks from PREROUTING to POSTROUTING."""
 
+# nftables needs a second rule after TPROXY, and for a negated owner match. Its id is the first one's plus a suffix.
 NO_LISTENER_SUFFIX = ".no-listener"
 NO_OWNER_SUFFIX = ".no-owner"
-"""nftables needs a second rule after TPROXY, and for a negated owner match. Its id is the first one's plus a suffix."""
 
 _HOST_STEPS = ("rule", "check")
 _INTERFACE_PASSES = ("guard", "guest", "interface", "network")

@@ -225,7 +225,9 @@ def _reconcile_iptables(
     """
     planned = {(table.family, table.table): table for table in plan.tables if table.backend == backend}
     current = {(table.family, table.table): table for table in observed.managed.tables if table.backend == backend}
-    variant = ("-nft" if backend == "iptables-nft" else "-legacy") if show_variant else ""
+    variant = ""
+    if show_variant:
+        variant = "-nft" if backend == "iptables-nft" else "-legacy"
     steps: list[Step] = []
     differences: list[str] = []
     for family, tool in IPTABLES_BY_FAMILY.items():
@@ -348,7 +350,9 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
     """
     table_key = (new.backend, new.family, new.table)
     foreign_rules = [rule for rule in earlier_rules if (rule.backend, rule.family, rule.table) == table_key]
-    for hook, new_entries, old_entries in _entries_by_hook(new, old) if foreign_rules else ():
+    if not foreign_rules:
+        return
+    for hook, new_entries, old_entries in _entries_by_hook(new, old):
         positioned_entries = [entry for entry in new_entries if entry.position != APPENDED]
         lines = [
             f"+ -I {hook} {planned.position} {installed.rule} # now after: {foreign.rule}"

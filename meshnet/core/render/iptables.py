@@ -24,13 +24,11 @@ if TYPE_CHECKING:
     from meshnet.core.model.ranges import Ranges
     from meshnet.core.render.ipset import SetRegistry
 
+# The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work. xt_NFLOG limits the
+# prefix to 64 bytes, including the terminating NUL.
 LOG_GROUP = 1337
 LOG_SIZE = 20
 MAX_LOG_PREFIX_LENGTH = 63
-"""The NFLOG settings of istio-iptables' --iptables-trace-logging, so that the same log readers work.
-
-xt_NFLOG limits the prefix to 64 bytes, including the terminating NUL.
-"""
 
 
 def render(program: Program, sets: SetRegistry | None = None, *, traced: bool = False) -> tuple[TableText, ...]:

@@ -31,10 +31,10 @@ from meshnet.core.rules.program import Program, SpecChain, SpecRule
 
 HOOKS: tuple[Hook, ...] = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
+# The log settings of istio-iptables' --iptables-trace-logging, and the kernel's prefix limit (NF_LOG_PREFIXLEN).
 LOG_GROUP = 1337
 SNAPLEN = 20
 MAX_LOG_PREFIX_LENGTH = 127
-"""The log settings of istio-iptables' --iptables-trace-logging, and the kernel's prefix limit (NF_LOG_PREFIXLEN)."""
 
 SHARED_HOST_OFFSETS = {("nat", "PREROUTING"): -1, ("nat", "OUTPUT"): -1, ("mangle", "PREROUTING"): 1}
 """At equal priority, the table that was loaded last comes first. Captures precede a container engine's DNAT, and follow
@@ -114,7 +114,10 @@ def base_chain_header(
     Priorities are written as numbers, because nft 1.0.6 rejects ``priority dstnat`` in an output chain.
     """
     if table == "nat":
-        chain_type, priority = "nat", NAT_PRIORITIES[hook] - (hook == "POSTROUTING")  # before any MASQUERADE
+        chain_type = "nat"
+        priority = NAT_PRIORITIES[hook]
+        if hook == "POSTROUTING":
+            priority -= 1  # before any MASQUERADE
     else:
         chain_type = "route" if (table, hook) == ("mangle", "OUTPUT") else "filter"
         priority = PRIORITIES[table]
@@ -179,7 +182,8 @@ class _TableRenderer:
         header = base_chain_header(
             table, hook, is_shared=is_shared, has_hosts=program.has_hosts, zones_udp=zones_udp, late=late
         )
-        return NftChain(f"{table}_{hook.lower()}{'_late' * late}", header, tuple(texts))
+        suffix = "_late" if late else ""
+        return NftChain(f"{table}_{hook.lower()}{suffix}", header, tuple(texts))
 
     def _applicable_rules(self, rules: Iterable[SpecRule]) -> Iterator[SpecRule]:
         """Yield the rules that apply to the program's IP families. Each interface wildcard gets a separate rule."""

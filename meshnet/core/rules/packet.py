@@ -196,5 +196,9 @@ class Packet:
 
     def note(self, text: str) -> None:
         """Record a kernel decision, such as routing, in the packet's trace."""
-        table, chain, rule_number, rule = "", "", 0, None  # no rule is involved
+        # No rule is involved.
+        table = ""
+        chain = ""
+        rule_number = 0
+        rule = None
         self.hops.append((self.hook, table, chain, rule_number, rule, text, self.mark))

@@ -205,7 +205,8 @@ def _check_interfaces(spec: Spec) -> Iterator[Conflict]:
         for index, network in enumerate(interfaces.networks)
     ]
     # In Istio's rules, such an interface is a guest's for incoming traffic, and excluded for outgoing traffic.
-    for path, name in networks if spec.has_guests_before_exclusions else (*guests, *networks):
+    not_excludable = networks if spec.has_guests_before_exclusions else (*guests, *networks)
+    for path, name in not_excludable:
         for excluded in interfaces.exclude:
             if matches_interface([excluded], name):
                 yield Conflict(

@@ -48,7 +48,9 @@ def _check_udp_listeners(spec: Spec) -> Iterator[Conflict]:
         if port is not None and inbound.udp_port.covers(port):
             message = f"port {port} is already used by {path}"
             yield Conflict("inbound.udpPort", message, "use a different port", ("inbound.udpPort", path))
-    for ports in () if inbound.udp_ports == "*" else inbound.udp_ports:
+    if inbound.udp_ports == "*":
+        return
+    for ports in inbound.udp_ports:
         if ports.is_single and inbound.udp_port.covers(ports.first):
             message = f"port {ports} is also the application's port in inbound.udpPorts"
             yield Conflict("inbound.udpPort", message, "use a different port", ("inbound.udpPort", "inbound.udpPorts"))

@@ -32,8 +32,9 @@ KIND = "Interception"
 HOST_KIND = "Host"
 
 MAX_CIDRS = 20_000
-MAX_PORTS = 10_000
 """A cloud provider's published address list has about 10,000 CIDRs. Twice as many can be applied in a second."""
+
+MAX_PORTS = 10_000
 
 MAX_IDS = 64
 MAX_INTERFACES = 64

@@ -157,7 +157,9 @@ def _in_domains(rule: HostRule, path: str) -> Iterator[Note]:
     entries = [(f"domains[{index}]", (domain,)) for index, domain in enumerate(to.domains)]
     files = [(f"domainFiles[{index}]", file.domains or ()) for index, file in enumerate(to.domain_files)]
     ports = merge_ranges((entry.first, entry.last) for entry in to.ports)
-    for field, domains in (*entries, *files) if ports else ():
+    if not ports:
+        return
+    for field, domains in (*entries, *files):
         if domain := next((domain for domain in with_ports(domains) if not _has_port_in(domain, ports)), None):
             text = f"{domain} can never match, because to.ports doesn't have its port"
             yield f"{path}.to.{field}", f"{text}; add the port there, or give the name a rule of its own"

@@ -22,7 +22,12 @@ class Problem:
 
     def text(self, file: str) -> str:
         """Format the problem as ``file:line: path: message: hint``, omitting empty parts."""
-        place = (f"{file}:{self.line}", self.path) if self.line else (f"{file}.{self.path}" if self.path else file,)
+        if self.line:
+            place = [f"{file}:{self.line}", self.path]
+        elif self.path:
+            place = [f"{file}.{self.path}"]
+        else:
+            place = [file]
         return ": ".join(part for part in (*place, self.message, self.hint) if part)
 
 

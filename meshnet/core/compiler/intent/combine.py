@@ -64,7 +64,9 @@ def policy_of(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[H
 def _require_separate_ports(lists: Sequence[CaptureList]) -> None:
     """Raise SpecError if a port of one spec's own proxy also gets another spec's traffic."""
     own = {capture.port: spec.name for spec in lists for capture in spec.captures if capture.is_own_proxy}
-    for spec in lists if own else ():
+    if not own:
+        return
+    for spec in lists:
         for capture in spec.captures:
             owner = own.get(capture.port) if capture.is_proxied else None
             if owner is not None and (owner != spec.name or not capture.is_own_proxy):

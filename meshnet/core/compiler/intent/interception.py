@@ -105,10 +105,12 @@ def _guests(spec: Spec) -> Iterator[Capture]:
         # A resolver may be inside the guests' network. A TCP connection there may be meant for a server in the pod.
         resolvers = _to(selector, families - Addresses.of(spec.outbound.exclude_cidrs))
         queries += _dns(spec, resolvers, ("udp",))
-    for guest in () if spec.inbound.has_istio_proxy else guests:
-        yield from _exclusions(spec, guest)
-        yield from _dns(spec, guest)
-    yield from queries if captures_guest_dns(spec) else ()
+    if not spec.inbound.has_istio_proxy:
+        for guest in guests:
+            yield from _exclusions(spec, guest)
+            yield from _dns(spec, guest)
+    if captures_guest_dns(spec):
+        yield from queries
     if guests and spec.outbound.mode == "tproxy":
         yield _direct(Selector("in", interfaces.all_guests, destinations=Destinations(own=True)), "outbound.mode")
         yield from _group_addresses(spec, Selector("in", interfaces.all_guests), "direct")

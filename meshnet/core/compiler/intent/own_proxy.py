@@ -70,8 +70,10 @@ class OwnProxy:
             yield Capture(queries, "redirect", DNS_ORIGIN, group.port, is_own_proxy=True)
             yield Capture(names, "redirect", NAMES_ORIGIN, group.port, is_own_proxy=True)
         else:
-            for capture in () if uses_names(group.rules) else self._ordinary_queries(region):
-                yield Capture(capture.selector, "direct", DNS_ORIGIN) if server and capture.is_own_proxy else capture
+            if not uses_names(group.rules):
+                for capture in self._ordinary_queries(region):
+                    is_exempt = server and capture.is_own_proxy
+                    yield Capture(capture.selector, "direct", DNS_ORIGIN) if is_exempt else capture
             yield Capture(queries, "direct", DNS_ORIGIN)
             if server:
                 yield Capture(names, "direct", NAMES_ORIGIN)
@@ -82,7 +84,8 @@ class OwnProxy:
         for rule, written in self._rules:
             if not applies(rule.senders, region.senders):
                 continue
-            for capture in self._proxy_captures(rule, written) if rule.action == "proxy" else written:
+            captures = self._proxy_captures(rule, written) if rule.action == "proxy" else written
+            for capture in captures:
                 selector = capture.selector
                 senders = common_senders(region.selector, capture.selector)
                 if senders and not (selector.ports and subtract_ranges(DNS_PORTS, selector.ports)):

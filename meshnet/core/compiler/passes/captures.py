@@ -148,7 +148,8 @@ class _Chains:
     def _rejecting_chain(self, capture: Capture) -> str:
         """Return the chain that selects a connection for the filter table, which alone can reject."""
         draft = self._draft.limited_to(self._draft.intent.families)
-        chain: tuple[TableName, str] = ("mangle", REJECT_CHAIN + "_OPEN" * self._spec.takes_open_connections)
+        suffix = "_OPEN" if self._spec.takes_open_connections else ""
+        chain: tuple[TableName, str] = ("mangle", REJECT_CHAIN + suffix)
         if not draft.rules(chain):
             self._seal(draft, chain, "reject", capture)
             draft.add(chain, REJECT_LABEL_RULE, [in_direction("ORIGINAL")], SetLabel(labels.REJECTED), capture.origin)

@@ -113,9 +113,10 @@ def _add_shared_chains(draft: Draft, reject: Target, origin: str) -> None:
     # Of the programs that NAT or TPROXY may give the connection to, only meshnet's own proxy keeps the interface.
     captures = (capture for spec in draft.intent.captures for capture in spec.captures)
     ports = merge_ranges((capture.port, capture.port) for capture in captures if capture.is_own_proxy)
-    for transport in (TCP, UDP) if ports else ():
-        to_proxy = [transport, Port("destination", ports), in_state("DNAT")]
-        draft.add(DELIVERED_CHAIN, "input.seal.own-proxy", to_proxy, Return(), origin)
+    if ports:
+        for transport in (TCP, UDP):
+            to_proxy = [transport, Port("destination", ports), in_state("DNAT")]
+            draft.add(DELIVERED_CHAIN, "input.seal.own-proxy", to_proxy, Return(), origin)
     draft.add(DELIVERED_CHAIN, "input.seal.not-forwarded", [], reject, origin)
 
 
@@ -123,10 +124,11 @@ def _binding_chain(draft: Draft, label: int, origin: str) -> str:
     """Return the chain that binds the packet's direction to an interface. Labels have room for only one direction."""
     chain: Chain = ("mangle", f"{CHAIN_PREFIX}BIND_IN{label}")
     sides = ((ORIGINAL, labels.CLIENT_BOUND, labels.SERVER_BOUND), (REPLY, labels.SERVER_BOUND, labels.CLIENT_BOUND))
-    for direction, side, other in () if draft.rules(chain) else sides:
-        for new_label in (label, side):
-            step = f"forward.seal.bind-{new_label}"
-            draft.add(chain, step, [direction, lacks_label(other)], SetLabel(new_label), origin)
+    if not draft.rules(chain):
+        for direction, side, other in sides:
+            for new_label in (label, side):
+                step = f"forward.seal.bind-{new_label}"
+                draft.add(chain, step, [direction, lacks_label(other)], SetLabel(new_label), origin)
     return chain[1]
 
 

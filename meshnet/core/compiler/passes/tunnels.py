@@ -131,9 +131,10 @@ def _mark(draft: Draft, link: ReplyLink, slot: Slot) -> None:
     late_marks.mark_replies(draft, step, label, Mark(mark.number, mark.mask | UNUSED_BITS), slot.packet_mark, FIELD)
     for direction, chain in late_marks.EARLY_CHAINS.items():
         # A server takes its segment size from the route without the mark, and a container from its own link.
-        for family in draft.families if link.mtu > max(HEADER_BYTES.values()) else ():
-            clamp = clamp_mss(min(link.mtu, 0xFFFF) - HEADER_BYTES[family])
-            draft.add(("mangle", chain), f"{direction}.{step}.mss", [*HANDSHAKE, from_link], clamp, FIELD, family)
+        if link.mtu > max(HEADER_BYTES.values()):
+            for family in draft.families:
+                clamp = clamp_mss(min(link.mtu, 0xFFFF) - HEADER_BYTES[family])
+                draft.add(("mangle", chain), f"{direction}.{step}.mss", [*HANDSHAKE, from_link], clamp, FIELD, family)
     # VXLAN and Geneve route the outer packet by the same mark, which would lead back into the tunnel.
     routed = [has_mark(slot.packet_mark)]
     unmark = set_mark(Mark(0, MARK_MASK))

@@ -23,10 +23,10 @@ from meshnet.core.model.errors import BusyError, ToolError, UnsupportedError
 LOCK_PATH = "/run/xtables.lock"
 """The lock file that the iptables tools use unless XTABLES_LOCKFILE is set."""
 
+# Exit statuses of the child, chosen not to clash with those of libxtables (1 to 4, enum xtables_exittype).
 EXIT_REJECTED = 101
 EXIT_BUSY = 102
 EXIT_CRASHED = 103
-"""Exit statuses of the child, chosen not to clash with those of libxtables (1 to 4, enum xtables_exittype)."""
 
 
 def unavailable_reason() -> str:
@@ -119,9 +119,11 @@ def _child_main(operation: Callable[[], str], result_fd: int, stderr_fd: int) ->
         output = operation()
         code = 0
     except BusyError as error:
-        code, output = EXIT_BUSY, error.message
+        code = EXIT_BUSY
+        output = error.message
     except ToolError as error:
-        code, output = EXIT_REJECTED, f"{error.line}\n{error.message}\n{error.detail}"
+        code = EXIT_REJECTED
+        output = f"{error.line}\n{error.message}\n{error.detail}"
     except BaseException as error:
         output = f"{type(error).__name__}: {error}\n"
     finally:

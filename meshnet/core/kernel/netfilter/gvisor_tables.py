@@ -12,8 +12,10 @@ from meshnet.core.model.errors import ToolError
 from meshnet.core.model.hooks import TABLES
 
 GET_INFO = 64
+"""IPT_SO_GET_INFO. IPv6 has the same number."""
+
 INFO_SIZE = 84
-"""IPT_SO_GET_INFO, and the size of struct ipt_getinfo, which starts with the table's name. IPv6 has the same."""
+"""The size of struct ipt_getinfo, which starts with the table's name. IPv6 has the same."""
 
 
 def supported_tables(family: Family) -> tuple[str, ...]:

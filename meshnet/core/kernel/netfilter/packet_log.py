@@ -10,6 +10,7 @@ import struct
 from meshnet.core.kernel.netlink import client
 from meshnet.core.kernel.netlink.client import attribute
 
+# From linux/netfilter/nfnetlink_log.h.
 ULOG = 4
 LOG_PACKET = ULOG << 8 | 0
 LOG_CONFIG = ULOG << 8 | 1
@@ -27,7 +28,6 @@ CONFIG_FLAGS = 6
 COMMAND_BIND = b"\1"
 COPY_PACKET = 2
 NUMBERED = 1
-"""From linux/netfilter/nfnetlink_log.h."""
 
 SO_RCVBUFFORCE = 33
 SO_MEMINFO = 55

@@ -38,6 +38,8 @@ CREATE_AND_APPEND = 0xC00
 OWNED = 2
 TUN_TYPE = 0xFFFE
 HOOKS: dict[Point, int] = {"user": 3, "output": 3, "prerouting": 0}
+
+# From linux/netfilter/nf_tables.h. The attributes of each message and expression are numbered in the same file.
 NETWORK_HEADER = 1
 TRANSPORT_HEADER = 2
 VERDICT_REGISTER = 0
@@ -49,7 +51,6 @@ META_UID = 10
 META_TRACE = 12
 META_PROTOCOL = 16
 TRACE_OUT_INTERFACE = 12
-"""From linux/netfilter/nf_tables.h. The attributes of each message and expression are numbered in the same file."""
 
 
 class QuestionTrace:
@@ -154,7 +155,9 @@ def _batch(table: str, symptom: Symptom) -> bytes:
         bodies.append((NEW_CHAIN, name + text_attribute(3, chain) + hook_attribute + text_attribute(7, "filter")))
         transport = _meta(META_PROTOCOL, bytes([TCP if symptom.transport == "tcp" else UDP]))
         rules = [transport + selector + _turn_tracing_on() for selector in selectors]
-        for rule in [_skip_without_syn()] * (symptom.transport == "tcp") + rules:
+        if symptom.transport == "tcp":
+            rules.insert(0, _skip_without_syn())
+        for rule in rules:
             bodies.append((NEW_RULE, name + text_attribute(2, chain) + attribute(4 | NESTED, rule)))
     header = client.nfgenmsg(client.PROTOCOL_FAMILY[symptom.family])
     flags = [client.REQUEST | CREATE_AND_APPEND] * len(bodies)

@@ -13,7 +13,8 @@ from meshnet.core.kernel.netlink.client import NFGENMSG_SIZE, decode_string, par
 
 BUFFER_BYTES = 4 << 20  # a larger backlog would take more than a second to print
 DATAGRAMS_PER_READ = 1000
-SO_MEMINFO, MEMINFO = 55, struct.Struct("=I28xI")  # queued bytes and dropped messages
+SO_MEMINFO = 55
+MEMINFO = struct.Struct("=I28xI")  # queued bytes and dropped messages
 GAP_MARGIN_BYTES = 64 << 10
 GAP_MARGIN_DATAGRAMS = 256
 MAX_EVENTS_PER_PACKET = 10_000

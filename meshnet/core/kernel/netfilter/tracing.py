@@ -63,11 +63,12 @@ TRACE_GROUP = 9
 TRACE_PRIORITY = -450
 """The priority of the trace table's chains, which run before raw (-300) and defragmentation (-400)."""
 
+# Trace event types (enum nft_trace_types).
 POLICY = 1
 RETURN = 2
 RULE = 3
-"""Trace event types (enum nft_trace_types)."""
 
+# NFTA_* attribute types from linux/netfilter/nf_tables.h.
 RULE_TABLE = 1
 RULE_CHAIN = 2
 RULE_HANDLE = 3
@@ -83,17 +84,17 @@ TRACE_MARK = 14
 TRACE_POLICY = 16
 VERDICT_CODE = 1
 VERDICT_CHAIN = 2
-"""NFTA_* attribute types from linux/netfilter/nf_tables.h."""
 
+# Special values of Event.number.
 POLICY_NUMBER = 0
 UNKNOWN_NUMBER = -1
-"""Special values of ``Event.number``."""
 
 TCP = 6
 UDP = 17
+
+# The protocol, source address and destination address in an IP header.
 IPV4_HEADER = struct.Struct("!9xB2x4s4s")
 IPV6_HEADER = struct.Struct("!6xBx16s16s")
-"""The protocol, source address and destination address in an IP header."""
 
 VERDICTS = {
     0: "DROP",

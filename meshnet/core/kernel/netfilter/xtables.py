@@ -34,11 +34,11 @@ TABLE_LIST_FILES = {4: "ip_tables_names", 6: "ip6_tables_names"}
 EXTENSIONS = {"owner": (1, 0), "REDIRECT": (0, 1)}
 """(revision, 0 for a match or 1 for a target) of the two extensions that every mesh needs."""
 
+# The NFNL_SUBSYS_NFT_COMPAT request and its attributes (linux/netfilter/nf_tables_compat.h).
 GET_EXTENSION = 11 << 8
 EXTENSION_NAME = 1
 EXTENSION_REVISION = 2
 EXTENSION_KIND = 3
-"""The NFNL_SUBSYS_NFT_COMPAT request and its attributes (linux/netfilter/nf_tables_compat.h)."""
 
 HINTS = {
     "missing kernel module": "use the nftables backend, because this kernel lacks modules that iptables needs",

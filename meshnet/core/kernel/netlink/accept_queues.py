@@ -12,9 +12,10 @@ from meshnet.core.model.observed.recording import Backlog
 ESTABLISHED = 1
 CLOSE_WAIT = 8
 LISTEN = 10
+
+# Parts of an inet_diag_msg. For a listener, the counts are its queue's length and limit, and then the inode.
 PORTS = struct.Struct("!4xHH")
 COUNTS = struct.Struct("=56x II 4x I")
-"""Parts of an inet_diag_msg. For a listener, the counts are its queue's length and limit, and then the inode."""
 
 
 def read_backlogs() -> list[Backlog]:

@@ -10,9 +10,9 @@ from socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket
 
 from meshnet.core.model.errors import MeshnetError, PermissionMissing, ToolError
 
+# NETLINK_ROUTE and NETLINK_NETFILTER from linux/netlink.h.
 ROUTE = 0
 NETFILTER = 12
-"""NETLINK_ROUTE and NETLINK_NETFILTER from linux/netlink.h."""
 
 REQUEST = 0x1
 ACK = 0x4

@@ -25,6 +25,7 @@ from meshnet.core.kernel.netlink.client import (
 from meshnet.core.model.cidr import ADDRESS_BITS, Family
 from meshnet.core.model.value import value
 
+# Message and attribute types from linux/netfilter/nfnetlink_conntrack.h.
 SUBSYSTEM = 1
 GET = SUBSYSTEM << 8 | 1
 DELETE = SUBSYSTEM << 8 | 2
@@ -46,7 +47,6 @@ TCP_STATE = 1
 PROTO_ICMP_ID = {4: 4, 6: 7}
 IP_SOURCE = {4: 1, 6: 3}
 IP_DESTINATION = {4: 2, 6: 4}
-"""Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
 TCP = 6
 UDP = 17

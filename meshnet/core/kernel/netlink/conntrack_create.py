@@ -19,6 +19,7 @@ from meshnet.core.kernel.netlink.client import (
 from meshnet.core.kernel.netlink.routes import CREATE
 from meshnet.core.model.cidr import ADDRESS_BITS, Family
 
+# Message and attribute types from linux/netfilter/nfnetlink_conntrack.h.
 NEW = ct.SUBSYSTEM << 8
 NAT_SOURCE = 6
 TIMEOUT = 7
@@ -28,11 +29,12 @@ NAT_PORTS = 3
 NAT_FIRST_PORT = 1
 TCP_FLAGS_ORIGINAL = 4
 TCP_FLAGS_REPLY = 5
-"""Message and attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
 ANSWERED = 0x2 | 0x4 | 0x8
+"""IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED."""
+
 FIXED_TIMEOUT = 0x400
-"""IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED, and IPS_FIXED_TIMEOUT."""
+"""IPS_FIXED_TIMEOUT."""
 
 BE_LIBERAL = bytes((0x8, 0x8))
 """IP_CT_TCP_FLAG_BE_LIBERAL and its mask. A new entry doesn't know the connection's window."""

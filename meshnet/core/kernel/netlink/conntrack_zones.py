@@ -25,9 +25,9 @@ from meshnet.core.model.cidr import Family
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.value import value
 
+# Attribute types from linux/netfilter/nfnetlink_conntrack.h.
 MARK_MASK = 21
 TUPLE_ZONE = 3
-"""Attribute types from linux/netfilter/nfnetlink_conntrack.h."""
 
 Zones = tuple[int, int]
 """The zones of the original and the reply direction."""

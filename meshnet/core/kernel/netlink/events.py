@@ -25,6 +25,8 @@ ROUTING_GROUPS = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 1 << 18
 
 NEW_ROUTE = 24
 DELETE_ROUTE = 25
+
+# From linux/netfilter/nf_tables.h. Every kind of object has its table in the same attribute.
 NEW_TABLE = 0
 DELETE_TABLE = 2
 NEW_RULE = 6
@@ -34,7 +36,6 @@ TABLE = 1
 RULE_CHAIN = 2
 GENERATION_PID = 2
 GENERATION_PROGRAM = 3
-"""From linux/netfilter/nf_tables.h. Every kind of object has its table in the same attribute."""
 
 APPEND = 0x800
 SO_RCVBUFFORCE = 33

@@ -14,6 +14,7 @@ from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.client import ROUTE, Netlink, kernel_error, parse_attributes, text_attribute
 from meshnet.core.model.errors import ToolError
 
+# From linux/rtnetlink.h, linux/if_link.h and linux/if.h.
 GET_LINK = 18
 IFINFOMSG_SIZE = 16
 IFLA_IFNAME = 3
@@ -21,7 +22,6 @@ IFF_RUNNING = 0x40
 IFLA_OPERSTATE = 16
 IFLA_CARRIER_CHANGES = 35
 OPER_UNKNOWN = 0
-"""From linux/rtnetlink.h, linux/if_link.h and linux/if.h."""
 
 TIMEOUT_SECONDS = 10.0
 

@@ -63,7 +63,8 @@ def _describe(netlink: Netlink, name: str, body: bytes) -> ReplyLink:
     unrouted: list[Cidr] = []
     without_gateway: list[Family] = []
     udp_sources: list[UdpSource] = []
-    for far_away in FAR_AWAY if _has_ipv6(name) else FAR_AWAY[:1]:
+    destinations = FAR_AWAY if _has_ipv6(name) else FAR_AWAY[:1]
+    for far_away in destinations:
         family = far_away.family
         own = [address for address in rtnetlink.addresses(family) if address.link == name and address.is_global]
         default = unicast_route(Cidr(family, 0, 0), name)

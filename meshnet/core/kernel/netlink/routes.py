@@ -43,23 +43,23 @@ from meshnet.core.model.routing import LocalAddress, PolicyRule, Route, RoutingC
 
 Entry = PolicyRule | Route | LocalAddress
 
+# NLM_F_* flags from linux/netlink.h.
 REPLACE = 0x100
 EXCLUSIVE = 0x200
 CREATE = 0x400
 APPEND = 0x800
-"""NLM_F_* flags from linux/netlink.h."""
 
+# Message types from linux/rtnetlink.h. Each RTM_DEL* type is the RTM_NEW* type plus one.
 SET_LINK = 19
 NEW_ADDRESS = 20
 NEW_ROUTE = 24
 NEW_RULE = 32
-"""Message types from linux/rtnetlink.h. Each RTM_DEL* type is the RTM_NEW* type plus one."""
 
+# From linux/nexthop.h.
 NEW_NEXT_HOP = 104
 NHA_ID = 1
 NHA_OIF = 5
 NHA_GATEWAY = 6
-"""From linux/nexthop.h."""
 
 IFF_UP = 1
 

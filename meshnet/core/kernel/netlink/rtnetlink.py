@@ -33,6 +33,7 @@ from meshnet.core.model.names import (
 from meshnet.core.model.routing import ACTIONS, DEFAULT_METRIC, DEFAULT_TABLE, LOCAL_TABLE, TYPES, PolicyRule, Route
 from meshnet.core.model.value import rare_value
 
+# From linux/rtnetlink.h and linux/if_addr.h.
 GET_ADDRESS = 22
 GET_ROUTE = 26
 GET_RULE = 34
@@ -53,15 +54,14 @@ RTA_ENCAP = 22
 RTA_NH_ID = 30
 IFA_ADDRESS = 1
 IFA_LOCAL = 2
-"""From linux/rtnetlink.h and linux/if_addr.h."""
 
+# Header layouts. struct fib_rule_hdr has the same size and flags offset as struct rtmsg.
 RTMSG_SIZE = 12
 IFADDRMSG_SIZE = 8
 RTM_TABLE_OFFSET = 4
 RTM_PROTOCOL_OFFSET = 5
 RTM_TYPE_OFFSET = 7
 RTM_FLAGS_OFFSET = 8
-"""Header layouts. struct fib_rule_hdr has the same size and flags offset as struct rtmsg."""
 
 FRA_DST = 1
 FRA_SRC = 2
@@ -111,10 +111,11 @@ SCOPE = {4: HOST, 6: GLOBAL}
 """The scope of a local route: RT_SCOPE_HOST for IPv4. IPv6 routes always have RT_SCOPE_UNIVERSE."""
 
 RTNH_F_ONLINK = 4
+
+# RTN_UNICAST, RTN_LOCAL and RT_TABLE_MAIN.
 UNICAST = 1
 LOCAL = 2
 MAIN = 254
-"""RTN_UNICAST, RTN_LOCAL and RT_TABLE_MAIN."""
 
 LINK_LOCAL4 = bytes((169, 254))
 """RFC 3927. Pods in IPv6 clusters use such an address for IPv4 egress. It has global scope but is unreachable."""
@@ -175,9 +176,10 @@ def read_routing(family: Family, protocol: int = 0, with_kernel_tag: bool = Fals
                 if not (with_kernel_tag and _is_kernels_own_rule(body))
             ]
             # Let the kernel filter by protocol, because a router may have a million routes.
+            protocols = (protocol, KERNEL_PROTOCOL) if protocol and with_kernel_tag else (protocol,)
             route_messages = [
                 body
-                for number in ((protocol, KERNEL_PROTOCOL) if protocol and with_kernel_tag else (protocol,))
+                for number in protocols
                 for body in _dump_family(netlink, GET_ROUTE, family, header=struct.pack("=5xB6x", number))
                 if number in (0, body[RTM_PROTOCOL_OFFSET])  # older kernels don't filter
                 and not (with_kernel_tag and _is_kernels_own_route(body))

@@ -22,10 +22,10 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
 
+# NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and SOCK_DESTROY (linux/sock_diag.h).
 SOCK_DIAG = 4
 BY_FAMILY = 20
 DESTROY = 21
-"""NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and SOCK_DESTROY (linux/sock_diag.h)."""
 
 MESSAGE = struct.Struct("=4x 2s2x 16s16x 24x II")
 """The local port, local address, uid and inode in an inet_diag_msg (linux/inet_diag.h)."""
@@ -39,10 +39,10 @@ QUEUE = struct.Struct("=56x I 8x I")
 REQUEST = struct.Struct("=BB2xI 2s2s 16s16s I8s")
 """inet_diag_req_v2: family, protocol, states, both ports, both addresses, interface and cookie."""
 
+# Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN.
 V6_ONLY = 11
 MARK = 15
 OPTIONS = 22
-"""Reply attributes. The kernel only includes the mark for callers with CAP_NET_ADMIN."""
 
 TRANSPARENT = 1 << 5
 """The IP_TRANSPARENT bit in the first byte of ``inet_diag_sockopt``."""
@@ -306,7 +306,9 @@ def find_socket(
     protocol, _ = TRANSPORTS[transport]
     request = REQUEST.pack(PROTOCOL_FAMILY[family], protocol, ALL_STATES, *ports, *addresses, 0, NO_COOKIE)
     code, body = netlink.request(BY_FAMILY, flags=0, body=request)
-    return (0, None) if code else _parse_socket(transport, 4 if body[0] == socket.AF_INET else 6, body)
+    if code:
+        return 0, None
+    return _parse_socket(transport, 4 if body[0] == socket.AF_INET else 6, body)
 
 
 def _parse_address(family: Family, padded: bytes) -> tuple[Family, int]:

@@ -7,13 +7,13 @@ import os
 
 from meshnet.core.kernel import libc
 
+# From linux/sched.h and linux/mount.h.
 CLONE_NEWNS = 0x00020000
 MS_NOSUID = 0x2
 MS_NODEV = 0x4
 MS_BIND = 0x1000
 MS_REC = 0x4000
 MS_PRIVATE = 0x40000
-"""From linux/sched.h and linux/mount.h."""
 
 SHARED_MEMORY = "/dev/shm"  # noqa: S108  replaced by a private mount before use
 
@@ -44,7 +44,12 @@ def make_reachable(path: str, uid: int, gid: int) -> None:
     make_reachable(parent, uid, gid)
     if os.path.isdir(path):
         status = os.stat(path)
-        search_bit = 0o100 if status.st_uid == uid else 0o010 if status.st_gid == gid else 0o001
+        if status.st_uid == uid:
+            search_bit = 0o100
+        elif status.st_gid == gid:
+            search_bit = 0o010
+        else:
+            search_bit = 0o001
         if not status.st_mode & search_bit:
             _cover_with_public_view(path)
 
@@ -56,7 +61,8 @@ def _cover_with_public_view(directory: str) -> None:
         flags = MS_NOSUID | MS_NODEV
         _call(f"covering {directory}", "mount", b"tmpfs", os.fsencode(directory), b"tmpfs", flags, b"mode=755")
         for name in os.listdir(fd):
-            source, target = f"/proc/self/fd/{fd}/{name}", os.path.join(directory, name)
+            source = f"/proc/self/fd/{fd}/{name}"
+            target = os.path.join(directory, name)
             with contextlib.suppress(FileNotFoundError, PermissionError):  # just deleted, or another user's FUSE mount
                 if os.path.islink(source):
                     os.symlink(os.readlink(source), target)

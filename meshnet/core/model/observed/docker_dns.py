@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from meshnet.core.model.cidr import LOOPBACK, Cidr, Family
 from meshnet.core.model.observed.containers import Container, Engine
 
+# Major versions. Before 28, only a server on loopback is asked from the host.
 SPARES_INTERNAL_NETWORKS = 26
 ASKS_ALL_FROM_HOST = 28
-"""Major versions. Before 28, only a server on loopback is asked from the host."""
 
 REMEDY = (
     "Give each container a name server of its own, with `dns: [ADDRESS]` in its Compose service or `--dns ADDRESS`. "

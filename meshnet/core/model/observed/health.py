@@ -70,9 +70,12 @@ class ProxyHealth:
     def title(self) -> str:
         if self.program == "proxy":
             return f"meshnet's proxy for {self.name}"
-        ports = f"port{'s' * (len(self.ports) > 1)} {', '.join(map(str, self.ports[:4]))}"
+        noun = "ports" if len(self.ports) > 1 else "port"
+        ports = f"{noun} {', '.join(map(str, self.ports[:4]))}"
         transport = "UDP " if self.name.startswith("unwrap-udp") else ""  # the same port may have one for TCP
-        title = f"meshnet {self.program} on {transport}{ports}{' and others' * (len(self.ports) > 4)}"
+        title = f"meshnet {self.program} on {transport}{ports}"
+        if len(self.ports) > 4:
+            title += " and others"
         return f"{title} for the container {self.container}" if self.container else title
 
 

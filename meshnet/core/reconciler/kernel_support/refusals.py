@@ -85,7 +85,8 @@ def explained(error: ToolError, refusals: Sequence[Refusal], advice: str = "") -
     steps += dict.fromkeys(f"upgrade to {version}" for refusal in refusals for version in refusal.versions)
     hint = "\n".join(filter(None, (*steps, advice)))
     result = MissingFeatureError(str(refusals[0]), hint, detail=error.detail)
-    result.problems, result.outcome = tuple(map(str, refusals)), error.outcome
+    result.problems = tuple(map(str, refusals))
+    result.outcome = error.outcome
     return result
 
 

@@ -198,7 +198,8 @@ def plain_dnat(endpoint: str, family: Family) -> Translate | None:
     """Return DNAT to an IPv4 ``address:port``, which a node has for each endpoint, or None for any other text."""
     host, _, port = endpoint.partition(":")
     try:
-        address, number = parse_ip(host, family), parse_number(port, 65535)
+        address = parse_ip(host, family)
+        number = parse_number(port, 65535)
     except UnknownSyntax:
         return None
     return Translate("DNAT", (address, address), (number, number), None, ())

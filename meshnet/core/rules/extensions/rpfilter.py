@@ -20,7 +20,9 @@ class ReversePath(Match):
     negated: bool = False
 
     def build_test(self, simulator: Simulator) -> PacketTest:
-        name = ("a", "strict" if self.strict else "loose", "reverse path check", *["by mark"] * self.uses_mark)
+        name: tuple[str, ...] = ("a", "strict" if self.strict else "loose", "reverse path check")
+        if self.uses_mark:
+            name += ("by mark",)
 
         def test(packet: Packet) -> bool | Unsure:
             exists = simulator.has_reverse_path(packet, self.strict, self.uses_mark)

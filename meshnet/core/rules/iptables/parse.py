@@ -111,7 +111,9 @@ class _TableBuilder:
 
     def mark_unknown_targets(self, names: set[str]) -> None:
         """Turn the jumps to these undeclared chains into targets without options."""
-        for rules in self.rules.values() if names else ():
+        if not names:
+            return
+        for rules in self.rules.values():
             for index, rule in enumerate(rules):
                 if isinstance(rule.target, Jump) and rule.target.chain in names:
                     rules[index] = replace(rule, target=UnknownTarget((rule.target.chain,)))
@@ -268,7 +270,8 @@ class IptablesParser:
         """Apply ``-F``, ``-X`` or ``-D``. Scripts often begin by removing what doesn't exist yet."""
         if command == "-D" and not rest:
             raise RuleSyntaxError("expected a chain and a rule after -D")
-        for name in table.rules.keys() & {chain} if chain else list(table.rules):
+        chain_names = table.rules.keys() & {chain} if chain else list(table.rules)
+        for name in chain_names:
             rules = table.rules[name]
             if command == "-F":
                 rules.clear()

@@ -230,7 +230,10 @@ def convert_prose(text: str, target: str) -> tuple[list[str], list[str]]:
 
 def _unknown_match(words: list[str]) -> str:
     text = " ".join(words)
-    return f"-m {'abridged' if ABRIDGED.search(text) else 'unknown'} --text {quote(text)}" if text else ""
+    if not text:
+        return ""
+    module = "abridged" if ABRIDGED.search(text) else "unknown"
+    return f"-m {module} --text {quote(text)}"
 
 
 def _convert_target(text: str, target: str) -> Iterator[str]:

@@ -90,7 +90,8 @@ def _split_by_family(listing: ListedTable) -> Iterator[tuple[Family, Table]]:
     lines, handles = listing.locations.lines, listing.locations.handles
     for family in FAMILIES[listing.family]:
         chains = []
-        for chain in () if is_dormant else table.chains:
+        active_chains = () if is_dormant else table.chains
+        for chain in active_chains:
             base, policy = _parse_header(chain)
             rules = [
                 parse_for_family(

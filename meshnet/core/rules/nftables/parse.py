@@ -233,7 +233,8 @@ class _Parser:
             family = family_or_name
             name = self._next("a table name")
         else:
-            family, name = "ip", family_or_name  # nft's default family
+            family = "ip"  # nft's default family
+            name = family_or_name
         if (family, name) in tables:
             raise RuleSyntaxError(f"duplicate table {family} {name}")
         tables[family, name] = self._parse_table(family, name)

@@ -104,7 +104,10 @@ def matches_for(selector: Selector, text: str, family: Family) -> Key:
         if words[-1] not in TUPLE_POSITIONS:
             raise UnknownSyntax
         is_port = words[-1].startswith("proto")
-        bounds = parse_element("inet_service" if is_port else "ipv4_addr" if family == 4 else "ipv6_addr", text)
+        if is_port:
+            bounds = parse_element("inet_service", text)
+        else:
+            bounds = parse_element("ipv4_addr" if family == 4 else "ipv6_addr", text)
         return (ConnectionField((*words, text), words[1] == "reply", TUPLE_POSITIONS[words[-1]], bounds),)
     tokens = NftTokens(["==", text], {})
     tokens.keywords = words

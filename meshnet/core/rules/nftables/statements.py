@@ -152,7 +152,8 @@ class _Parser:
         tokens = self.tokens
         start = tokens.position
         readers = (self._keyword, self._simple_match, self._statement, self._comparison, self._masked, self._phrase)
-        for read in readers[2:] if tokens.items[start] in ("dnat", "numgen") else readers:
+        applicable_readers = readers[2:] if tokens.items[start] in ("dnat", "numgen") else readers
+        for read in applicable_readers:
             try:
                 items = read()
             except (UnknownSyntax, IndexError):
