@@ -22,7 +22,10 @@ STATUSES_WITHOUT_BODY = (204, 304)
 
 @rare_value
 class ServerUrl:
-    """``authority`` is the host and port as written, and ``prefix`` the path before the API's own."""
+    """The parts of the API server's URL.
+
+    ``authority`` is the host and port as written, and ``prefix`` the path before the API's own.
+    """
 
     scheme: str
     authority: str
@@ -33,7 +36,10 @@ class ServerUrl:
 
 @rare_value
 class Response:
-    """Header names are in lower case. Reading ``body`` raises OSError if it is malformed or incomplete."""
+    """An HTTP response from the API server.
+
+    Header names are in lower case. Reading ``body`` raises OSError if it is malformed or incomplete.
+    """
 
     status: int
     headers: Mapping[str, str]

@@ -28,7 +28,10 @@ MAX_BYTES = 128 * 1024
 
 @rare_value
 class Setup:
-    """``document`` is the spec for the pod's record, as JSON. ``reason`` and ``overrides`` are for the log."""
+    """What ADD applied to a pod, for reuse by pods with equal settings.
+
+    ``document`` is the spec for the pod's record, as JSON. ``reason`` and ``overrides`` are for the log.
+    """
 
     reusable: ReusablePlan
     document: str
@@ -42,7 +45,10 @@ PARTS = {part.__name__: part for part in (*RULE_PARTS, PolicyRule, Route, LocalA
 
 
 class SavedPlans:
-    """Each file holds the settings of a pod, and its setup. Any problem counts as a miss."""
+    """An on-disk cache of the setups of earlier pods.
+
+    Each file holds the settings of a pod, and its setup. Any problem counts as a miss.
+    """
 
     def __init__(self, state_directory: str) -> None:
         self._directory = f"{state_directory}/{DIRECTORY}"

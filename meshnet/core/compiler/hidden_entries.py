@@ -25,7 +25,10 @@ FAMILIES: tuple[Family, ...] = (4, 6)
 
 
 class _Entry(NamedTuple):
-    """``rule`` is the rule at ``position``, narrowed to the one entry."""
+    """One CIDR, port range or interface that a rule lists.
+
+    ``rule`` is the rule at ``position``, narrowed to the one entry.
+    """
 
     position: int
     field: str

@@ -40,7 +40,9 @@ class TooComplex(Exception):
 
 
 class PacketSpace:
-    """``families`` has those of each selector. ``own`` are the host's known addresses, apart from loopback.
+    """The set of all new connections, searchable by the selectors that they match.
+
+    ``families`` has those of each selector. ``own`` are the host's known addresses, apart from loopback.
 
     A listed address is the host's only if it is in ``own``. With ``may_move``, it can also belong to another host.
     """

@@ -46,7 +46,10 @@ Key = tuple[Transport, Family, Endpoint, Endpoint]
 
 
 class Arrivals:
-    """Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW."""
+    """A watcher for incoming connections that get no reply.
+
+    Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW.
+    """
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ALL_PROTOCOLS))

@@ -63,7 +63,9 @@ class Test(NamedTuple):
 
 
 class HeaderCapture:
-    """Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW.
+    """A capture of the start of TCP and UDP packets on every interface.
+
+    Listens in the network namespace in which it was created. Raises OSError without CAP_NET_RAW.
 
     ``place`` is 0 unless that is a container. Times count from ``origin``, a value of ``time.time_ns``.
     """

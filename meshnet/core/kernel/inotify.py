@@ -29,7 +29,10 @@ EVENT = struct.Struct("=iIII")
 
 
 class Inotify:
-    """Watches are best effort, because the kernel limits their number. ``fd`` is -1 if there can be none."""
+    """An inotify instance that signals changes to files.
+
+    Watches are best effort, because the kernel limits their number. ``fd`` is -1 if there can be none.
+    """
 
     def __init__(self) -> None:
         self._watches: set[tuple[int, bytes]] = set()

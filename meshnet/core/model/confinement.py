@@ -10,7 +10,9 @@ from meshnet.core.model.ports import Transport
 
 
 class Confinement(NamedTuple):
-    """``specs`` have rules with interfaces, and ``listing`` are those of their rules that list the sender's name.
+    """The rules that limit which interfaces the proxy may use for a sender.
+
+    ``specs`` have rules with interfaces, and ``listing`` are those of their rules that list the sender's name.
 
     ``is_indirect``: the socket leads to a resolver or an upstream, and not to the destination that the rules describe.
     """

@@ -46,7 +46,9 @@ class Verdict(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """``rule`` decided, if any did, and ``via`` is its upstream.
+    """The verdict on a sender's connection.
+
+    ``rule`` decided, if any did, and ``via`` is its upstream.
 
     ``refusal`` is the reason for REJECT. With LOOK_UP, it holds if the name can't be looked up at all.
     ``direct_through``: an earlier rule exempts the address from the upstream if it is routed through one of these.
@@ -67,7 +69,10 @@ class Decision(NamedTuple):
 
 
 class _Target(NamedTuple):
-    """``listing`` has the rules that list its name. Without an ``address``, it is any remote one of ``family``."""
+    """The destination that rules are matched against.
+
+    ``listing`` has the rules that list its name. Without an ``address``, it is any remote one of ``family``.
+    """
 
     listing: Rules
     address: Address | None

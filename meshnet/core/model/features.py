@@ -13,7 +13,10 @@ Version = tuple[int, ...]
 
 @rare_value
 class Needs:
-    """``modules`` and ``ipv6_modules`` are names, separated by spaces. The versions are the oldest that work."""
+    """The kernel modules and the versions that a feature requires.
+
+    ``modules`` and ``ipv6_modules`` are names, separated by spaces. The versions are the oldest that work.
+    """
 
     modules: str = ""
     ipv6_modules: str = ""

@@ -37,7 +37,10 @@ class HostProxy:
 
 @value
 class Senders:
-    """``interfaces``, ``cidrs``, ``macs`` and ``containers`` select arriving traffic, and the others local traffic."""
+    """The ``from`` section of a rule.
+
+    ``interfaces``, ``cidrs``, ``macs`` and ``containers`` select arriving traffic, and the others local traffic.
+    """
 
     interfaces: tuple[str, ...] = ()
     cidrs: tuple[Cidr | Literal["any", "private", "attached"], ...] = ()
@@ -112,7 +115,10 @@ class Targets:
 
 @value
 class HostRule:
-    """Without a ``transport``, ``redirect`` takes TCP and the other actions take all."""
+    """One rule of a ``Host`` spec: the traffic that it selects, and its action.
+
+    Without a ``transport``, ``redirect`` takes TCP and the other actions take all.
+    """
 
     action: Action
     senders: Senders = Senders()

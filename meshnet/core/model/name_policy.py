@@ -45,7 +45,10 @@ class DomainUnion:
 
 
 class Address(NamedTuple):
-    """``place`` is "own" for an address of this host, and "link" for link-local, multicast and broadcast ones."""
+    """An IP address, and where it is relative to this host.
+
+    ``place`` is "own" for an address of this host, and "link" for link-local, multicast and broadcast ones.
+    """
 
     family: Family
     number: int
@@ -173,7 +176,10 @@ class Treatment(enum.Enum):
 
 
 class NameDecision(NamedTuple):
-    """``rule`` is the one that causes the treatment. ``families`` are those in which the name gets an address."""
+    """The decision on the DNS queries for one name.
+
+    ``rule`` is the one that causes the treatment. ``families`` are those in which the name gets an address.
+    """
 
     treatment: Treatment
     rule: NameRule | None = None

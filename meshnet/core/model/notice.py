@@ -7,7 +7,10 @@ from meshnet.core.model.value import rare_value
 
 @rare_value
 class Notice:
-    """A warning says why traffic won't be treated as the spec intends. Any other notice is a note."""
+    """A message that a change gives its user besides its result.
+
+    A warning says why traffic won't be treated as the spec intends. Any other notice is a note.
+    """
 
     text: str
     is_warning: bool = False

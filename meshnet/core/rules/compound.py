@@ -57,7 +57,10 @@ class Lookup(Target):
 
 @value
 class Steps(Target):
-    """Runs from left to right. A match that fails ends the rule, but doesn't undo earlier statements."""
+    """A target that is a sequence of matches and statements.
+
+    Runs from left to right. A match that fails ends the rule, but doesn't undo earlier statements.
+    """
 
     steps: tuple[Match | Target, ...]
 

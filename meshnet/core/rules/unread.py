@@ -10,7 +10,10 @@ from meshnet.core.rules.ruleset import Chain, Rule, Table
 
 @value
 class Unread:
-    """``what`` says what is unknown and why. ``remedy`` is an instruction with the command that supplies it."""
+    """A description of something that couldn't be read.
+
+    ``what`` says what is unknown and why. ``remedy`` is an instruction with the command that supplies it.
+    """
 
     what: str
     remedy: str

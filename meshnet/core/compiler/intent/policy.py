@@ -18,7 +18,9 @@ from meshnet.core.model.value import replace
 
 
 class Policy:
-    """``proxies`` has one entry for each ``Host`` that needs meshnet's proxy, by name. Raises SpecError.
+    """The combined policy of a namespace's specs.
+
+    ``proxies`` has one entry for each ``Host`` that needs meshnet's proxy, by name. Raises SpecError.
 
     ``interception`` has the outbound captures of the namespace's ``Interception``.
     """

@@ -54,7 +54,10 @@ TRACE_OUT_INTERFACE = 12
 
 
 class QuestionTrace:
-    """Traces in the network namespace in which it was created, until it is closed. Raises OSError if it can't."""
+    """A rate-limited nftables trace of one connection's first packets.
+
+    Traces in the network namespace in which it was created, until it is closed. Raises OSError if it can't.
+    """
 
     def __init__(self, symptom: Symptom) -> None:
         self._family = symptom.family

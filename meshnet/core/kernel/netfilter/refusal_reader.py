@@ -27,7 +27,9 @@ COUNTER_RANGE = 1 << 32
 
 @dataclass(frozen=True, slots=True)
 class RefusedPacket:
-    """``origin`` is the spec's field that refused it. ``protocol`` is tcp, udp, icmp or the IP protocol's number.
+    """A packet that meshnet's rules refused.
+
+    ``origin`` is the spec's field that refused it. ``protocol`` is tcp, udp, icmp or the IP protocol's number.
 
     Only TCP and UDP have ports, and only a local sender has a ``uid``.
     """

@@ -107,7 +107,10 @@ def subscribe_to_nftables() -> Subscription:
 
 
 class NftChange(NamedTuple):
-    """``chain`` is only set for a rule, and ``is_insertion`` for a new one that isn't the last of its chain."""
+    """A change to nftables that the kernel reported.
+
+    ``chain`` is only set for a rule, and ``is_insertion`` for a new one that isn't the last of its chain.
+    """
 
     family: int
     table: str

@@ -31,7 +31,10 @@ BRIDGE_CALLS_IPTABLES: dict[Family, int] = {4: 36, 6: 37}
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """``parent`` is the interface below a VLAN. ``calls_iptables`` holds a bridge's own nf_call_* options."""
+    """A network interface, and how it is stacked on others.
+
+    ``parent`` is the interface below a VLAN. ``calls_iptables`` holds a bridge's own nf_call_* options.
+    """
 
     name: str
     kind: str = ""

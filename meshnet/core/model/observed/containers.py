@@ -58,7 +58,10 @@ class Attachment:
 
 @value
 class PublishedPort:
-    """``address`` is None or 0.0.0.0 or :: for all. podman reports 0.0.0.0 for a port that it has in both families."""
+    """A container's port that is published on the host.
+
+    ``address`` is None or 0.0.0.0 or :: for all. podman reports 0.0.0.0 for a port that it has in both families.
+    """
 
     transport: str
     address: Cidr | None
@@ -68,7 +71,9 @@ class PublishedPort:
 
 @value
 class Container:
-    """``pid`` is 0 unless that process is visible here and belongs to the container. ``netns`` is then an inode.
+    """A container as Docker or podman describes it.
+
+    ``pid`` is 0 unless that process is visible here and belongs to the container. ``netns`` is then an inode.
 
     ``shares``: with the mode "shared", the id of the container that has the networks and ports.
     ``project``, ``service``: Compose's labels, which an image can set too.

@@ -9,7 +9,10 @@ MAX_BYPASSES = 256
 
 @dataclass(frozen=True, slots=True)
 class LookupBypass:
-    """``is_fault``: libc uses the service, so the rules of ``spec`` for names fail for ordinary programs."""
+    """A local service that looks names up over a Unix socket, which no rule sees.
+
+    ``is_fault``: libc uses the service, so the rules of ``spec`` for names fail for ordinary programs.
+    """
 
     spec: str
     is_fault: bool

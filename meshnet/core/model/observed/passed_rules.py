@@ -14,7 +14,10 @@ MAX_TEXT = 1500
 
 @dataclass(frozen=True, slots=True)
 class PassedRule:
-    """``effect`` is what the rule does to the sender's own packets."""
+    """Another program's rule that applies to a sender, but not to the proxy that relays for it.
+
+    ``effect`` is what the rule does to the sender's own packets.
+    """
 
     effect: Effect
     summary: str

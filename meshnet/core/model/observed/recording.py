@@ -196,7 +196,9 @@ class Neighbour:
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """``places`` has the watched namespace, and then the containers on its bridges that the connection entered.
+    """The packet headers and rule traces that were recorded for one connection.
+
+    ``places`` has the watched namespace, and then the containers on its bridges that the connection entered.
 
     ``silent_neighbours``: those that didn't answer ARP or neighbour discovery.
     ``trace_gap``: why there is no rule trace, if there are rules. ``is_complete``: whether no packet was missed.

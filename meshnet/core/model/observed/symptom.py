@@ -10,7 +10,10 @@ from meshnet.core.model.ports import Transport
 
 @dataclass(frozen=True, slots=True)
 class Symptom:
-    """The client is the address ``source``, or else a local program of ``uid`` and ``gid``."""
+    """A connection that the user says should work.
+
+    The client is the address ``source``, or else a local program of ``uid`` and ``gid``.
+    """
 
     family: Family
     transport: Transport

@@ -12,7 +12,10 @@ from meshnet.core.rules.parsing import Option, UnknownSyntax, parses_iptables_ma
 
 @value
 class History(Match):
-    """Depends on earlier traffic. ``when_idle`` is the result if there was none."""
+    """A stateful match, such as a rate limit.
+
+    Depends on earlier traffic. ``when_idle`` is the result if there was none.
+    """
 
     tokens: tuple[str, ...]
     when_idle: bool
@@ -26,7 +29,10 @@ class History(Match):
 
 @value
 class Constant(Match):
-    """Has the same result for every simulated packet. ``compare`` still tries both results."""
+    """A match whose result is assumed.
+
+    Has the same result for every simulated packet. ``compare`` still tries both results.
+    """
 
     tokens: tuple[str, ...]
     result: bool

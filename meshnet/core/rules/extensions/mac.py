@@ -22,7 +22,7 @@ from meshnet.core.rules.parsing import Option, UnknownSyntax, parses_iptables_ma
 
 @value
 class FromMac(Match):
-    """Undecided unless the packet's sender is stated."""
+    """Matches a frame's source MAC address. Undecided unless the packet's sender is stated."""
 
     address: str
     negated: bool = False

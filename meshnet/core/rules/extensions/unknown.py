@@ -58,7 +58,10 @@ class HiddenMatch(Match):
 
 @value
 class OnBridge(Match):
-    """Undecided for packets that may pass a hook of a bridge table, and false for all others."""
+    """A placeholder match for the rules of a bridge table.
+
+    Undecided for packets that may pass a hook of a bridge table, and false for all others.
+    """
 
     incoming: bool
     outgoing: bool

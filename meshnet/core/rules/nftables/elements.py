@@ -13,7 +13,10 @@ ATTACHED_COLON = re.compile(r"[^:\"]*:[^:\"]*")  # an IPv6 address has at least 
 
 
 class Element(NamedTuple):
-    """``key`` has one token for each part of a concatenation. ``data`` is what follows the colon in a map."""
+    """One element of an nftables set or map.
+
+    ``key`` has one token for each part of a concatenation. ``data`` is what follows the colon in a map.
+    """
 
     key: tuple[str, ...]
     data: tuple[str, ...]

@@ -130,7 +130,10 @@ def _parse_verdict(words: Sequence[str]) -> Target:
 
 
 class _Parser:
-    """Each reader returns None or raises UnknownSyntax if the next expression is not of its kind."""
+    """A parser for the matches and statements of one rule.
+
+    Each reader returns None or raises UnknownSyntax if the next expression is not of its kind.
+    """
 
     def __init__(self, tokens: NftTokens, sets: NamedSets, family: Family) -> None:
         self.tokens = tokens
