@@ -10,6 +10,7 @@ from meshnet.api.compile_result import CompileResult, compile_for_backend
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, require_own_network, with_container
 from meshnet.checks.warnings import apply_with_warnings, preview_with_warnings
 from meshnet.core.compiler.summary import summarise_all
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import open_namespace, require_capabilities
 from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.core.model import arguments
@@ -263,7 +264,7 @@ def remove(
 
 def _remove_all(session: Session, *, dry_run: bool, reset: bool) -> Changes:
     installed = Plan()
-    with suppress(MeshnetError):  # the rules go even if the connections can't be listed
+    with debug.suppress(MeshnetError):  # the rules go even if the connections can't be listed
         installed = session.installed_plan() if session.kernel.connections() else installed
     read = partial(OpenConnections, session, None, lambda: installed)
     if dry_run:

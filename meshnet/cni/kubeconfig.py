@@ -9,6 +9,7 @@ from typing import Any
 
 from meshnet.cni.config_file import read_config_file
 from meshnet.cni.protocol import NOT_AVAILABLE
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.process.run import run
 from meshnet.core.model.errors import CniError, ToolError
 from meshnet.core.model.value import rare_value, replace
@@ -149,13 +150,20 @@ def _with_exec_credentials(
     # The output may hold secrets, and the error may reach the pod's owner.
     if not result.ok:
         raise CniError(NOT_AVAILABLE, f"{failure} exited with code {result.code}", "run it by hand to see why")
-    try:
-        status = decode(result.out)["status"]
-        token = str(status.get("token") or "")
-        certificate = str(status.get("clientCertificateData") or "")
-        key = str(status["clientKeyData"]) if certificate else ""
-    except (ValueError, LookupError, TypeError, AttributeError):
-        token = certificate = key = ""
-    if not token and not certificate:
+    status = _exec_status(result.out)
+    token = status.get("token", "")
+    certificate = status.get("clientCertificateData", "")
+    key = status.get("clientKeyData", "") if certificate else ""
+    is_complete = bool(key) if certificate else bool(token)
+    if not is_complete:
         raise CniError(NOT_AVAILABLE, f"{failure} printed no ExecCredential with a token or a client certificate")
     return replace(credentials, token=token, certificate=certificate, key=key)
+
+
+def _exec_status(output: str) -> dict[str, str]:
+    """Return the text fields in the status of an ExecCredential, or none if the output is something else."""
+    with debug.suppress(ValueError):
+        match decode(output):
+            case {"status": dict(status)}:
+                return {name: text for name, text in status.items() if isinstance(text, str)}
+    return {}

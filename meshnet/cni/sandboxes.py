@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from meshnet.cni.plugin.attachments import AttachmentStore
 from meshnet.cni.protocol import BAD_NAMESPACE, UNKNOWN_CONTAINER
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import NETNS_DIRECTORIES, Namespace, NamespaceRef, open_namespace
 from meshnet.core.model.errors import CniError
 from meshnet.core.spec.jsontext import decode
@@ -107,15 +108,28 @@ def read_cached_results(root: str, directory: str = RESULT_CACHE_DIR) -> Iterato
     for name in names:
         try:
             with open(f"{root}{directory}/{name}", encoding="utf-8") as file:
-                cached = decode(file.read())
-            # A network without interfaces has only "netns", which libcni has written since version 1.2.
-            interfaces = cached["result"].get("interfaces") or ()
-            paths = [interface.get("sandbox") for interface in interfaces] or [cached.get("netns")]
-            entry = CachedResult(
-                cni_args=dict(cached.get("cniArgs") or ()),
-                netns_paths=[str(path) for path in paths if path],
-                config_base64=str(cached.get("config")),
-            )
-        except (OSError, LookupError, TypeError, ValueError, AttributeError):
-            continue  # not a libcni result, or deleted since the directory was listed
-        yield entry
+                document = decode(file.read())
+        except (OSError, ValueError) as error:  # not JSON, or deleted since the directory was listed
+            debug.log_discarded(error)
+            continue
+        if entry := _parse_cached_result(document):
+            yield entry
+
+
+def _parse_cached_result(document: object) -> CachedResult | None:
+    """Return the entry in a decoded file, or None if libcni didn't write the file."""
+    if not isinstance(document, dict) or not isinstance(document.get("result"), dict):
+        return None
+    interfaces = document["result"].get("interfaces") or []
+    if not isinstance(interfaces, list) or not all(isinstance(interface, dict) for interface in interfaces):
+        return None
+    pairs = document.get("cniArgs") or []
+    if not isinstance(pairs, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in pairs):
+        return None
+    # A network without interfaces has only "netns", which libcni has written since version 1.2.
+    paths = [interface.get("sandbox") for interface in interfaces] or [document.get("netns")]
+    return CachedResult(
+        cni_args={str(name): str(text) for name, text in pairs},
+        netns_paths=[str(path) for path in paths if path],
+        config_base64=str(document.get("config")),
+    )

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import BinaryIO, Literal, NamedTuple
 
-from meshnet.core.kernel import systemd
+from meshnet.core.kernel import debug, systemd
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES, acquire_lock
 from meshnet.core.kernel.process.run import find_program
@@ -160,6 +160,7 @@ def _start_watchdog(job: bytes, fds: tuple[int, ...]) -> list[str]:
 
 def _launch(command: list[str], job: bytes, fds: tuple[int, ...]) -> str:
     """Run a command that exits once the watchdog is ready. Return why it failed, or ""."""
+    debug.log_program(command)
     try:
         result = subprocess.run(
             command,

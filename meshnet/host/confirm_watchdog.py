@@ -1,6 +1,5 @@
 """The process that rolls back an unconfirmed change in its own network namespace. ``confirm.py`` starts it."""
 
-import contextlib
 import os
 import pickle
 import signal
@@ -9,6 +8,7 @@ import syslog
 import time
 from typing import BinaryIO
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE
 from meshnet.core.model.errors import BusyError, MeshnetError, StoreError
 from meshnet.core.model.plan import Plan
@@ -103,7 +103,7 @@ def _roll_back(session: Session, previous: Plan, previous_specs: bytes | None) -
     except MeshnetError as error:  # the unconfirmed rules may be locking everybody out, so they can't stay
         applied_specs.remove_all(session)
         return [*error.lines(), "the previous rules no longer load, so all of meshnet's rules were removed"]
-    with contextlib.suppress(MeshnetError):  # the rules are back, and the addresses expire by themselves
+    with debug.suppress(MeshnetError):  # the rules are back, and the addresses expire by themselves
         applied_specs.active(session).revise_admitted()
     return [confirm.ROLLED_BACK]
 

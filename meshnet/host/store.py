@@ -17,7 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple, cast
 
-from meshnet.core.kernel import netns_life
+from meshnet.core.kernel import debug, netns_life
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace
 from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES, UNWRITABLE_ERRNOS, NamespaceLock
 from meshnet.core.model.errors import MeshnetError, StoreError
@@ -184,7 +184,7 @@ def _files() -> Iterator[_File]:
 
 def _forget(file: _File) -> None:
     """A new namespace may have the inode number by now, so take its lock and look again."""
-    with contextlib.suppress(OSError, ValueError, MeshnetError, store_format.NewerVersion):
+    with debug.suppress(OSError, ValueError, MeshnetError, store_format.NewerVersion):
         identity = SimpleNamespace(device=file.path.name.partition(".")[0], inode=file.inode, ref=CURRENT_NAMESPACE)
         with NamespaceLock(cast("Namespace", identity), timeout=0):
             if _read_owner(file.path) == file.owner:

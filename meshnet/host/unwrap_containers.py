@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from meshnet.core.kernel import netns_life
+from meshnet.core.kernel import debug, netns_life
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.observed.health import MAX_PROXIES
 from meshnet.core.model.text import printable
@@ -57,9 +57,10 @@ def read_notes(host: Namespace) -> list[Note]:
     notes = []
     paths = DIRECTORY.glob(f"{identify(host)}.*") if store.is_private(DIRECTORY) else ()
     for path in sorted(islice(paths, MAX_PROXIES)):
-        with contextlib.suppress(OSError, ValueError, TypeError), path.open("rb") as file:
-            name, container, pid, inode = json.loads(file.read(MAX_NOTE_BYTES))
-            notes.append(Note(str(name), printable(str(container)), int(pid), int(inode)))
+        with debug.suppress(OSError, ValueError), path.open("rb") as file:
+            match json.loads(file.read(MAX_NOTE_BYTES)):
+                case [str(name), str(container), int(pid), int(inode)]:
+                    notes.append(Note(name, printable(container), pid, inode))
     return notes
 
 

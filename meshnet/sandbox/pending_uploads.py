@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.client import Netlink
 from meshnet.core.kernel.netlink.sockets import BY_FAMILY, SOCK_DIAG
 from meshnet.core.model.errors import MeshnetError
@@ -138,7 +139,8 @@ class Drain:
                     state, local_port, remote_port = struct.unpack_from("!xB2xHH", body)  # struct inet_diag_msg
                     queues = struct.unpack_from("=56xII", body)
                     table[local_port, remote_port] = SandboxSocket(state in WRITABLE_STATES, *queues)
-        except (OSError, MeshnetError):
+        except (OSError, MeshnetError) as error:
+            debug.log_discarded(error)
             self._may_be_endless = True  # unknown, so wait for every connection, with a deadline
         return table
 

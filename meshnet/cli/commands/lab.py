@@ -13,7 +13,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import choose_sidecar, output_option
-from meshnet.core.kernel import netns
+from meshnet.core.kernel import debug, netns
 from meshnet.core.model.errors import EXIT_OK, EXIT_UNAVAILABLE
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.layout import table
@@ -253,6 +253,7 @@ def shell(host: str, command: tuple[str, ...], prefix: str) -> None:
     except meshnet.NamespaceError as error:
         option = "" if prefix == DEFAULT_PREFIX else f" --prefix {prefix}"
         raise meshnet.NamespaceError(error.message, hint=f"start a lab with: meshnet lab up SPEC{option}") from error
+    debug.log_program(argv[:1])
     with opened as namespace, namespace.entered():
         try:
             os.execvp(argv[0], argv)  # noqa: S606

@@ -6,6 +6,7 @@ import json
 import os
 
 from meshnet.cni.protocol import LATEST_VERSION
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.process.run import run
 from meshnet.core.model.errors import MissingToolError, ToolError
 
@@ -31,12 +32,16 @@ def require_working_plugin(path: str, root: str) -> None:
         raise BrokenPluginError(str(error)) from error
     if not result.ok:
         raise BrokenPluginError(f"VERSION failed with status {result.code}", detail=result.err or result.out)
-    try:
-        versions = json.loads(result.out)["supportedVersions"]
-    except (ValueError, KeyError, TypeError):
-        versions = None
-    if not isinstance(versions, list) or not versions:
+    if not _lists_versions(result.out):
         raise BrokenPluginError("its reply to VERSION lists no CNI versions", detail=result.out)
+
+
+def _lists_versions(reply: str) -> bool:
+    with debug.suppress(ValueError):
+        match json.loads(reply):
+            case {"supportedVersions": [_, *_]}:
+                return True
+    return False
 
 
 def _is_script(path: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from meshnet.core.kernel import debug
 from meshnet.core.model.names import EARLY_DEMUX as NAME
 
 PATH = f"/proc/sys/{NAME.replace('.', '/')}"
@@ -25,5 +26,6 @@ def is_writable() -> bool:
 
 def write(*, on: bool) -> None:
     """Set the sysctl in the current namespace. Raises OSError."""
+    debug.log(f"set {NAME}={int(on)}")
     with open(PATH, "w", encoding="ascii") as file:
         file.write(f"{int(on)}\n")

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.interfaces import veths_into
 from meshnet.core.kernel.netlink.rtnetlink import addresses
 from meshnet.core.kernel.netns import ContainerPid
@@ -145,7 +146,7 @@ def _unreachable(engine: str, deadline: float) -> EngineState | None:
         return "remote" if os.environ.get("CONTAINER_HOST") or os.environ.get("CONTAINER_CONNECTION") else None
     endpoint = os.environ.get("DOCKER_HOST", "")
     if not endpoint:
-        with suppress(ToolError):  # podman's `docker` has no contexts
+        with debug.suppress(ToolError):  # podman's `docker` has no contexts
             endpoint = _ask(engine, deadline, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}").strip()
     if not endpoint:
         return None
@@ -171,7 +172,8 @@ def _inspect(engine: str, deadline: float) -> list[Any]:
             raise ValueError("not a list of ids")
         try:
             entries = json.loads(_ask(engine, deadline, "container", "inspect", *ids)) if ids else []
-        except ToolError:
+        except ToolError as error:
+            debug.log_discarded(error)
             if ids == _ask(engine, deadline, "ps", "--all", "--quiet", "--no-trunc").split():
                 raise
             continue  # a container was removed meanwhile

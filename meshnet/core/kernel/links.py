@@ -14,6 +14,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.modules import feature_error
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.rtnetlink import InterfaceAddress
@@ -54,6 +55,7 @@ def shared_handles() -> Iterator[dict[Namespace, Any]]:
 def _netlink(namespace: Namespace, action: str, feature: CommandFeature | None = None) -> Iterator[Any]:
     from pyroute2 import IPRoute, NetlinkError  # slow, and commands that only read sysctls don't need it
 
+    debug.log(f"{action} in {namespace.ref}")
     with namespace.entered(), shared_handles() as handles:
         if namespace not in handles:
             handles[namespace] = IPRoute(groups=0)
@@ -171,6 +173,7 @@ def addresses(namespace: Namespace) -> tuple[InterfaceAddress, ...]:
 
 def write_sysctl(namespace: Namespace, key: str, value: str | int) -> None:
     """Set a sysctl such as ``net.ipv4.ip_forward`` in a namespace."""
+    debug.log(f"set {key}={value} in {namespace.ref}")
     try:
         with namespace.entered(), open(_sysctl_path(key), "w", encoding="utf-8") as file:
             file.write(f"{value}\n")

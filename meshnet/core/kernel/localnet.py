@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 
+from meshnet.core.kernel import debug
 from meshnet.core.model.errors import ToolError
 from meshnet.core.model.names import ROUTE_LOCALNET as NAME
 
@@ -30,6 +31,7 @@ def set_enabled(*, on: bool) -> None:
     Raises ToolError on failure. If /proc/sys is read-only, as in most containers, the hint shows the pod setting to use
     instead.
     """
+    debug.log(f"set {NAME}={int(on)}")
     try:
         with open(PATH, "w", encoding="ascii") as file:
             file.write(f"{int(on)}\n")

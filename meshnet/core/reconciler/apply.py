@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from socket import IPPROTO_UDP
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.process.tasks import run_task
 from meshnet.core.model.errors import MeshnetError, ToolError
 from meshnet.core.model.notice import Notice
@@ -71,6 +72,7 @@ def apply(
         transaction.run(plan, change_rules)
     except BaseException as error:
         if has_started:
+            debug.log(f"rolling back after {type(error).__name__}")
             _roll_back(kernel, before, error)
         raise
     return changes

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, assert_never
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netfilter import ipsets, nft_table
 from meshnet.core.kernel.netfilter.detect import BACKEND, Backend, FamilyState
 from meshnet.core.kernel.netfilter.xtables import Xtables
@@ -155,6 +156,8 @@ class KernelAccess:
 
     def begin(self, step: Step) -> Task[object]:
         """Start a step. Call ``finish()`` on the result to wait for it and raise any error."""
+        if debug.IS_ENABLED:
+            _log_step(step)
         match step.tool:
             case "restore":
                 return RestoreJob(self.adapters[step.backend, step.single_family], step, self.notices)
@@ -268,6 +271,12 @@ class RestoreJob:
 
     def stop(self) -> None:
         self._job.stop()
+
+
+def _log_step(step: Step) -> None:
+    """Log a step that runs no program. A program's input is logged when it starts."""
+    if step.backend == "libiptc" or not step.text:
+        debug.log(f"step: {step.tool}, family {step.family}", step.script)
 
 
 def _has_no_connections() -> bool:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from meshnet.core.kernel import netns
+from meshnet.core.kernel import debug, netns
 from meshnet.core.kernel.facts import gather_facts, needs_next_hops, runs_systemd
 from meshnet.core.kernel.netfilter import detect, ipsets
 from meshnet.core.kernel.netfilter.detect import Backend
@@ -215,7 +215,8 @@ class Session:
             return self.apply_plan(reusable.plan)
         except BusyError:
             raise
-        except ToolError:
+        except ToolError as error:
+            debug.log_discarded(error)
             return None  # ``apply`` has workarounds, and explains the failure
 
     def _circumstances(self, plan: Plan) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.engines import ID, read_engine
 from meshnet.core.kernel.facts import gather_facts
 from meshnet.core.kernel.netlink.sockets import read_listeners
@@ -108,7 +109,7 @@ def _read_sockets(container: described.Container) -> tuple[ListeningSocket, ...]
     if not (container.pid and container.ports):
         return None
     ports = {port.container_port for port in container.ports}
-    with contextlib.suppress(OSError, MeshnetError), open_namespace(NamespaceRef("pid", str(container.pid))) as inner:
+    with debug.suppress(OSError, MeshnetError), open_namespace(NamespaceRef("pid", str(container.pid))) as inner:
         if inner.inode == container.netns:
             sockets = dict.fromkeys(listener for listener in read_listeners(inner).values() if listener.port in ports)
             return tuple(sockets) if len(sockets) <= MAX_SOCKETS else None

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from meshnet.core.kernel import links
+from meshnet.core.kernel import debug, links
 from meshnet.core.kernel.link_settings import forwards, read_link
 from meshnet.core.kernel.netfilter.ipset_members import read_ipsets
 from meshnet.core.kernel.netlink import rtnetlink
@@ -23,7 +21,7 @@ def read_network_config(namespace: Namespace) -> NetworkConfig:
     Raises ToolError, NamespaceError or PermissionMissing if the namespace can't be read.
     """
     for _ in range(MAX_ATTEMPTS - 1):
-        with suppress(ToolError):  # a container's interface may vanish between the listing and its sysctls
+        with debug.suppress(ToolError):  # a container's interface may vanish between the listing and its sysctls
             return _read_once(namespace)
     return _read_once(namespace)
 
@@ -63,6 +61,7 @@ def conntrack_usage(namespace: Namespace) -> tuple[int, int]:
     try:
         count = int(links.read_sysctl(namespace, "net/netfilter/nf_conntrack_count"))
         limit = int(links.read_sysctl(namespace, "net/netfilter/nf_conntrack_max"))
-    except ToolError:
+    except ToolError as error:
+        debug.log_discarded(error)
         return 0, 0
     return count, limit

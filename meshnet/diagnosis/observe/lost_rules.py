@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from meshnet.core.compiler.draft import KEEP_NAT_RULE
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, Namespace
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.facts import Facts
@@ -28,7 +29,8 @@ def read_lost_rules(namespace: Namespace, stored: Stored, dumps: RuleDumps) -> t
             plan = session.compile(update.specs)
             installed = session.installed_plan()
             lost = (_needed_ids(plan) - _ids(installed)) | _for_moved_containers(plan, installed, update.facts)
-    except MeshnetError:
+    except MeshnetError as error:
+        debug.log_discarded(error)
         return ()
     if _predates_seal(stored, plan):
         applied_ids = {rule_id.without_cgroup for rule_id in stored.rule_ids}

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.links import read_sysctl
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
 from meshnet.core.model.errors import MeshnetError, UnsupportedError, describe_error
@@ -174,7 +175,8 @@ def _read_store(namespace: Namespace) -> Stored:
     """A store that can't be read says nothing about the rules or the proxy."""
     try:
         return read_store(namespace)
-    except MeshnetError:
+    except MeshnetError as error:
+        debug.log_discarded(error)
         return Stored()
 
 

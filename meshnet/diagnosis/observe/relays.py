@@ -118,8 +118,10 @@ def _unwrap_to_docker_proxy(programs: Programs, published: list[PublishedPort]) 
 
 
 def _sections(text: str) -> list[str]:
-    with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):  # frp's JSON needs no line breaks
-        return [json.dumps(proxy) for proxy in json.loads(text)["proxies"]]
+    with contextlib.suppress(ValueError, RecursionError):  # frp's JSON needs no line breaks
+        match json.loads(text):
+            case {"proxies": list(proxies)}:
+                return [json.dumps(proxy) for proxy in proxies]
     return SECTION.split(COMMENT.sub("", text.replace("\r", "\n")))
 
 

@@ -7,6 +7,7 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.engines import find_container
 from meshnet.core.kernel.netlink.neighbours import sender_mac
 from meshnet.core.kernel.netns import Namespace
@@ -74,7 +75,8 @@ def _container_address(name: str, family: Family) -> int | None:
             return None
     try:
         container = find_container(name)
-    except MeshnetError:
+    except MeshnetError as error:
+        debug.log_discarded(error)
         return None
     addresses = [
         address.network for network in container.networks for address in network.addresses if address.family == family
@@ -103,6 +105,6 @@ def with_source_mac(symptom: Symptom | None, namespace: Namespace) -> Symptom | 
     """Add the client's MAC address, if the kernel knows it."""
     if symptom is None or symptom.source is None:
         return symptom
-    with suppress(OSError, MeshnetError), namespace.entered():
+    with debug.suppress(OSError, MeshnetError), namespace.entered():
         return replace(symptom, source_mac=sender_mac(symptom.family, symptom.source))
     return symptom

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import chain, islice, zip_longest
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.arrivals import Arrivals
 from meshnet.core.kernel.netlink.sockets import read_handshakes
 from meshnet.core.kernel.netlink.tracked import sample_tracked
@@ -98,7 +99,7 @@ def _watch(namespace: Namespace, seconds: float, on_watching: Callable[[], None]
         while (remaining := deadline - time.monotonic()) > 0:
             (arrivals.listen if arrivals else time.sleep)(min(remaining, POLL_SECONDS))
             if len(connections) + len(attempts) < MAX_CONNECTIONS:
-                with contextlib.suppress(OSError, ToolError):  # the last reading reports it
+                with debug.suppress(OSError, ToolError):  # the last reading reports it
                     connections |= {
                         (entry.transport, entry.address, entry.port, entry.peer_address, entry.peer_port): entry
                         for entry in read_programs(namespace).connections

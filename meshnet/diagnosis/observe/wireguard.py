@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.interfaces import read_interfaces
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.process.run import run
@@ -45,5 +46,6 @@ def _allowed_ips(name: str) -> tuple[Cidr, ...] | None:
         result = run(["wg", "show", name, "allowed-ips"], timeout=TIMEOUT_SECONDS)
         words = [word for line in result.out.splitlines() for word in line.split()[1:] if word != "(none)"]
         return tuple(map(parse_cidr, words)) if result.ok and len(words) <= MAX_ALLOWED_IPS else None
-    except MeshnetError:
+    except MeshnetError as error:
+        debug.log_discarded(error)
         return None

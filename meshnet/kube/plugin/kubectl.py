@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
+from meshnet.core.kernel import debug
 from meshnet.core.model.errors import MeshnetError, MissingToolError, PermissionMissing, ToolError, UsageError
 from meshnet.core.model.text import printable
 from meshnet.kube.objects import Object, objects_at, text_at
@@ -47,6 +48,7 @@ class Kubectl:
     def _run(
         self, arguments: Sequence[str], seconds: float, *, stdin: bytes | None, is_attached: bool = False
     ) -> subprocess.CompletedProcess[bytes]:
+        debug.log_program((*self._command, *arguments))
         stderr = None if is_attached else subprocess.PIPE
         try:
             return subprocess.run(

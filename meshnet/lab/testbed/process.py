@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import IO, Any, Protocol
 
+from meshnet.core.kernel import debug
 from meshnet.core.model.errors import MAX_TOOL_OUTPUT_LINES, ToolError
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.lab.testbed.network import kernel_families
@@ -118,6 +119,7 @@ def start(
 
     Raises ToolError, after stopping the process, if it exits early or is not ready in time.
     """
+    debug.log_program(command)
     # Use a file for stderr, because a full pipe would block the server.
     stderr_file = tempfile.TemporaryFile()  # noqa: SIM115  closed by Child.stop
     try:

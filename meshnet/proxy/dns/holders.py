@@ -6,6 +6,7 @@ import functools
 import time
 from collections.abc import Mapping
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.neighbours import neighbour_macs
 from meshnet.core.model.cidr import Family, enclosing_cidr
 from meshnet.core.model.errors import MeshnetError
@@ -40,5 +41,6 @@ def _remote_holder(client: str, second: int) -> Holder:
 def _neighbours(_second: int) -> Mapping[tuple[Family, int], str]:
     try:
         return neighbour_macs()
-    except (OSError, MeshnetError):  # the shares of networks still hold
+    except (OSError, MeshnetError) as error:  # the shares of networks still hold
+        debug.log_discarded(error)
         return {}

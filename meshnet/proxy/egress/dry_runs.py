@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import NamedTuple, cast
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.sender_routes import Origin
 from meshnet.core.model.decision import decide_query
 from meshnet.core.model.errors import NotAllowed
@@ -70,6 +71,15 @@ class Answer(NamedTuple):
     routing_error: str = ""
 
 
+def _parse_question(message: bytes) -> Question:
+    """Decode a question from ``verify``. Raises ValueError for any other message."""
+    fields = json.loads(message)
+    match fields:
+        case [int(), str(), int(), str(), str(), int(), "tcp" | "udp", str(), bool(), str()]:
+            return Question._make(fields)
+    raise ValueError("not a question for a dry run")
+
+
 def list_digest(group: SenderGroup, label: str) -> str:
     """Return a short text that changes with any of a rule's domains."""
     parts = [_content(rule.domains) for rule in group.rules_with_domains if rule.label == label]
@@ -107,11 +117,11 @@ class DryRuns:
 
     async def _converse(self, client: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        with client, contextlib.suppress(OSError, ValueError, TypeError):
+        with client, debug.suppress(OSError, ValueError):
             client.setblocking(False)
             while message := await loop.sock_recv(client, MAX_MESSAGE_BYTES):
                 is_reset = message == RESET_REQUEST
-                answer = self._reset() if is_reset else await self._answer(Question(*json.loads(message)))
+                answer = self._reset() if is_reset else await self._answer(_parse_question(message))
                 client.send(json.dumps(answer).encode())
                 await asyncio.sleep(0)  # real connections go on meanwhile
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.client import Netlink
 from meshnet.core.kernel.netlink.sockets import SOCK_DIAG, find_socket
 from meshnet.core.model.errors import MeshnetError
@@ -25,7 +25,7 @@ class Owners:
         """Set the event's ``uid`` and ``process``, unless its socket is closed or on another host."""
         client, server = event.client, event.destination
         transport: Transport = "udp" if event.protocol == "udp" else "tcp"
-        with contextlib.suppress(OSError, MeshnetError):
+        with debug.suppress(OSError, MeshnetError):
             if not is_local(client.host):  # a local socket may have the same port
                 return
             self._netlink = self._netlink or Netlink(SOCK_DIAG, "sockets")

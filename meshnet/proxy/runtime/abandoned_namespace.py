@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Collection
 from pathlib import Path
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.rtnetlink import addresses
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE_PATH, NamespaceRef
 from meshnet.core.model.errors import MeshnetError
@@ -29,7 +29,7 @@ def find_holder(holder: int, own_pids: Collection[int]) -> int | None:
 
     The last ``holder`` may end while the namespace lives on, as in a pod whose application restarts.
     """
-    with contextlib.suppress(OSError, MeshnetError):  # what can't be read is no reason to stop
+    with debug.suppress(OSError, MeshnetError):  # what can't be read is no reason to stop
         is_held = (holder != MOUNTED and _is_here(holder)) or _is_mounted()
         if not is_held:
             is_connected = any(address.is_reachable for address in (*addresses(4), *addresses(6)))

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import meshnet
+from meshnet.core.kernel import debug
 from meshnet.proxy.runtime.privilege import dies_with_parent
 from meshnet.proxy.settings import Settings
 
@@ -16,6 +17,7 @@ def exec_lone_sidecar(settings: Settings) -> None:
     """Replace this process with a sidecar that has no supervisor."""
     # The proxy outlives the shell or script that started it, unless that asked for the opposite.
     argv = module_command("meshnet.sidecar", replace(settings, ends_with_parent=dies_with_parent()).to_json())
+    debug.log_program(argv)
     os.execve(argv[0], argv, module_environment())  # noqa: S606
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from importlib import import_module
 from typing import NoReturn
 
-from meshnet.core.kernel import libc
+from meshnet.core.kernel import debug, libc
 from meshnet.core.kernel.netlink.sockets import processes_in, socket_namespace
 from meshnet.core.kernel.process.run import SignalsBlocked
 from meshnet.core.model import errors
@@ -59,6 +59,7 @@ def run_command(
     """
 
     def execute() -> NoReturn:
+        debug.log_program(command[:1])
         for signum in RESTORED_SIGNALS:
             signal.signal(signum, signal.SIG_DFL)
         try:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
-from meshnet.core.kernel import libc
+from meshnet.core.kernel import debug, libc
 from meshnet.core.kernel.netlink.sockets import listening_sockets
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.errors import MeshnetError, ToolError
@@ -88,6 +88,7 @@ def _execute(argv: tuple[str, ...], namespace: Namespace, prepare: Callable[[], 
         os.dup2(2, 1)  # redirect stdout to stderr, to keep it out of the command's output
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(signum, signal.SIG_DFL)
+        debug.log_program(argv)
         os.execvp(argv[0], argv)  # noqa: S606
     except OSError as error:
         os.write(2, f"meshnet: cannot run {argv[0]}: {error.strerror}\n".encode(errors="backslashreplace"))

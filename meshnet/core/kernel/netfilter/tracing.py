@@ -6,7 +6,6 @@ matching rule as a trace event. iptables-legacy writes to the netfilter log inst
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import struct
 import time
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from socket import AF_NETLINK, SOCK_CLOEXEC, SOCK_RAW, SOL_SOCKET, socket
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.modules import feature_error
 from meshnet.core.kernel.netfilter.packet_log import COMMAND_BIND as COMMAND_BIND
 from meshnet.core.kernel.netfilter.packet_log import CONFIG_COMMAND as CONFIG_COMMAND
@@ -253,7 +253,8 @@ class Tracer:
         return sock
 
     def _set_nf_logger(self, logger: str) -> None:
-        with contextlib.suppress(OSError), open(self._logger_path, "w", encoding="ascii") as file:
+        debug.log(f"set {self._logger_path} to {logger}")
+        with debug.suppress(OSError), open(self._logger_path, "w", encoding="ascii") as file:
             file.write(logger)
 
     def _install_table(self) -> None:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Mapping
 from typing import Literal
 
-from meshnet.core.kernel import libc, netns
+from meshnet.core.kernel import debug, libc, netns
 from meshnet.core.kernel.netfilter import nft_table
 from meshnet.core.kernel.netlink.client import NETFILTER, PROTOCOL_FAMILY, Netlink, attribute, nfgenmsg, text_attribute
 from meshnet.core.kernel.process.run import ChildProcess, CommandResult, run, start
@@ -96,7 +96,8 @@ def legacy_module_problem() -> str:
         return ""
     try:
         loaded = run(["modprobe", "-q", "ip_tables"], timeout=10.0).ok
-    except ToolError:  # no modprobe, as in most containers
+    except ToolError as error:  # no modprobe, as in most containers
+        debug.log_discarded(error)
         loaded = False
     return "" if loaded else "kernel module ip_tables is missing"
 

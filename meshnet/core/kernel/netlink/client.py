@@ -8,6 +8,7 @@ import struct
 from collections.abc import Container, Iterator
 from socket import AF_NETLINK, MSG_TRUNC, SOCK_CLOEXEC, SOCK_RAW, socket
 
+from meshnet.core.kernel import debug
 from meshnet.core.model.errors import MeshnetError, PermissionMissing, ToolError
 
 # NETLINK_ROUTE and NETLINK_NETFILTER from linux/netlink.h.
@@ -61,9 +62,10 @@ class Netlink:
     example from another namespace. Methods raise ToolError if the reply times out or is malformed.
     """
 
-    __slots__ = ("_sequence", "_socket", "_subject")
+    __slots__ = ("_protocol", "_sequence", "_socket", "_subject")
 
     def __init__(self, protocol: int, subject: str, sock: socket | None = None) -> None:
+        self._protocol = protocol
         self._subject = subject
         self._sequence = 0
         self._socket = sock or socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, protocol)
@@ -117,7 +119,10 @@ class Netlink:
         _, message_type, _, body = parse_messages(self._receive(), self._subject)[0]
         if message_type != ERROR:  # an ACK is also an ERROR message, with errno 0
             raise ToolError(f"{self._subject}: unexpected netlink reply of type {message_type}")
-        return parse_errno(body)
+        code = parse_errno(body)
+        _, first_type = struct.unpack_from("=IH", batch)
+        debug.log_netlink(self._protocol, first_type, self._subject, code)
+        return code
 
     def request(self, message_type: int, flags: int, body: bytes) -> tuple[int, bytes]:
         """Send one request and return (errno or 0, reply payload).
@@ -129,10 +134,13 @@ class Netlink:
         reply = b""
         while True:
             for sequence, reply_type, _, payload in parse_messages(self._receive(), self._subject):
-                if sequence == self._sequence:
-                    if reply_type == ERROR:  # also used for the ACK, with errno 0
-                        return parse_errno(payload), reply
-                    reply = payload
+                if sequence != self._sequence:
+                    continue
+                if reply_type == ERROR:  # also used for the ACK, with errno 0
+                    code = parse_errno(payload)
+                    debug.log_netlink(self._protocol, message_type, self._subject, code)
+                    return code, reply
+                reply = payload
 
     def _receive_dump(self) -> tuple[list[bytes], int, bool]:
         """Receive a dump and return (payloads, number of datagrams with data, whether it was uninterrupted)."""

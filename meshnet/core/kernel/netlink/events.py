@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.client import (
     BUFFER_SIZE,
     NETFILTER,
@@ -71,7 +72,8 @@ class Subscription:
         for data in self._datagrams():
             try:
                 yield from [Event(*message[1:]) for message in parse_messages(data, "events")] or [OVERRUN]
-            except ToolError:  # truncated
+            except ToolError as error:  # truncated
+                debug.log_discarded(error)
                 yield OVERRUN
 
     def discard(self) -> None:

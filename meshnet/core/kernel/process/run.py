@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn
 
-from meshnet.core.kernel import libc
+from meshnet.core.kernel import debug, libc
 from meshnet.core.kernel.process import packed
 from meshnet.core.kernel.release import is_gvisor
 from meshnet.core.model.errors import MissingToolError, ToolError
@@ -110,6 +110,7 @@ def run(
     Raises MissingToolError if the program is not installed, and ToolError if it cannot be started or times out.
     """
     spawn = _make_spawner(argv, env, keep_fds)
+    debug.log_program(argv, text)
     process = ChildProcess(argv, timeout)
     try:
         return process.launch(spawn, text).wait()
@@ -127,6 +128,7 @@ def start(
 ) -> ChildProcess:
     """Start a program with ``text`` as its standard input, and return without waiting for it to exit."""
     spawn = _make_spawner(argv, env, keep_fds)
+    debug.log_program(argv, text)
     return ChildProcess(argv, timeout).launch(spawn, text)
 
 
@@ -140,6 +142,7 @@ def start_fork(name: str, child_main: Callable[[int, int], NoReturn], *, timeout
         _, stdout_fd, stderr_fd = streams
         child_main(stdout_fd, stderr_fd)
 
+    debug.log(f"fork {name}")
     return ChildProcess((name,), timeout).launch(lambda streams: fork(lambda: enter_child(streams)))
 
 
@@ -226,6 +229,7 @@ class ChildProcess:
             if not self._wait_for_exit(self._deadline - time.monotonic()):
                 raise ToolError(f"{self.argv[0]} timed out after {self._timeout:g} s and was killed")
             code = self._reap()
+            debug.log(f"{self.argv[0]} exited with {code}")
             _, stdout_fd, stderr_fd = self._streams
             if os.fstat(stdout_fd).st_size + os.fstat(stderr_fd).st_size > max_output:
                 raise ToolError(f"{self.argv[0]} printed more than {max_output} bytes")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from meshnet.core.kernel import modules
+from meshnet.core.kernel import debug, modules
 from meshnet.core.kernel.netfilter import ipsets, nft
 from meshnet.core.kernel.process.tasks import run_task
 from meshnet.core.kernel.release import linux_version
@@ -162,6 +162,7 @@ class _Trials:
             self._kernel.run_steps(steps_for_empty_namespace(render(program, self._backend, sets=sets)))
         except (BusyError, MissingToolError):
             raise
-        except ToolError:
+        except ToolError as error:
+            debug.log_discarded(error)
             return False
         return True

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.netlink.interfaces import bridged_veths, veths_into
 from meshnet.core.kernel.netns import NETNS_DIRECTORIES, Namespace, NamespaceRef, open_namespace
 from meshnet.core.model.errors import MeshnetError
@@ -22,7 +23,7 @@ def open_bridged_namespaces(namespace: Namespace, stack: ExitStack) -> list[Name
     bridged: list[Namespace] = []
     inodes = {namespace.inode}
     for ref, path in _candidates():
-        with suppress(OSError, MeshnetError), ExitStack() as attempt:
+        with debug.suppress(OSError, MeshnetError), ExitStack() as attempt:
             if (inode := path.stat().st_ino) in inodes or len(bridged) >= MAX_CONTAINERS:
                 continue
             inodes.add(inode)

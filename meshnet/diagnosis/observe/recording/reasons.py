@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.abstract_sockets import abstract_names, connect_abstract
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import parse_address
@@ -23,9 +23,9 @@ def read_reasons(namespace: Namespace, since: float) -> list[ProxyReason]:
     """Return the reasons from after ``since``, a value of ``time.monotonic``. A proxy that gives none is skipped."""
     reasons: list[ProxyReason] = []
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    with suppress(OSError, MeshnetError), namespace.entered():
+    with debug.suppress(OSError, MeshnetError), namespace.entered():
         for name in sorted(abstract_names(PREFIX))[:MAX_SOCKETS]:
-            with suppress(OSError, ValueError, TypeError, RecursionError, MeshnetError):
+            with debug.suppress(OSError, ValueError, RecursionError, MeshnetError):
                 connection, uid = connect_abstract(PREFIX + name)
                 with connection:
                     connection.settimeout(max(0.0, deadline - time.monotonic()))
@@ -35,7 +35,10 @@ def read_reasons(namespace: Namespace, since: float) -> list[ProxyReason]:
 
 
 def _parse(data: bytes, uid: int, max_age: float) -> Iterator[ProxyReason]:
-    for entry in list(json.loads(data))[:MAX_REASONS]:
+    entries = json.loads(data)
+    if not isinstance(entries, list):
+        return
+    for entry in entries[:MAX_REASONS]:
         match entry:
             case [float(age), "tcp" | "udp", str(host), int(port), str(text)] if age <= max_age:
                 family, address = parse_address(host.partition("%")[0])

@@ -6,9 +6,10 @@ import selectors
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.header_capture import HeaderCapture
 from meshnet.core.kernel.netfilter import nft_table, tracing
 from meshnet.core.kernel.netfilter.question_trace import QuestionTrace
@@ -101,9 +102,9 @@ class _Recorder:
             raise PermissionMissing(f"cannot watch packets: {error.strerror}", "add CAP_NET_RAW") from error
         self._start_trace(namespace)
         for container in open_bridged_namespaces(namespace, stack):
-            with suppress(OSError, MeshnetError):
+            with debug.suppress(OSError, MeshnetError):
                 self._capture_in(container)
-        with suppress(OSError, MeshnetError):
+        with debug.suppress(OSError, MeshnetError):
             programs = read_programs(namespace)
             self._earlier = {(connection.address, connection.port) for connection in _connecting(programs.connections)}
             self._first_listeners = programs.sockets
@@ -189,18 +190,18 @@ class _Recorder:
 
     def _sample(self) -> None:
         began = time.monotonic()
-        with suppress(OSError, MeshnetError), self.namespaces[0].entered():
+        with debug.suppress(OSError, MeshnetError), self.namespaces[0].entered():
             for request in list(self._requests.values())[-MAX_ATTEMPTS * 8 :]:
                 self._look_up_translation(request)
             self._requests.clear()
             self._silent = set(silent_neighbours(self._symptom.family))
         for place, connections in self._connections.items():
             if len(connections) < MAX_CONNECTIONS:
-                with suppress(OSError, MeshnetError):
+                with debug.suppress(OSError, MeshnetError):
                     sample = read_programs(self.namespaces[place]).connections
                     connections |= dict.fromkeys(sample)
                     self._waiting.update(() if place else _connecting(sample))
-            with suppress(OSError, MeshnetError), self.namespaces[place].entered():
+            with debug.suppress(OSError, MeshnetError), self.namespaces[place].entered():
                 self._sample_queues(place)
         self._samples_due -= 1
         self._next_sample = time.monotonic() + max(SAMPLE_SECONDS, 4 * (time.monotonic() - began))
