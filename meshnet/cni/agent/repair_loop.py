@@ -30,6 +30,7 @@ class RepairLoop:
         self._log = log
         self._wait = wait
         self._previous_lines: set[str] = set()
+        self._broken_pods: set[tuple[str, str]] = set()
         self._failed = False
 
     def run(self, interval: float) -> None:
@@ -67,7 +68,15 @@ class RepairLoop:
             if line not in self._previous_lines:
                 self._log(line)
         self._previous_lines = set(lines)
+        if reports is not None:
+            self._log_recovered_pods(reports)
         return reports
+
+    def _log_recovered_pods(self, reports: list[PodReport]) -> None:
+        for report in reports:
+            if report.state == "captured" and (report.namespace, report.name) in self._broken_pods:
+                self._log(f"{report.namespace}/{report.name}: captured: its rules are correct now")
+        self._broken_pods = {(report.namespace, report.name) for report in reports if not report.has_correct_rules}
 
 
 def format_reports(reports: list[PodReport]) -> list[str]:

@@ -219,7 +219,7 @@ class Watcher:
         try:
             plan = self._installer.install(allow_partial=True)
         except MeshnetError as error:
-            self._log_once(f"waiting: {describe_error(error)}")
+            self._log_once("; ".join([f"waiting: {describe_error(error)}", *error.hint.splitlines()]))
             self._last_fingerprint = fingerprint
             if isinstance(error, BrokenPluginError):  # each attempt copies the whole plugin
                 self._last_write = now

@@ -68,14 +68,19 @@ def parse_items(text: str, array: Span | None) -> list[Span]:
 
 
 def parse_plugins(text: str) -> list[Span]:
-    """Return the span of each entry in "plugins". Raises NotReady if a runtime would reject the configuration."""
-    fields = parse_members(text)
-    array = fields.get("plugins")
+    """Return the span of each entry in "plugins". Raises NotReady if the plugin can't run in this network."""
+    plugins = _plugin_spans(text)
+    require_supported_network(parse_members(text))
+    return plugins
+
+
+def _plugin_spans(text: str) -> list[Span]:
+    """Return the span of each entry in "plugins", whatever the network's name and version are."""
+    array = parse_members(text).get("plugins")
     if array is None:
         raise NotReady('the "plugins" key is missing from the network configuration')
     if not isinstance(array.data, list) or not array.data:
         raise NotReady('"plugins" must be a list with at least one plugin')
-    require_supported_network(fields)
     plugins = parse_items(text, array)
     for number, plugin in enumerate(plugins, 1):
         if not isinstance(plugin.data, dict) or not isinstance(plugin.data.get("type"), str):
@@ -94,7 +99,7 @@ def reject_conflicts(plugin_types: Iterable[str]) -> None:
         if plugin_type in CONFLICTING_PLUGINS:
             raise NotReady(
                 f"{plugin_type} conflicts with {PLUGIN_TYPE}: both would redirect traffic",
-                f"remove {plugin_type} first",
+                f"uninstall {plugin_type}, for example with `helm uninstall`. Running pods keep their rules",
             )
 
 
@@ -115,7 +120,7 @@ def add_entry(text: str, entry: dict[str, Any]) -> str:
 
 def remove_entry(text: str) -> str:
     """Return the list without meshnet-cni entries, and without the cniVersion that ``add_entry`` may have inserted."""
-    plugins = parse_plugins(text)
+    plugins = _plugin_spans(text)
     meshnet_indexes = [index for index, plugin in enumerate(plugins) if plugin.data["type"] == PLUGIN_TYPE]
     if len(meshnet_indexes) == len(plugins):
         raise NotReady(

@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from meshnet.cni.install import multus, removal
@@ -251,8 +252,21 @@ class Installer:
 
     def _execute(self, steps: tuple[Step, ...]) -> None:
         for step in steps:
+            if isinstance(step, Write) and step.target != step.path:
+                self._require_writable_target(step)
+        for step in steps:
             execute_step(step, self._check_plugin)
             self._log(step.description)
+
+    def _require_writable_target(self, step: Write) -> None:
+        """Raise NotReady if a link leads out of the node's root, or to a directory that is read-only here."""
+        directory = Path(step.target).parent
+        is_on_node = directory.is_relative_to(os.path.realpath(self._paths.root or "/"))
+        if not (is_on_node and os.access(directory, os.W_OK)):
+            raise NotReady(
+                f"{step.path} is a link to {step.target}, which can't be changed from here",
+                "replace the link with a copy of that file",
+            )
 
     def _check_plugin(self, path: str) -> None:
         require_working_plugin(path, self._paths.root)

@@ -37,6 +37,10 @@ LIVENESS_CHECK = (
 )
 """Fails if the agent's loop stalls for longer than its timeouts. An older image has no heartbeat, and passes."""
 
+REPAIR_METRICS_FILE = "/run/meshnet-repair.prom"
+REPAIR_LIVENESS_CHECK = f"import os, sys, time; sys.exit(time.time() - os.path.getmtime('{REPAIR_METRICS_FILE}') > 180)"
+"""Fails unless a round has ended recently. Every round writes the metrics, even while the API server is down."""
+
 REPAIR_MEMORY_LIMIT = "1Gi"
 """Only reached while checking a pod with a very large rule set."""
 
@@ -371,13 +375,21 @@ def _installer_container(cluster: ClusterOptions) -> dict[str, Any]:
 def _repair_container(cluster: ClusterOptions) -> dict[str, Any]:
     arguments = ["--root", HOST_ROOT, "--networks", cluster.paths.conf_dir, "--policy", cluster.repair]
     arguments += _profile_arguments(cluster)
+    arguments += ["--node", "$(NODE_NAME)", "--every", "60", "--metrics-file", REPAIR_METRICS_FILE]
     return {
         "name": "repair",
         "image": cluster.image,
         "imagePullPolicy": cluster.image_pull_policy,
-        "command": ["meshnet", "cni", "repair", *arguments, "--node", "$(NODE_NAME)", "--every", "60"],
+        "command": ["meshnet", "cni", "repair", *arguments],
         "env": [_node_name_env()],
         "securityContext": {"privileged": True, "runAsUser": 0},  # it enters every pod's namespace
+        "livenessProbe": {
+            "exec": {"command": ["python3", "-ISc", REPAIR_LIVENESS_CHECK]},
+            "initialDelaySeconds": 60,
+            "periodSeconds": 60,
+            "timeoutSeconds": 10,
+            "failureThreshold": 12,  # a round can take minutes on a full node
+        },
         "resources": cluster.repair_resources or _resources("20m", "128Mi", memory_limit=REPAIR_MEMORY_LIMIT),
         "volumeMounts": [
             {"name": "networks", "mountPath": HOST_ROOT + cluster.paths.conf_dir, "readOnly": True},

@@ -49,6 +49,13 @@ class Write:
     permissions_from: str = ""
     secret: bool = False
 
+    @property
+    def target(self) -> str:
+        """The file to replace. A link is kept, so that its owner's updates still arrive. A secret never follows one."""
+        if self.secret or not os.path.islink(self.path):
+            return self.path
+        return os.path.realpath(self.path)
+
 
 @dataclass(frozen=True, slots=True)
 class Rename:
@@ -164,9 +171,13 @@ def directory_digest(directory: str) -> str:
 
 def _write(step: Write) -> None:
     """Replace a file atomically. Raises NotReady if it has changed since the step was planned."""
-    if os.path.lexists(step.path) and read_text(step.path) != step.before:
+    text = read_text(step.path) if os.path.lexists(step.path) else None
+    if text == step.after:
+        return  # an earlier step reached the same file through a link
+    if text not in (None, step.before):
         raise NotReady(f"{step.path} was just modified by another program", "try again")
-    directory = os.path.dirname(step.path)
+    path = step.target
+    directory = os.path.dirname(path)
     fd, temp_path = tempfile.mkstemp(prefix=TEMP_PREFIX, dir=directory)
     try:
         with open(fd, "wb") as file:
@@ -177,7 +188,7 @@ def _write(step: Write) -> None:
             file.write(step.after.encode())
             file.flush()
             os.fsync(fd)
-        os.replace(temp_path, step.path)
+        os.replace(temp_path, path)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(temp_path)

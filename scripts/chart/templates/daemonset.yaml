@@ -104,10 +104,20 @@ spec:
           image: {{ toJson $image }}
           imagePullPolicy: {{ $pullPolicy }}
           command: {{ concat (list "meshnet" "cni" "repair" "--root" "/host" "--networks" $networks "--policy" .) $profile
-            (list "--node" "$(NODE_NAME)" "--every" "60") | toJson }}
+            (list "--node" "$(NODE_NAME)" "--every" "60" "--metrics-file" "/run/meshnet-repair.prom") | toJson }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           securityContext: {privileged: true, runAsUser: 0}
+          livenessProbe:
+            exec:
+              command:
+                - python3
+                - -ISc
+                - import os, sys, time; sys.exit(time.time() - os.path.getmtime('/run/meshnet-repair.prom') > 180)
+            initialDelaySeconds: 60
+            periodSeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 12
           {{- with $.Values.repairResources }}
           resources: {{ toJson . }}
           {{- else }}

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 from typing import Any
 
 import kubernetes_validate
@@ -184,3 +186,16 @@ def test_invalid_settings_are_rejected_before_deployment(tmp_path: Any) -> None:
         run_cli("cni", "manifests", "--interception", str(invalid_file))
     with pytest.raises(SpecError):
         run_cli("init-container", "--", "--no-such-flag")
+
+
+@pytest.mark.parametrize(("age", "code"), [(0, 0), (3600, 1), (None, 1)])
+def test_repair_is_alive_while_it_writes_its_metrics(tmp_path, age, code) -> None:
+    daemon_set = install_manifests(ClusterOptions("image", repair="label"))[-1]
+    repair = daemon_set["spec"]["template"]["spec"]["containers"][1]
+    path = repair["command"][repair["command"].index("--metrics-file") + 1]
+    metrics = tmp_path / "metrics"
+    if age is not None:
+        metrics.touch()
+        os.utime(metrics, (0, metrics.stat().st_mtime - age))
+    probe = [word.replace(path, str(metrics)) for word in repair["livenessProbe"]["exec"]["command"]]
+    assert subprocess.run(probe, capture_output=True, timeout=60).returncode == code

@@ -74,3 +74,10 @@ def test_metrics_write_error_does_not_stop_the_loop() -> None:
     agent.is_disk_full = True
     agent.run()
     assert agent.logged == ["cannot write the metrics: No space left on device"]
+
+
+def test_a_pod_that_recovers_is_logged_once() -> None:
+    recovered = [*HEALTHY, PodReport("shop", "b", "captured")]
+    agent = Agent(DRIFTED, recovered, recovered)
+    agent.run()
+    assert agent.logged == ["shop/b: drifted: 2 differences", "shop/b: captured: its rules are correct now"]
