@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 
 from meshnet.cni.plugin.pod_rules import read_rules, require_no_other_interception, with_pod_routing
@@ -47,51 +46,104 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     Older versions wrote no rule for Istio's validation container. Only a pod that ``is_starting`` still needs it.
     Raises UnknownStateError if that can't be decided. The caller must limit time and memory.
     """
-    if session.lacks_only_clash_rules(spec):
-        return False  # true of every pod after an upgrade, so it must not take a simulation
+    if not _predates_localhost_endpoints(spec):
+        return _differs(session, spec, is_starting)
+    session.facts = replace(session.facts, serves_localhost_endpoints=False)
     try:
-        rules = read_rules()
-    except RulesError as error:
-        unparsable = UnknownStateError("the rules cannot be parsed, or the order of their chains is ambiguous")
-        unparsable.detail = error.message  # may quote a tool's output, which is only for the log
-        raise unparsable from error
+        # After an upgrade, most pods have exactly the earlier rules, which must not take a simulation.
+        return bool(session.changes(spec).differences) and _differs(session, spec, is_starting)
+    finally:
+        session.facts = replace(session.facts, serves_localhost_endpoints=True)
+
+
+def _predates_localhost_endpoints(spec: Spec) -> bool:
+    """Return whether the pod has no policy rule for a localhost endpoint, like the pods that 0.6.0 set up.
+
+    A newer pod that has lost those policy rules still differs from 0.6.0's, by the rules that guard localhost.
+    """
+    if spec.profile == "istio":
+        spec = with_meshnet_profile(spec)  # the pod may have the rules of either profile
+    if not spec.inbound.may_have_localhost_endpoints:
+        return False
+    return not any(_is_for_localhost_replies(rule) for rule in read_routing(4).rules)
+
+
+def _differs(session: Session, spec: Spec, is_starting: bool) -> bool:
+    """Return whether the namespace differs from every rule set that is accepted for the spec."""
+    if session.lacks_only_clash_rules(spec):
+        return False  # true of every pod from 0.2.0, so it must not take a simulation
+    rules = _read_pod_rules()
     routing = {family: read_routing(family) for family in rules}
-    _, spec_families = session.resolve(spec)
-    families = tuple(family for family in spec_families if _is_in_use(family, session.facts, routing[family]))
-    if spec.families == "auto" and 4 in families and not _was_set_up_for_ipv6(rules, routing):
-        families = (4,)  # without ISTIO_DUAL_STACK, istio-cni leaves a dual-stack pod's IPv6 alone
-    unknown_reason = ""
+    families = _families_to_compare(session, spec, rules, routing)
+
     # 0.2.0 wrote no rules against the port clash, and some kernels can't load them.
     has_clash_rules = any(rule.id.is_clash for rule_set in rules.values() for rule in rule_set.rules())
+    facts = replace(session.facts, has_clash_modules=has_clash_rules)
     # They double the time of a comparison, so they are left out of it if they are as meshnet wrote them.
     # The raw text is searched, so that no comment, however it is quoted, hides a changed rule.
     skips_clash_rules = has_clash_rules and not any(CLASH_RULE in line for line in session.preview(spec).differences)
     if skips_clash_rules:
         rules = {family: _without_clash_rules(rule_set, spec) for family, rule_set in rules.items()}
-    facts = replace(session.facts, has_clash_modules=has_clash_rules)
-    references = ((reference, is_starting) for reference in _references(spec, facts))
-    has_validation_rule = any(
-        rule.id.is_within(VALIDATION_RULE) for rule_set in rules.values() for rule in rule_set.rules()
-    )
-    earlier = _references_of_0_5_0(spec, facts) if has_validation_rule or not is_starting else ()
-    for reference, compares_validation in itertools.chain(references, ((older, False) for older in earlier)):
+
+    unknown_reason = ""
+    for reference, compares_validation in _accepted_rules(spec, facts, rules, is_starting):
         if skips_clash_rules:
             compared_rules = tuple(_without_clash_rules(rule_set, spec) for rule_set in reference.rules)
             reference = replace(reference, rules=compared_rules)
-        reason = ""
-        for family in families or spec_families:
-            verdict = _compare_family(reference, rules[family], routing[family], compares_validation)
-            if verdict.result == "different":
-                break
-            reason = reason or verdict.reason
-        else:
-            if not reason:
-                return False
-            unknown_reason = reason
+        verdict = _worst_verdict(
+            _compare_family(reference, rules[family], routing[family], compares_validation) for family in families
+        )
+        if verdict.result == "same":
+            return False
+        if verdict.result == "unknown":
+            unknown_reason = verdict.reason
     if unknown_reason:
         raise UnknownStateError(printable(unknown_reason, MAX_DISPLAY_LENGTH))
     require_no_other_interception()
     return True
+
+
+def _read_pod_rules() -> dict[Family, RuleSet]:
+    try:
+        return read_rules()
+    except RulesError as error:
+        unparsable = UnknownStateError("the rules cannot be parsed, or the order of their chains is ambiguous")
+        unparsable.detail = error.message  # may quote a tool's output, which is only for the log
+        raise unparsable from error
+
+
+def _families_to_compare(
+    session: Session, spec: Spec, rules: dict[Family, RuleSet], routing: dict[Family, RoutingState]
+) -> tuple[Family, ...]:
+    _, spec_families = session.resolve(spec)
+    families = tuple(family for family in spec_families if _is_in_use(family, session.facts, routing[family]))
+    if spec.families == "auto" and 4 in families and not _was_set_up_for_ipv6(rules, routing):
+        return (4,)  # without ISTIO_DUAL_STACK, istio-cni leaves a dual-stack pod's IPv6 alone
+    return families or spec_families
+
+
+def _accepted_rules(
+    spec: Spec, facts: Facts, rules: dict[Family, RuleSet], is_starting: bool
+) -> Iterator[tuple[LoadedRules, bool]]:
+    """Yield each rule set that the pod may have, and whether its rule for the validation container must match too."""
+    for reference in _references(spec, facts):
+        yield reference, is_starting
+    rule_ids = (rule.id for rule_set in rules.values() for rule in rule_set.rules())
+    if is_starting and not any(rule_id.is_within(VALIDATION_RULE) for rule_id in rule_ids):
+        return
+    for reference in _references_of_0_5_0(spec, facts):
+        yield reference, False
+
+
+def _worst_verdict(verdicts: Iterable[InterceptionComparison]) -> InterceptionComparison:
+    """Return the first verdict that is "different", or else the first that is "unknown"."""
+    worst = InterceptionComparison("same")
+    for verdict in verdicts:
+        if verdict.result == "different":
+            return verdict
+        if worst.result == "same":
+            worst = verdict
+    return worst
 
 
 def _is_in_use(family: Family, facts: Facts, routing: RoutingState) -> bool:
@@ -158,7 +210,10 @@ def _compare_family(
     if not is_starting:
         expected = _without(expected, VALIDATION_RULE)
         rules = _without(rules, VALIDATION_RULE)
-    for added in (CAPTURE_ZONES, SEAL_ENTRIES, *([PASSTHROUGH_GUARDS] if rules.family == 6 else [])):
+    later_additions: list[tuple[str, ...]] = [CAPTURE_ZONES, SEAL_ENTRIES]
+    if rules.family == 6:
+        later_additions.append(PASSTHROUGH_GUARDS)
+    for added in later_additions:
         if not any(rule.id.is_within(*added) for rule in rules.rules()):
             expected = _without(expected, *added)
     return compare_interception(Side(expected, network), Side(rules, with_pod_routing(network, routing)))

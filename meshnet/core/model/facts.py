@@ -39,6 +39,7 @@ class Facts:
     ``rule_priority``: for policy rules. On a host, it precedes a VPN that would take all traffic.
     ``routes_by_port``: an IPv4 policy rule makes the kernel read the ports of a packet for every route lookup.
     ``zones_tcp_queries``: give DNS over TCP a conntrack zone as 0.2.0 did, only to recognise its rules.
+    ``serves_localhost_endpoints``: false leaves out those rules for Istio's proxy, only to recognise 0.6.0's pods.
     ``has_clash_modules``: whether the kernel can load the rules against the port clash. Assumed until loading fails.
     ``has_exit``: false for a sandbox, which no packet can leave, so that it needs no seal.
     ``attached``: the networks on the host's interfaces, or None if they have not been read.
@@ -67,6 +68,7 @@ class Facts:
     has_exit: bool = True
     attached: tuple[AttachedNetwork, ...] | None = None
     log_groups: tuple[int, ...] = ()
+    serves_localhost_endpoints: bool = True
 
     @property
     def node_addresses_notice(self) -> str:

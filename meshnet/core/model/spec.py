@@ -125,6 +125,14 @@ class Inbound:
         return self.has_istio_proxy and self.mode == "redirect" and self.own_pod
 
     @property
+    def may_have_localhost_endpoints(self) -> bool:
+        """Whether the proxy may connect to localhost as the client, although ``connect_to`` doesn't say so.
+
+        A Sidecar resource can tell Istio's proxy to do that at any time, long after the rules were written.
+        """
+        return self.has_istio_proxy and self.active and self.original_source and self.connect_to == "original"
+
+    @property
     def uses_passthrough(self) -> bool:
         """Whether any traffic can reach the inbound listener, and so go on from the passthrough address."""
         return self.active or self.udp_active or self.redirects_own_pod_like_istio

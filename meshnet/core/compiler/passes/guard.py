@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from meshnet.core.compiler.common import interface_rule_labels, replies_from_localhost
 from meshnet.core.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, Draft
-from meshnet.core.model.cidr import LOOPBACK, Family
+from meshnet.core.compiler.passes.routes import serves_localhost_endpoints
+from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.hooks import PREROUTING_TABLES
 from meshnet.core.model.routing import LocalAddress
 from meshnet.core.rules.extensions.addresses import destination, source
@@ -50,17 +51,18 @@ def _protect_passthrough(draft: Draft) -> None:
 def _protect_loopback_network(draft: Draft) -> None:
     """With an application on 127.0.0.1, drop external packets to or from 127.0.0.0/8.
 
-    Such pods often have route_localnet set in their manifest. A neighbouring host could then reach services on
-    localhost or pose as a local client. IPv6 has no such sysctl, and always drops external packets to or from ::1.
+    A neighbouring host could otherwise reach services on localhost or pose as a local client: through the proxy after
+    REDIRECT, or directly if route_localnet is set. IPv6 always drops external packets to or from ::1.
     """
-    ipv4: Family = 4
-    if not replies_from_localhost(draft.spec) or ipv4 not in draft.families:
+    if replies_from_localhost(draft.spec):
+        spec_field = "inbound.connectTo"
+    elif serves_localhost_endpoints(draft):
+        spec_field = "inbound.originalSource"
+    else:
         return
-    loopback_cidr = LOOPBACK[ipv4]
     for direction, address_match in (("to", destination), ("from", source)):
-        matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((loopback_cidr,))]
-        rule_id = f"in.guard.{direction}-localhost"
-        draft.add(("mangle", PREROUTING_CHAIN), rule_id, matches, Drop(), "inbound.connectTo", family=ipv4)
+        matches: list[Match] = [Interface("in", ("lo",), negated=True), address_match((LOOPBACK[4],))]
+        draft.add(("mangle", PREROUTING_CHAIN), f"in.guard.{direction}-localhost", matches, Drop(), spec_field, 4)
 
 
 def exclude_interfaces(draft: Draft) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshnet.core.compiler.common import replies_from_localhost
 from meshnet.core.compiler.draft import Draft
 from meshnet.core.compiler.passes.inbound_udp import EPHEMERAL_PORTS
-from meshnet.core.model.cidr import LOOPBACK, Cidr
+from meshnet.core.model.cidr import LOOPBACK, Cidr, Family
 from meshnet.core.model.routing import ROUTABLE_PORTS, PolicyRule, Route
 from meshnet.core.model.value import replace
 
@@ -14,30 +14,61 @@ LAST_ROUTABLE_PORT = ROUTABLE_PORTS[1]
 
 def add_policy_routing(draft: Draft) -> None:
     """Add the policy rule and local route for each family, if TPROXY or a return path needs them."""
-    spec = draft.spec
-    path = draft.intent.return_path
-    inbound = spec.inbound
-    for_inbound = (inbound.active or inbound.udp_active) and (inbound.mode == "tproxy" or inbound.original_source)
-    needed = {*(draft.families if for_inbound else ()), *(path.families if path else ())}
-    for captures in draft.intent.captures:
-        needed.update(captures.families if any(capture.action == "tproxy" for capture in captures.captures) else ())
-    families = sorted(needed & {*draft.families, *draft.facts.families})  # a disabled family takes rules, but no routes
-    priority = draft.facts.rule_priority
+    table = draft.spec.routing.table
+    families = _routed_families(draft)
     for family in families:
-        draft.local_routes.append(Route(Cidr(family, network=0, prefix=0), spec.routing.table))
-        draft.policy_rules.append(PolicyRule(family, spec.marks.inbound_mark, spec.routing.table, priority))
-    # The kernel refuses a reply from 127.0.0.1 to another host before any rule can mark it.
-    from_localhost = PolicyRule(4, None, spec.routing.table, priority, source=LOOPBACK[4], incoming="lo")
-    if 4 in families and replies_from_localhost(spec):
-        draft.policy_rules.append(from_localhost)
-    elif 4 in families and path and path.from_localhost:
-        draft.policy_rules += _localhost_replies(from_localhost, draft.facts.routes_by_port)
-    # In an IPv4-only container, a server on ::1 has no route to the IPv6 client that a PROXY header names. Without the
-    # ports, the container's own connections to IPv6 hosts would reach localhost instead of failing.
+        draft.local_routes.append(Route(Cidr(family, network=0, prefix=0), table))
+        draft.policy_rules.append(PolicyRule(family, draft.spec.marks.inbound_mark, table, draft.facts.rule_priority))
+    if 4 in families:
+        _route_ipv4_localhost(draft)
+    if 6 in families:
+        _route_ipv6_localhost(draft)
+
+
+def serves_localhost_endpoints(draft: Draft) -> bool:
+    """Return whether the rules let Istio's proxy reach an application on localhost without ``inbound.connectTo``."""
+    return draft.spec.inbound.may_have_localhost_endpoints and draft.facts.serves_localhost_endpoints
+
+
+def _routed_families(draft: Draft) -> list[Family]:
+    """Return the families in which marked packets must be delivered locally."""
+    inbound = draft.spec.inbound
+    families: set[Family] = set()
+    intercepts_inbound = inbound.active or inbound.udp_active
+    if intercepts_inbound and (inbound.mode == "tproxy" or inbound.original_source):
+        families.update(draft.families)
+    if path := draft.intent.return_path:
+        families.update(path.families)
+    for captures in draft.intent.captures:
+        if any(capture.action == "tproxy" for capture in captures.captures):
+            families.update(captures.families)
+    enabled_families = {*draft.families, *draft.facts.families}  # a disabled family takes rules, but no routes
+    return sorted(families & enabled_families)
+
+
+def _route_ipv4_localhost(draft: Draft) -> None:
+    """Deliver replies from 127.0.0.1 locally. The kernel would refuse them before any rule can mark them."""
+    path = draft.intent.return_path
+    rule = _from_localhost(draft, 4)
+    if replies_from_localhost(draft.spec):
+        draft.policy_rules.append(rule)
+    elif serves_localhost_endpoints(draft) or (path and path.from_localhost):
+        draft.policy_rules += _localhost_replies(rule, draft.facts.routes_by_port)
+
+
+def _route_ipv6_localhost(draft: Draft) -> None:
+    """In an IPv4-only container, give a server on ::1 a route to the IPv6 client that a PROXY header names."""
+    path = draft.intent.return_path
     is_ipv4_only = draft.facts.global_ipv4 and not draft.facts.global_ipv6
-    if 6 in families and is_ipv4_only and draft.intent.captures and path and path.from_localhost:
-        servers = (1, EPHEMERAL_PORTS.first - 1)
-        draft.policy_rules.append(replace(from_localhost, family=6, source=LOOPBACK[6], source_ports=servers))
+    if is_ipv4_only and draft.intent.captures and path and path.from_localhost:
+        # Without the ports, the container's own connections to IPv6 hosts would reach localhost instead of failing.
+        server_ports = (1, EPHEMERAL_PORTS.first - 1)
+        draft.policy_rules.append(replace(_from_localhost(draft, 6), source_ports=server_ports))
+
+
+def _from_localhost(draft: Draft, family: Family) -> PolicyRule:
+    table = draft.spec.routing.table
+    return PolicyRule(family, None, table, draft.facts.rule_priority, source=LOOPBACK[family], incoming="lo")
 
 
 def _localhost_replies(rule: PolicyRule, routes_by_port: bool) -> tuple[PolicyRule, ...]:
