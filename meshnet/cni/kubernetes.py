@@ -71,7 +71,8 @@ class Api:
     is unusable.
     """
 
-    def __init__(self, credentials: Credentials | str) -> None:
+    def __init__(self, credentials: Credentials | str, *, retries: bool = True) -> None:
+        self._retries = retries
         self._credentials = credentials
         self._not_before = 0.0
         """When the last Retry-After ends. It outlasts a deadline, so that the caller's next request waits too."""
@@ -176,6 +177,8 @@ class Api:
                         ) from None
                 except (OSError, ValueError) as error:
                     problem = (describe_error(error) or type(error).__name__)[:MAX_ERROR_LENGTH]
+                if not self._retries:
+                    raise CniError(TRY_LATER, f"the Kubernetes API request for {subject} failed", problem)
                 time.sleep(delay)
                 delay = min(2 * delay, MAX_RETRY_SECONDS)
         except DeadlineExceeded as expired:

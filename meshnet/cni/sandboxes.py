@@ -52,6 +52,7 @@ class SandboxIndex:
         self._root = root
         self._by_pod: dict[str, dict[str, Sandbox]] = {}
         """Maps a pod's uid (or ``namespace/name`` if the uid is unknown) to its sandboxes, by path."""
+        self._specs: dict[str, dict[str, object] | None] = {}
         for cached in read_cached_results(root):  # the container runtime's records
             cni_args = cached.cni_args
             pod = cni_args.get("K8S_POD_UID") or f"{cni_args.get('K8S_POD_NAMESPACE')}/{cni_args.get('K8S_POD_NAME')}"
@@ -60,6 +61,11 @@ class SandboxIndex:
         for attachment in AttachmentStore(root + state_dir).all():  # the plugin's records, which take precedence
             by_path = self._by_pod.setdefault(attachment.uid or attachment.pod, {})
             by_path[_normalise_path(attachment.netns)] = Sandbox(attachment.netns, attachment.device, attachment.inode)
+            self._specs[attachment.uid or attachment.pod] = attachment.spec
+
+    def recorded_spec(self, pod: str, uid: str) -> dict[str, object] | None:
+        """Return the spec that the plugin applied to a pod, or None if it has no record of the pod."""
+        return self._specs.get(uid) or self._specs.get(pod)
 
     def find(self, pod: str, uid: str) -> list[Sandbox]:
         """Return a pod's existing sandboxes, by its Kubernetes UID or else by ``pod`` ("namespace/name")."""

@@ -6,10 +6,23 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from meshnet.core.model.errors import InvalidValue, SpecError
+from meshnet.core.model.facts import Facts
 from meshnet.core.model.plan import BackendOption
+from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import rare_value
 from meshnet.core.spec.dialects.flags import parse_flags
+from meshnet.core.spec.dialects.istio import (
+    EMPTY_LOOKUP,
+    IdLookup,
+    is_dual_stack,
+    istio_families,
+    istio_proxy_warnings,
+    limit_families,
+    requested_profile,
+    spec_from_options,
+)
+from meshnet.core.spec.dialects.istio_names import MESHNET_VARIABLES, PROFILE
 from meshnet.core.spec.dialects.istio_options import (
     ALL_OPTIONS,
     BEHAVIOUR_OPTIONS,
@@ -25,6 +38,12 @@ MESHNET_OPTIONS: tuple[Option, ...] = (
         "",
         "value",
         "Rules to generate: istio (default, same as istio-iptables) or meshnet (fixes known bugs in Istio's rules).",
+    ),
+    Option(
+        "original-source",
+        "",
+        "bool",
+        "Let the proxy connect from the client's address in REDIRECT mode too. Selects the meshnet profile.",
     ),
     Option(
         "connect-to",
@@ -61,13 +80,8 @@ BACKEND_BY_BINARY: dict[str, BackendOption] = {
 }
 """The backend that each value of ``--force-iptables-binary`` selects."""
 
-PROFILE_VARIABLE = "MESHNET_PROFILE"
-VARIABLE_BY_OPTION = {
-    "profile": PROFILE_VARIABLE,
-    "connect-to": "MESHNET_CONNECT_TO",
-    "exclude-sources": "MESHNET_EXCLUDE_SOURCES",
-    "output": "MESHNET_OUTPUT",
-}
+PROFILE_VARIABLE = PROFILE
+VARIABLE_BY_OPTION = {**MESHNET_VARIABLES, "output": "MESHNET_OUTPUT"}
 """The variables for meshnet's own settings. Istio can add variables to its init container, but not flags."""
 
 SERVICE_LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
@@ -81,7 +95,7 @@ class Settings:
     """The options that were set, by name. As in istio-iptables, flags override environment variables.
 
     ``is_injected`` is true for the command line that Istio's injector writes, whose proxy is Istio's.
-    ``warnings`` are about the variables that were ignored.
+    ``warnings`` are about the settings that are ignored.
     """
 
     options: Mapping[str, OptionValue]
@@ -90,8 +104,7 @@ class Settings:
 
     def label(self, name: str) -> str:
         """Return the flag or the variable that set one of meshnet's own options."""
-        variable = VARIABLE_BY_OPTION[name]
-        return variable if self.options[name].label == variable else f"--{name}"
+        return self.options[name].label
 
     def flag(self, name: str) -> bool:
         """Return whether a boolean option is set to true."""
@@ -108,46 +121,78 @@ class Settings:
 
     def text(self, name: str, default: str = "") -> str:
         """Return an option's value without surrounding whitespace, or ``default`` if it is unset or empty."""
-        return (self.options[name].text.strip() or default) if name in self.options else default
+        if name not in self.options:
+            return default
+        return self.options[name].text.strip() or default
 
 
 def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> Settings:
     """Parse the command line and environment. Raises one SpecError that lists all unknown or malformed flags."""
-    problems: list[str] = []
-    arguments = list(arguments)
-    variables = set(environment)  # os.environ is slow to deny that it has a name
-    in_environment = (option for option in ALL_OPTIONS if variables & {option.variable, *option.extra_variables})
-    options = {
-        option.name: setting for option in in_environment if (setting := _value_from_environment(option, environment))
-    }
     # Istio's injected init container passes the subcommand name as its first argument.
-    is_injected = arguments[:1] == ["istio-iptables"]
+    is_injected = bool(arguments) and arguments[0] == "istio-iptables"
     flags = arguments[1:] if is_injected else arguments
-    for name, variable in VARIABLE_BY_OPTION.items():
-        if variable in variables and environment[variable]:
-            options[name] = OptionValue(environment[variable], variable)
-    parsed = parse_flags(flags, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
-    # Options without a description are accepted only for compatibility, and are dropped here.
-    from_flags = {option.name: OptionValue(text, option.label) for option, text in parsed if option.description}
-    options |= from_flags
+    options = _options_from_environment(environment) | _options_from_flags(flags)
     warnings = []
-    for option in OPTIONS:
-        if option.value_type == "bool" and option.name in options:
-            setting = options[option.name]
-            try:
-                parse_go_bool(setting.text.strip())
-            except InvalidValue as error:
-                if option.name in from_flags:
-                    problems.append(f"{setting.label}: {error}")
-                else:  # istio-iptables starts with such a variable
-                    text = printable(setting.text, 40)
-                    warnings.append(
-                        f"{setting.label}: {text!r} is not a boolean and counts as false; use true or false"
-                    )
-                    options[option.name] = OptionValue("false", setting.label)
+    # Only a variable can still be invalid here, and istio-iptables starts with such a variable.
+    for name in _invalid_booleans(options):
+        setting = options[name]
+        text = printable(setting.text, 40)
+        warnings.append(f"{setting.label}: {text!r} is not a boolean and counts as false; use true or false")
+        options[name] = OptionValue("false", setting.label)
+    if is_injected:
+        warnings += istio_proxy_warnings(options)
+    return Settings(options, is_injected, tuple(warnings))
+
+
+def _options_from_flags(flags: Sequence[str]) -> dict[str, OptionValue]:
+    problems: list[str] = []
+    parsed = parse_flags(flags, (*OPTIONS, *LOGGING_OPTIONS), lambda *problem: problems.append(": ".join(problem)))
+    options = {}
+    for option, text in parsed:
+        if option.name in VARIABLE_BY_OPTION:
+            options[option.name] = OptionValue(text, f"--{option.name}")
+        elif option not in LOGGING_OPTIONS:
+            options[option.name] = OptionValue(text, option.label)
+    for name, error in _invalid_booleans(options).items():
+        problems.append(f"{options[name].label}: {error}")
     if problems:
         raise SpecError(problems)
-    return Settings(options, is_injected, tuple(warnings))
+    return options
+
+
+def _options_from_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
+    variables = dict(environment)  # os.environ is slow to look up a missing name
+    options = {}
+    for option in ALL_OPTIONS:
+        if setting := _value_from_environment(option, variables):
+            options[option.name] = setting
+    for name, variable in VARIABLE_BY_OPTION.items():
+        if text := variables.get(variable):
+            options[name] = OptionValue(text, variable)
+    return options
+
+
+def _invalid_booleans(options: Mapping[str, OptionValue]) -> dict[str, InvalidValue]:
+    """Return the error for each boolean option that is neither true nor false."""
+    errors = {}
+    for option in OPTIONS:
+        if option.value_type != "bool" or option.name not in options:
+            continue
+        try:
+            parse_go_bool(options[option.name].text.strip())
+        except InvalidValue as error:
+            errors[option.name] = error
+    return errors
+
+
+def build_spec(settings: Settings, facts: Facts, id_lookup: IdLookup = EMPTY_LOOKUP) -> Spec:
+    """Return the spec for a namespace with these facts. Raises SpecError listing every invalid option."""
+    profile = requested_profile(settings.options)
+    spec = spec_from_options(settings.options, profile=profile, id_lookup=id_lookup)
+    if profile == "meshnet" and not settings.is_injected:
+        return spec
+    # Istio's proxy listens only in the families that Istio's own rules would intercept.
+    return limit_families(spec, istio_families(facts, dual_stack=is_dual_stack(settings.options)))
 
 
 def validate_choices(settings: Settings) -> None:
@@ -218,15 +263,7 @@ def help_lines() -> Iterator[str]:
     ):
         yield f"{title}:"
         for option in options:
-            short = f"-{option.short}, " if option.short else "    "
-            placeholder = {"bool": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
-            yield f"  {short}--{option.name}{placeholder}"
-            variables = (
-                "" if option in MESHNET_OPTIONS else f" [{', '.join((option.variable, *option.extra_variables))}]"
-            )
-            if option.name in VARIABLE_BY_OPTION:
-                variables = f" [{VARIABLE_BY_OPTION[option.name]}]"
-            yield f"          {option.description}{variables}"
+            yield from _option_help(option)
         yield ""
     yield from (
         "Exit codes:",
@@ -241,3 +278,16 @@ def help_lines() -> Iterator[str]:
         "  meshnet-init -m TPROXY -i '*' -b '*' --profile meshnet --print-spec",
         "  meshnet-init --cleanup-only",
     )
+
+
+def _option_help(option: Option) -> Iterator[str]:
+    short = f"-{option.short}, " if option.short else "    "
+    placeholder = {"bool": "", "list": " LIST", "value": " VALUE", "seconds": " DURATION"}[option.value_type]
+    yield f"  {short}--{option.name}{placeholder}"
+    description = option.description
+    if option.name in VARIABLE_BY_OPTION:
+        description += f" [{VARIABLE_BY_OPTION[option.name]}]"
+    elif option not in MESHNET_OPTIONS:
+        variables = ", ".join((option.variable, *option.extra_variables))
+        description += f" [{variables}]"
+    yield f"          {description}"

@@ -17,28 +17,22 @@ from meshnet.core.compiler.istio.known_bugs import known_bug_warnings
 from meshnet.core.compiler.pipeline import compile_spec
 from meshnet.core.kernel.facts import gather_facts
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities, open_namespace
-from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, SpecError, UsageError, describe_error
+from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError, describe_error
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.plan import ChangeSet, Observed
 from meshnet.core.model.ports import parse_port
-from meshnet.core.model.spec import Families, Profile, Spec
-from meshnet.core.model.value import replace
 from meshnet.core.reconciler.reconcile import reconcile
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.core.render.plan import render
-from meshnet.core.spec.check import command_line_hint, find_conflicts
 from meshnet.core.spec.dialects.istio import (
     IdLookup,
     ignored_item_warnings,
-    is_dual_stack,
-    istio_families,
-    limit_families,
-    spec_from_options,
 )
 from meshnet.init.flags import (
     BACKEND_BY_BINARY,
     VARIABLE_BY_OPTION,
     Settings,
+    build_spec,
     help_lines,
     parse_duration,
     parse_settings,
@@ -152,41 +146,22 @@ class _Request:
 
     def build_spec(self, facts: Facts) -> None:
         """Build ``self.spec`` from the user's settings and the namespace's properties (``facts``)."""
-        settings = self.settings
-        profile: Profile = "meshnet" if settings.text("profile") == "meshnet" else "istio"
-        families: Families = "auto"
-        if profile == "istio" or settings.is_injected:
-            families = istio_families(facts, dual_stack=is_dual_stack(settings.options))
-            if facts.global_ipv6 and families == (4,):
-                _log("note: only IPv4 is intercepted; use --dual-stack (ISTIO_DUAL_STACK) to intercept IPv6 too")
-        id_lookup = IdLookup(_look_up_uid, _look_up_gid)
         self.facts = facts
-        self.spec = limit_families(spec_from_options(settings.options, profile=profile, id_lookup=id_lookup), families)
-        if settings.text("connect-to") == "loopback":
-            self.spec = _with_connect_to_loopback(self.spec, settings.label("connect-to"))
+        self.spec = build_spec(self.settings, facts, IdLookup(_look_up_uid, _look_up_gid))
+        if facts.global_ipv6 and self.spec.families == (4,):
+            _log("note: only IPv4 is intercepted; use --dual-stack (ISTIO_DUAL_STACK) to intercept IPv6 too")
 
     def print_warnings(self) -> None:
         """Print a warning for each ignored setting, and each known problem of the istio profile in this spec."""
         for line in ignored_item_warnings(self.settings.options):
             _log(f"warning: {line}")
-        for line in known_bug_warnings(self.spec):
+        for line in known_bug_warnings(self.spec, is_injected=self.settings.is_injected):
             _log(f"warning: {line}")
         if self.spec.dns.capture == "resolvers" and not (self.spec.dns.resolvers or self.facts.resolvers):
             _log(
                 f"warning: DNS capture is disabled because {self.facts.resolvers_from} lists no name servers; "
                 "use --capture-all-dns to capture queries to any server"
             )
-
-
-def _with_connect_to_loopback(spec: Spec, label: str) -> Spec:
-    """Return the spec with ``inbound.connectTo: loopback``. Raises SpecError if that conflicts with other settings."""
-    new_spec = replace(spec, inbound=replace(spec.inbound, connect_to="loopback"))
-    if problems := [
-        f"{label}: {conflict.path}: {conflict.message}: {command_line_hint(conflict)}"
-        for conflict in find_conflicts(new_spec)
-    ]:
-        raise SpecError(problems)
-    return new_spec
 
 
 def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:

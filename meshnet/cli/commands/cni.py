@@ -30,10 +30,11 @@ from meshnet.cni.install.pod_values import parse_pod_values
 from meshnet.cni.install.python_plugin import python_plugin
 from meshnet.cni.plugin.config import BACKENDS
 from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK, NotReady
+from meshnet.core.model.facts import Facts
 from meshnet.core.model.names import SIDECAR_ID
-from meshnet.core.spec.dialects.istio import IdLookup, spec_from_options
+from meshnet.core.spec.dialects.istio import IdLookup
 from meshnet.host.user_files import reject_double_stdin
-from meshnet.init.flags import parse_settings, validate_choices
+from meshnet.init.flags import build_spec, parse_settings, validate_choices
 
 IMAGE = f"meshnet:{__version__}"
 
@@ -368,10 +369,7 @@ def init_container(image: str, flags: tuple[str, ...], output_format: str) -> in
     # Validate the flags now, so that a mistake does not first show up as a pod that fails to start.
     settings = parse_settings(flags, environment={})
     validate_choices(settings)
-    profile: Any = settings.text("profile", "istio")
-    spec = spec_from_options(
-        settings.options, profile=profile, families=(4, 6), id_lookup=IdLookup(_placeholder_id, _placeholder_id)
-    )
+    spec = build_spec(settings, Facts(), IdLookup(_placeholder_id, _placeholder_id))
     fragment = build_fragment(image, list(flags), needs_node_ips=spec.inbound.excludes_node)
     output.print_result(fragment, output_format, output.yaml_text([fragment]))
     return EXIT_OK

@@ -13,6 +13,7 @@ import click
 import meshnet
 from meshnet.cli import output
 from meshnet.cli.options import choose_sidecar, output_option
+from meshnet.core.compiler.istio.known_bugs import known_bug_warnings
 from meshnet.core.kernel import debug, netns
 from meshnet.core.model.errors import EXIT_OK, EXIT_UNAVAILABLE
 from meshnet.core.model.host_spec import HostSpec
@@ -222,6 +223,9 @@ def up(
     proxy = sidecar or ("nginx" if is_front_proxy else choose_sidecar(None))
     if is_front_proxy and loaded.routing.reply_via:
         output.print_notes(["the spec is applied on the backend, with the pod's addresses as the front proxy's"])
+    if not isinstance(loaded, HostSpec):
+        for warning in known_bug_warnings(loaded, fix="set profile to meshnet in the spec"):
+            output.print_log(f"warning: {warning}")
     output.print_result(background.start_lab(loaded, proxy, application, backend, prefix), output_format)
 
 

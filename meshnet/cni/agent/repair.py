@@ -20,7 +20,7 @@ from meshnet.cni.plugin.child import run_in_child
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.limits import Deadline
 from meshnet.cni.plugin.pod_netns import run_in_netns
-from meshnet.cni.plugin.selection import Decision, decide_from_manifest
+from meshnet.cni.plugin.selection import Decision, decide_for_running_pod
 from meshnet.cni.protocol import BAD_NAMESPACE
 from meshnet.cni.sandboxes import Sandbox, SandboxIndex
 from meshnet.core.model.errors import CniError, MeshnetError
@@ -104,7 +104,8 @@ def _check_pod(config: Config, pod: dict[str, Any], sandbox_index: SandboxIndex,
         return None
     report = PodReport(namespace, name, state="captured")  # the state of a pod whose rules are correct
     try:
-        decision = decide_from_manifest(config, pod, f"{namespace}/{name}", source="the pod's manifest")
+        recorded_spec = sandbox_index.recorded_spec(f"{namespace}/{name}", uid)
+        decision = decide_for_running_pod(config, pod, f"{namespace}/{name}", recorded_spec)
         if decision.spec is None:
             return None
         compare = partial(_differences, decision, _is_validating(pod))

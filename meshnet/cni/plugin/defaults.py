@@ -12,7 +12,13 @@ from meshnet.core.spec.fields import FIELDS
 from meshnet.core.spec.jsontext import encode
 from meshnet.core.spec.shapes import Section
 
-EXCLUSIONS = ("inbound.excludePorts", "outbound.excludePorts", "outbound.excludeCidrs", "interfaces.exclude")
+EXCLUSIONS = (
+    "inbound.excludePorts",
+    "inbound.excludeSources",
+    "outbound.excludePorts",
+    "outbound.excludeCidrs",
+    "interfaces.exclude",
+)
 """The lists that both a pod and the defaults can add to."""
 
 ISTIO_SETTING_BY_FIELD = {
@@ -36,12 +42,12 @@ def with_defaults(spec: Spec, pod_fields: frozenset[str], defaults: Spec) -> Spe
             setting = tuple(dict.fromkeys((*_get(spec, section, attribute), *setting)))
         elif path in pod_fields:
             continue
-        change = {attribute: setting}
-        spec = replace(spec, **({section: replace(getattr(spec, section), **change)} if section else change))
+        spec = _with_setting(spec, section, attribute, setting)
+    defaults_to_tproxy = "inbound.mode" in default_fields and defaults.inbound.mode == "tproxy"
     if spec.inbound.mode == "tproxy":
         # Istio's proxy then always connects from the client's address. Without these rules, replies would miss it.
         spec = replace(spec, inbound=replace(spec.inbound, original_source=True))
-    elif "inbound.mode" in default_fields and defaults.inbound.mode == "tproxy":
+    elif defaults_to_tproxy and "inbound.originalSource" not in pod_fields:
         spec = replace(spec, inbound=replace(spec.inbound, original_source=False))  # it belonged to that mode
     if spec.profile == "istio":
         return spec
@@ -78,7 +84,15 @@ def _attributes() -> list[tuple[str, str, str]]:
 
 
 def _get(spec: Spec, section: str, attribute: str) -> Any:
-    return getattr(getattr(spec, section) if section else spec, attribute)
+    parent = getattr(spec, section) if section else spec
+    return getattr(parent, attribute)
+
+
+def _with_setting(spec: Spec, section: str, attribute: str, setting: Any) -> Spec:
+    if not section:
+        return replace(spec, **{attribute: setting})
+    changed_section = replace(getattr(spec, section), **{attribute: setting})
+    return replace(spec, **{section: changed_section})
 
 
 def _format(spec: Spec, path: str) -> str:

@@ -5,6 +5,7 @@ They are needed because a pod can fill its namespace with any number of rules, a
 
 from __future__ import annotations
 
+import os
 import resource
 import signal
 import time
@@ -18,6 +19,11 @@ MAX_MEMORY_BYTES = 256 * 1024 * 1024
 
 MAX_FILE_BYTES = 64 * 1024 * 1024
 """Also limits the output of tools, which is collected in in-memory files."""
+
+
+def is_queued() -> bool:
+    """Return whether other requests wait for this one to end, because memory is short. See scripts/pack/queue.h."""
+    return "MESHNET_CNI_QUEUED" in os.environ
 
 
 def timeout_error(error: DeadlineExceeded) -> CniError:
@@ -92,5 +98,6 @@ def limit_memory(memory_bytes: int = MAX_MEMORY_BYTES) -> None:
         (resource.RLIMIT_CORE, 0),
     ):
         _, hard_limit = resource.getrlimit(kind)
-        limit = limit if hard_limit == resource.RLIM_INFINITY else min(limit, hard_limit)
+        if hard_limit != resource.RLIM_INFINITY:
+            limit = min(limit, hard_limit)
         resource.setrlimit(kind, (limit, limit))

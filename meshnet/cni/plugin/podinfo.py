@@ -8,7 +8,15 @@ from typing import Any
 from meshnet.cni.protocol import BAD_ENVIRONMENT, Request
 from meshnet.core.model.errors import CniError
 from meshnet.core.model.value import rare_value
-from meshnet.core.spec.dialects.istio_names import DISABLE_ENVOY, MODE_ANNOTATION, PROXY_CONTAINER, STATUS_ANNOTATION
+from meshnet.core.spec.dialects.istio_names import (
+    CONFIG_ANNOTATION,
+    DISABLE_ENVOY,
+    MODE_ANNOTATION,
+    PROXY_CONTAINER,
+    PROXY_VARIABLES,
+    STATUS_ANNOTATION,
+    VALIDATION_CONTAINER,
+)
 from meshnet.core.spec.jsontext import decode
 
 SPEC_ANNOTATION = "meshnet/spec"
@@ -62,36 +70,32 @@ def manifest_from_annotations(annotations: Mapping[str, Any], identity: PodIdent
     environment only if the pod's author has set them. Otherwise the defaults apply to those.
     """
     status = annotations.get(STATUS_ANNOTATION)
-    spec: dict[str, Any] = {"containers": [], "initContainers": []}
     injected = _parse_container_lists(status)
-    for key in spec:
-        names = injected.get(key)
-        spec[key] = [{"name": name} for name in names if isinstance(name, str)] if isinstance(names, list) else []
-    for container in spec["initContainers"]:
-        if container["name"] == PROXY_CONTAINER:
-            container["restartPolicy"] = "Always"  # a proxy among the init containers is a native sidecar
     if status is not None and not injected:  # the annotation is unusable, so assume an ordinary sidecar
-        spec["containers"] = [{"name": PROXY_CONTAINER}]
-    for container in (*spec["containers"], *spec["initContainers"]):
-        if container["name"] == PROXY_CONTAINER:
-            container.update(_proxy_settings(annotations, injected))
-    metadata = {"annotations": dict(annotations)}
+        injected = {"containers": [PROXY_CONTAINER]}
+    spec: dict[str, Any] = {}
+    for key in CONTAINER_LISTS:
+        names = [name for name in _as_list(injected.get(key)) if isinstance(name, str)]
+        containers: list[dict[str, Any]] = [{"name": name} for name in names]
+        if VALIDATION_CONTAINER in names:
+            containers[names.index(VALIDATION_CONTAINER)] |= _overridden_fields(annotations, VALIDATION_CONTAINER)
+        if PROXY_CONTAINER in names:
+            proxy = containers[names.index(PROXY_CONTAINER)]
+            proxy.update(_proxy_settings(annotations, injected))
+            if key == "initContainers":
+                proxy["restartPolicy"] = "Always"  # a proxy among the init containers is a native sidecar
+        spec[key] = containers
+    metadata: dict[str, Any] = {"annotations": dict(annotations)}
     if identity is not None:
-        metadata |= {"name": identity.name, "namespace": identity.namespace}  # type: ignore[dict-item]
+        metadata |= {"name": identity.name, "namespace": identity.namespace}
     return {"metadata": metadata, "spec": spec}
 
 
 def _proxy_settings(annotations: Mapping[str, Any], injected: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of the proxy's container that the annotations reveal."""
-    overrides = _parse_container_lists(annotations.get(OVERRIDES_ANNOTATION))
-    settings = {
-        field: container[field]
-        for key in CONTAINER_LISTS
-        for container in _as_list(overrides.get(key))
-        if isinstance(container, dict) and container.get("name") == PROXY_CONTAINER
-        for field in ("args", "env", "securityContext")
-        if field in container
-    }
+    settings = _overridden_fields(annotations, PROXY_CONTAINER)
+    if variables := _proxy_metadata(annotations.get(CONFIG_ANNOTATION)):
+        settings["env"] = [*variables, *_as_list(settings.get("env"))]
     if annotations.get(MODE_ANNOTATION) == "TPROXY" and isinstance(settings.get("securityContext"), dict):
         settings["securityContext"]["runAsUser"] = 0  # the injector ignores an overridden user in this mode
     templates = [name.strip() for name in str(annotations.get(TEMPLATES_ANNOTATION)).split(",")]
@@ -102,6 +106,38 @@ def _proxy_settings(annotations: Mapping[str, Any], injected: dict[str, Any]) ->
     if "grpc-agent" in templates or ("istio-xds" in volumes and "istio-envoy" not in volumes):
         settings["env"] = [{"name": DISABLE_ENVOY, "value": "true"}]  # proxyless gRPC
     return settings
+
+
+def _overridden_fields(annotations: Mapping[str, Any], container_name: str) -> dict[str, Any]:
+    """Return the fields that the pod's author has set in an injected container."""
+    overrides = _parse_container_lists(annotations.get(OVERRIDES_ANNOTATION))
+    fields: dict[str, Any] = {}
+    for key in CONTAINER_LISTS:
+        for container in _as_list(overrides.get(key)):
+            if isinstance(container, dict) and container.get("name") == container_name:
+                fields |= {name: container[name] for name in ("args", "env", "securityContext") if name in container}
+    return fields
+
+
+def _proxy_metadata(text: object) -> list[dict[str, Any]]:
+    """Return the ``env`` entries that the injector makes from a pod's proxy configuration, if they affect the rules."""
+    if not isinstance(text, str) or not any(name in text for name in PROXY_VARIABLES):
+        return []  # most pods needn't load the YAML parser
+    from meshnet.core.kernel.process.site_packages import make_importable
+
+    make_importable("yaml")
+    import yaml
+
+    from meshnet.core.spec.bounded_yaml import load_documents
+
+    try:
+        documents = load_documents(text, convert_scalars=False)
+    except yaml.YAMLError:
+        return []  # the injector refuses such a pod, so the annotation was changed later
+    match documents:
+        case [{"proxyMetadata": dict(variables)}]:
+            return [{"name": name, "value": variables[name]} for name in PROXY_VARIABLES if name in variables]
+    return []
 
 
 def _as_list(field: object) -> list[Any]:
@@ -116,7 +152,9 @@ def _parse_container_lists(text: object) -> dict[str, Any]:
         decoded = decode(text)
     except ValueError:
         return {}
-    return decoded if isinstance(decoded, dict) and ("containers" in decoded or "initContainers" in decoded) else {}
+    if isinstance(decoded, dict) and any(key in decoded for key in CONTAINER_LISTS):
+        return decoded
+    return {}
 
 
 def _is_object_name(name: str) -> bool:

@@ -7,24 +7,27 @@ start without delay. For the same reason, the modules that convert annotations a
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.plugin.config import Config
 from meshnet.cni.plugin.essentials import essentials
-from meshnet.cni.plugin.limits import Deadline
+from meshnet.cni.plugin.limits import Deadline, is_queued
 from meshnet.cni.plugin.podinfo import SPEC_ANNOTATION, PodIdentity, manifest_from_annotations, parse_pod_identity
 from meshnet.cni.protocol import BAD_CONFIG, BAD_POD_SETTINGS, Request
 from meshnet.core.model.errors import CniError, SpecError
-from meshnet.core.model.facts import Facts
 from meshnet.core.model.names import is_spec_name
 from meshnet.core.model.value import rare_value
-from meshnet.core.spec.dialects.istio_names import STATUS_ANNOTATION
+from meshnet.core.spec.dialects.istio_names import ISTIO_VARIABLES, STATUS_ANNOTATION
 
 if TYPE_CHECKING:
-    from meshnet.core.model.spec import Spec
+    from meshnet.core.model.facts import Facts
+    from meshnet.core.model.spec import Profile, Spec
 
 API_TIMEOUT_SECONDS = 3.0
 """How long to wait for the API before falling back to the annotations from the runtime."""
+
+NOT_INJECTED = f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected"
 
 
 @rare_value
@@ -69,7 +72,7 @@ class Candidate:
     source: str = ""
 
     def decide(self, config: Config) -> Decision:
-        """Raises CniError if the pod's settings or the plugin's configuration are invalid."""
+        """Return the decision for this pod. Raises CniError if its settings or the plugin's are invalid."""
         if self.manifest is None:
             spec, _ = load_configured_spec(config)
             return Decision(spec, "every pod in this network is intercepted", self.pod)
@@ -112,14 +115,32 @@ def read_pod(config: Config, request: Request) -> Candidate | Decision:
     return _candidate(pod, manifest_from_annotations(annotations, identity), "the annotations from the runtime")
 
 
-def _candidate(pod: str, manifest: dict[str, Any], source: str) -> Candidate:
+def _candidate(pod: str, manifest: dict[str, Any], source: str) -> Candidate | Decision:
+    """Return the essentials of a pod's manifest, or the decision to skip a pod that is in no mesh."""
+    if _is_outside_the_mesh(manifest):
+        return Decision.skip(NOT_INJECTED, pod)
+    match manifest:
+        case {"metadata": {"name": str(name)}} if is_spec_name(name) and SPEC_ANNOTATION not in _annotations(manifest):
+            return Candidate(pod, essentials(manifest), name, source)
+    return Candidate(pod, essentials(manifest), source=source)
+
+
+def _is_outside_the_mesh(manifest: dict[str, Any]) -> bool:
+    """Return whether the manifest certainly has no annotation of a mesh. A malformed one must be reported instead."""
     metadata = manifest.get("metadata")
-    metadata = metadata if isinstance(metadata, dict) else {}
-    name = metadata.get("name")
-    annotations = metadata.get("annotations")
-    has_own_spec = isinstance(annotations, dict) and SPEC_ANNOTATION in annotations
-    names_the_spec = isinstance(name, str) and is_spec_name(name) and not has_own_spec
-    return Candidate(pod, essentials(manifest), str(name) if names_the_spec else "", source)
+    if manifest.get("kind", "Pod") != "Pod" or not isinstance(metadata, dict):
+        return False
+    annotations = metadata.get("annotations", {})
+    if not isinstance(annotations, dict):
+        return False
+    return not any(key == STATUS_ANNOTATION or key.startswith("meshnet/") for key in annotations)
+
+
+def _annotations(manifest: dict[str, Any]) -> dict[str, Any]:
+    match manifest:
+        case {"metadata": {"annotations": dict(annotations)}}:
+            return annotations
+    return {}
 
 
 def _read_with_api(config: Config, identity: PodIdentity) -> Candidate | Decision:
@@ -131,10 +152,10 @@ def _read_with_api(config: Config, identity: PodIdentity) -> Candidate | Decisio
     pod = str(identity)
     annotations = config.annotations
     if annotations and STATUS_ANNOTATION not in annotations:
-        return Decision.skip(f"it has no {STATUS_ANNOTATION} annotation, so no sidecar was injected", pod)
-    if not annotations:  # there is no fallback, so let API errors propagate
-        return _candidate(pod, _fetch_manifest(config, identity), "the pod's manifest")
+        return Decision.skip(NOT_INJECTED, pod)
     source = "the pod's manifest"
+    if not annotations:  # there is no fallback, so let API errors propagate
+        return _candidate(pod, _fetch_manifest(config, identity), source)
     try:
         with Deadline("fetching the pod's manifest", API_TIMEOUT_SECONDS):
             manifest = _fetch_manifest(config, identity)
@@ -147,7 +168,9 @@ def _read_with_api(config: Config, identity: PodIdentity) -> Candidate | Decisio
 def _fetch_manifest(config: Config, identity: PodIdentity) -> dict[str, Any]:
     from meshnet.cni.kubernetes import Api  # loads ssl, which a static spec doesn't need
 
-    return Api(config.kubeconfig).pod(identity.namespace, identity.name, identity.uid)
+    # In a queue, retries would hold up the pods that need no API. The runtime repeats a failed request anyway.
+    api = Api(config.kubeconfig, retries=not is_queued())
+    return api.pod(identity.namespace, identity.name, identity.uid)
 
 
 def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, source: str) -> Decision:
@@ -156,18 +179,51 @@ def decide_from_manifest(config: Config, manifest: dict[str, Any], pod: str, sou
     ``source`` describes where the manifest came from, for the log. Raises CniError if the pod's settings or the
     defaults are invalid.
     """
-    metadata = manifest.get("metadata")
-    annotations = metadata.get("annotations") if isinstance(metadata, dict) else None
+    annotations = _annotations(manifest)
     try:
-        if not isinstance(annotations, dict) or SPEC_ANNOTATION not in annotations:
+        if SPEC_ANNOTATION not in annotations:
             return _decide_for_istio(config, manifest, pod, f"based on {source}")
         return _decide_for_own_spec(manifest, annotations[SPEC_ANNOTATION], pod)
     except SpecError as error:
         raise CniError(BAD_POD_SETTINGS, f"{pod or 'the pod'}: {error}", "\n".join(error.problems)) from None
 
 
+def decide_for_running_pod(
+    config: Config, manifest: dict[str, Any], pod: str, recorded_spec: dict[str, Any] | None
+) -> Decision:
+    """Decide which rules a running pod should have. ``recorded_spec`` is the one that ADD applied, if any.
+
+    Up to 0.6.0, ADD ignored a pod's MESHNET_ variables. If the record shows that, they are ignored here too, so that an
+    upgrade doesn't make the pod count as broken.
+    """
+    source = "the pod's manifest"
+    without_variables = essentials(manifest, ISTIO_VARIABLES)
+    if recorded_spec is not None and without_variables != essentials(manifest):
+        from meshnet.core.spec.load import load_data
+
+        applied = load_data(recorded_spec, "recorded spec")
+        with suppress(CniError):  # the defaults may be valid only with the pod's variables
+            earlier = decide_from_manifest(config, without_variables, pod, source)
+            if earlier.spec and _has_same_meshnet_options(earlier.spec, applied):
+                return earlier
+    return decide_from_manifest(config, manifest, pod, source)
+
+
+def _has_same_meshnet_options(spec: Spec, applied: Spec) -> bool:
+    """Return whether two specs agree in the fields that MESHNET_ variables set."""
+    from meshnet.core.spec.dialects.istio import limit_families
+
+    inbound = limit_families(spec, applied.families).inbound
+    return (
+        spec.profile == applied.profile
+        and inbound.original_source == applied.inbound.original_source
+        and inbound.connect_to == applied.inbound.connect_to
+        and inbound.exclude_sources == applied.inbound.exclude_sources
+    )
+
+
 def _decide_for_own_spec(manifest: dict[str, Any], text: object, pod: str) -> Decision:
-    """The pod's proxy was given the same spec, so the defaults must not change it. Raises SpecError."""
+    """Decide from the pod's own spec. Its proxy has the same one, so no defaults apply. Raises SpecError."""
     from meshnet.cni.plugin.spec_annotation import parse_spec_annotation
     from meshnet.core.spec.dialects.istio_annotations import why_no_plugin_rules
 
@@ -186,9 +242,13 @@ def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason
         spec_from_pod,
     )
 
-    defaults, default_fields = load_configured_spec(config) if config.interception else (None, frozenset())
-    profile = defaults.profile if defaults is not None and "profile" in default_fields else "istio"
-    spec = spec_from_pod(manifest, profile=profile)
+    defaults = None
+    default_profile: Profile = "istio"
+    if config.interception:
+        defaults, default_fields = load_configured_spec(config)
+        if "profile" in default_fields:
+            default_profile = defaults.profile
+    spec = spec_from_pod(manifest, default_profile=default_profile)
     if isinstance(spec, NotIntercepted):
         return Decision.skip(spec.reason, pod)
     dual_stack = is_dual_stack_pod(manifest)

@@ -320,7 +320,9 @@ PROFILE_HINT = "remove this field, or set profile to meshnet"
 
 def command_line_hint(conflict: Conflict) -> str:
     """Return the conflict's hint, worded for a spec that was built from command-line flags."""
-    return "remove this option, or use --profile meshnet" if conflict.hint == PROFILE_HINT else conflict.hint
+    if conflict.hint == PROFILE_HINT:
+        return "remove this option, or use --profile meshnet (MESHNET_PROFILE)"
+    return conflict.hint
 
 
 def _check_istio_profile(spec: Spec) -> Iterator[Conflict]:

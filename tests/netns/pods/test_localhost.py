@@ -11,10 +11,12 @@ import pytest
 from meshnet.core.kernel import links
 from meshnet.core.kernel.netns import namespace_ref
 from meshnet.core.model.cidr import parse_address
+from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import ROUTE_LOCALNET
 from meshnet.core.reconciler.session import Session
 from meshnet.core.spec.load import load_text
+from meshnet.init.flags import build_spec, parse_settings
 from meshnet.lab.testbed.client import Endpoints, HttpConnection
 from meshnet.lab.testbed.process import start_application, start_sidecar
 from meshnet.probe.traffic import craft
@@ -166,3 +168,21 @@ def test_works_with_read_only_proc_sys(pod: Pod, backend: str, mode: str, tmp_pa
         for family in (4, 6):
             with HttpConnection(Endpoints(pod.client, family, POD[family], 80)) as connection:
                 assert (connection.connect() or connection.request()) == CLIENT[family]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["REDIRECT", "TPROXY"])
+def test_proxy_of_istio_reaches_localhost_without_connect_to(pod: Pod, backend: str, mode: str) -> None:
+    flags = ["-m", mode, "-b", "*", "-i", "*", "--original-source"]
+    with open_session(pod.pod, backend) as session:
+        spec = build_spec(parse_settings(flags, {}), Facts())
+        session.apply(spec)
+        assert session.changes(spec).empty
+    # Only the proxy knows about localhost, as with the defaultEndpoint of a Sidecar resource.
+    settings = settings_from_spec(pod_spec(mode.lower(), ports="[80], connectTo: loopback"))
+    with start_application(pod.pod, hosts=list(LOOPBACK.values())), start_sidecar(settings, pod.pod):
+        for family in (4, 6):
+            with HttpConnection(Endpoints(pod.client, family, POD[family], 80)) as connection:
+                assert (connection.connect() or connection.request()) == CLIENT[family]
+    links.write_sysctl(pod.pod, ROUTE_LOCALNET, 1)
+    assert not received(pod, CLIENT[4], "127.0.0.1")

@@ -53,6 +53,9 @@ class Node:
         assert pod.startswith("shop/")
         return self.sandboxes_by_uid.get(uid, [])
 
+    def recorded_spec(self, pod: str, uid: str) -> None:
+        return None
+
     def open(self, sandbox: Sandbox) -> FakePod:
         return self._pods.open(sandbox.path)
 

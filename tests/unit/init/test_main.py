@@ -291,3 +291,37 @@ def test_every_setting_has_a_variable(spec, run_init):
     assert (code, json.loads(out)["error"]["lines"][0].partition(":")[0]) == (2, "MESHNET_CONNECT_TO")
     without_variable = {option.name for option in MESHNET_OPTIONS} - set(VARIABLE_BY_OPTION)
     assert without_variable == {"print-spec", "help", "version"}  # actions, which would leave a pod without rules
+
+
+@pytest.fixture
+def unprivileged(monkeypatch):
+    monkeypatch.setattr(init, "_read_facts", lambda namespace: IPV4)
+    monkeypatch.setattr(init, "missing_capabilities", lambda names: names)
+
+
+@pytest.mark.usefixtures("unprivileged")
+def test_no_loop_warning_for_the_proxy_that_istio_runs_as_root(run_init):
+    flags = ("-m", "TPROXY", "-u", "1337", "-b", "*", "--dry-run")
+    assert "redirect loop" in run_init(*flags)[2]
+    _, _, log = run_init("istio-iptables", *flags)
+    assert "redirect loop" not in log
+    assert "(port clash); set MESHNET_PROFILE to meshnet" in log
+
+
+@pytest.mark.usefixtures("unprivileged")
+def test_connect_to_says_that_istio_needs_a_sidecar_resource(run_init):
+    flags = ("-m", "TPROXY", "-b", "80", "--profile", "meshnet", "--dry-run")
+    assert "defaultEndpoint" in run_init("istio-iptables", *flags, MESHNET_CONNECT_TO="loopback")[2]
+    assert "defaultEndpoint" not in run_init(*flags, MESHNET_CONNECT_TO="loopback")[2]
+
+
+@pytest.mark.usefixtures("unprivileged")
+def test_original_source_alone_gives_redirect_mode_a_return_path(run_init):
+    flags = ("-m", "REDIRECT", "-b", "*", "--dry-run")
+    _, rules, _ = run_init(*flags, "--original-source")
+    assert "out.original-source.restore" in rules
+    assert run_init(*flags, MESHNET_ORIGINAL_SOURCE="true")[1] == rules
+    assert run_init(*flags, "--original-source=false", MESHNET_ORIGINAL_SOURCE="true")[1] == run_init(*flags)[1]
+    code, _, log = run_init(*flags, "--original-source", "--profile", "istio")
+    assert code == 2
+    assert "--original-source: the istio profile" in log

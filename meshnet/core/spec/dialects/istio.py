@@ -7,7 +7,7 @@ such as 80:90, and CIDRs with host bits set, such as 127.0.0.1/8.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from meshnet.core.model import names
 from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, Cidr, enclosing_cidr, parse_address
@@ -17,6 +17,7 @@ from meshnet.core.model.marks import FULL_MASK
 from meshnet.core.model.ports import PortRange, parse_decimal, parse_port, parse_port_range
 from meshnet.core.model.spec import (
     NODE,
+    ConnectTo,
     Dns,
     Families,
     Inbound,
@@ -33,6 +34,7 @@ from meshnet.core.model.spec import (
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import rare_value, replace
 from meshnet.core.spec.check import command_line_hint, find_conflicts
+from meshnet.core.spec.conflict import Conflict
 from meshnet.core.spec.dialects.istio_options import RULE_OPTIONS, OptionValue, parse_go_bool
 
 Lookup = Callable[[str], int | None]
@@ -47,6 +49,8 @@ OPTION_BY_FIELD = {
     "inbound.ports": "istio-inbound-ports",
     "inbound.excludePorts": "istio-local-exclude-ports",
     "inbound.excludeSources": "exclude-sources",
+    "inbound.originalSource": "original-source",
+    "inbound.connectTo": "connect-to",
     "outbound.port": "envoy-port",
     "outbound.cidrs": "istio-service-cidr",
     "outbound.excludeCidrs": "istio-service-exclude-cidr",
@@ -100,10 +104,41 @@ def spec_from_options(
             path_without_index, _, _ = conflict.path.partition("[")
             option = OPTION_BY_FIELD.get(path_without_index, "")
             location = reader.label(option) if option else conflict.path
-            reader.problems.append(f"{location}: {conflict.message}: {command_line_hint(conflict)}")
+            reader.problems.append(f"{location}: {conflict.message}: {_hint(conflict)}")
     if reader.problems:
         raise SpecError(reader.problems)
     return spec
+
+
+def _hint(conflict: Conflict) -> str:
+    """Return the fix for a conflict in terms of options, because the user has no spec to edit."""
+    if conflict.path == "inbound.originalSource":
+        return "select the meshnet profile, or use TPROXY mode"
+    if conflict.path == "inbound.connectTo" and "inbound.ports" in conflict.involved:
+        return "remove this option, or list the application's ports in -b (includeInboundPorts)"
+    return command_line_hint(conflict)
+
+
+def requested_profile(values: Mapping[str, OptionValue], default: Profile = "istio") -> Profile:
+    """Return the profile that the options name or need. Raises SpecError if they name an unknown one."""
+    reader = _OptionReader(values, EMPTY_LOOKUP)
+    if reader.get_bool("original-source"):
+        default = "meshnet"  # Istio's rules have no return path in REDIRECT mode
+    profile: Profile = reader.get("profile", _parse_profile, default)
+    if reader.problems:
+        raise SpecError(reader.problems)
+    return profile
+
+
+def istio_proxy_warnings(values: Mapping[str, OptionValue]) -> list[str]:
+    """Return a warning for each option that has no effect if the proxy is Istio's."""
+    connect_to = values.get("connect-to")
+    if connect_to is None or connect_to.text.strip() != "loopback":
+        return []
+    return [
+        f"{connect_to.label}: this does not make Istio's proxy connect to localhost; "
+        "remove it, and set defaultEndpoint to 127.0.0.1:PORT in a Sidecar resource"
+    ]
 
 
 def ignored_item_warnings(values: Mapping[str, OptionValue]) -> list[str]:
@@ -215,7 +250,8 @@ def _build_inbound(reader: _OptionReader, mode: InboundMode) -> Inbound:
         exclude_ports=reader.get_list("istio-local-exclude-ports", _parse_ports),
         exclude_sources=reader.get_list("exclude-sources", _parse_source),
         tunnel_port=reader.get("inbound-tunnel-port", parse_port, names.TUNNEL_PORT),
-        original_source=mode == "tproxy",
+        original_source=mode == "tproxy" or reader.get_bool("original-source"),
+        connect_to=reader.get("connect-to", _parse_connect_to, default="original"),
     )
 
 
@@ -345,6 +381,18 @@ def _parse_mode(text: str) -> InboundMode:
     if text.upper() not in MODES:
         raise InvalidValue(f"invalid mode ({text})", "use REDIRECT, TPROXY or NONE")
     return MODES[text.upper()]
+
+
+def _parse_profile(text: str) -> Profile:
+    if text not in ("istio", "meshnet"):
+        raise InvalidValue(f"unknown profile ({text})", "use istio or meshnet")
+    return cast("Profile", text)
+
+
+def _parse_connect_to(text: str) -> ConnectTo:
+    if text not in ("original", "loopback"):
+        raise InvalidValue(f"invalid value ({text})", "use original or loopback")
+    return cast("ConnectTo", text)
 
 
 def _parse_ports(text: str) -> PortRange:

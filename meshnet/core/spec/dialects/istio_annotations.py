@@ -6,7 +6,7 @@ istio-iptables options, which ``dialects/istio`` then turns into a Spec.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from meshnet.core.model.errors import InvalidValue, SpecError
@@ -16,17 +16,29 @@ from meshnet.core.model.spec import Families, Profile, Spec
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace, value
 from meshnet.core.spec import scalars
-from meshnet.core.spec.dialects.istio import ignored_item_warnings, spec_from_options
+from meshnet.core.spec.dialects.istio import (
+    ignored_item_warnings,
+    istio_proxy_warnings,
+    requested_profile,
+    spec_from_options,
+)
 from meshnet.core.spec.dialects.istio_names import (
+    CONNECT_TO,
     DISABLE_ENVOY,
     DNS,
     DUAL_STACK,
+    EXCLUDE_SOURCES,
     INIT_CONTAINERS,
     INVALID_DROP,
+    ISTIO_VARIABLES,
+    MESHNET_VARIABLES,
     MODE_ANNOTATION,
+    ORIGINAL_SOURCE,
+    PROFILE,
     PROXY_CONTAINER,
     PROXY_VARIABLES,
     STATUS_ANNOTATION,
+    VALIDATION_CONTAINER,
 )
 from meshnet.core.spec.dialects.istio_options import OptionValue, parse_go_bool
 from meshnet.core.spec.dialects.settings import SettingsReader, describe_value
@@ -84,7 +96,16 @@ FIELD_BY_ANNOTATION = {
     **dict.fromkeys(GUEST_ANNOTATIONS, "interfaces.guest"),
 }
 
-FIELD_BY_VARIABLE = {DNS: "dns.capture", DUAL_STACK: "families", INVALID_DROP: "dropInvalid"}
+FIELD_BY_VARIABLE = {
+    DNS: "dns.capture",
+    DUAL_STACK: "families",
+    INVALID_DROP: "dropInvalid",
+    PROFILE: "profile",
+    ORIGINAL_SOURCE: "inbound.originalSource",
+    CONNECT_TO: "inbound.connectTo",
+    EXCLUDE_SOURCES: "inbound.excludeSources",
+}
+BOOLEAN_VARIABLES = (*ISTIO_VARIABLES, ORIGINAL_SOURCE)
 
 
 @value
@@ -101,8 +122,12 @@ def max_entries(key: str) -> int:
     return MAX_CIDRS if key.endswith("IPRanges") else MAX_INTERFACES
 
 
-def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families = "auto") -> Spec | NotIntercepted:
+def spec_from_pod(
+    pod: object, *, profile: Profile | None = None, families: Families = "auto", default_profile: Profile = "istio"
+) -> Spec | NotIntercepted:
     """Return the spec for a parsed Pod manifest, or the reason why the pod is not intercepted.
+
+    ``profile`` overrides the profile that the pod asks for. ``default_profile`` applies if it asks for none.
 
     ``kind`` and ``apiVersion`` are optional, because the API server omits them in lists. Raises SpecError listing every
     problem.
@@ -119,6 +144,7 @@ def spec_from_pod(pod: object, *, profile: Profile = "istio", families: Families
     options = dict(_collect_options(manifest))
     problems = list(manifest.problems)
     try:
+        profile = profile or requested_profile(options, default_profile)
         spec = spec_from_options(options, profile=profile, families=families)
     except SpecError as error:
         problems += error.problems
@@ -133,7 +159,8 @@ def pod_warnings(pod: object) -> tuple[str, ...]:
     manifest.refuses_injection()
     manifest.warn_of_unknown_annotations()
     lists = {option: setting for key, option in OPTION_BY_ANNOTATION.items() if (setting := manifest.annotation(key))}
-    return (*list(dict.fromkeys(manifest.warnings))[:MAX_WARNINGS], *ignored_item_warnings(lists))
+    warnings = list(dict.fromkeys(manifest.warnings))[:MAX_WARNINGS]
+    return (*warnings, *ignored_item_warnings(lists), *istio_proxy_warnings(manifest.meshnet_options()))
 
 
 def explicit_fields(pod: object) -> frozenset[str]:
@@ -141,6 +168,8 @@ def explicit_fields(pod: object) -> frozenset[str]:
     manifest = _Manifest(pod)
     paths = {path for key, path in FIELD_BY_ANNOTATION.items() if manifest.has_annotation(key)}
     paths |= {path for name, path in FIELD_BY_VARIABLE.items() if manifest.proxy_env(name)}
+    if manifest.parse_bool(manifest.proxy_env(ORIGINAL_SOURCE)):
+        paths.add("profile")
     return frozenset(paths | manifest.explicit_id_fields())
 
 
@@ -203,6 +232,7 @@ def _collect_options(pod: _Manifest) -> Iterator[tuple[str, OptionValue]]:
     for name, options in OPTIONS_BY_VARIABLE.items():
         if setting := pod.proxy_env(name):
             yield from ((option, setting) for option in options)
+    yield from pod.meshnet_options().items()
 
 
 def _excluded_inbound_ports(pod: _Manifest) -> OptionValue:
@@ -247,8 +277,9 @@ class _Manifest(SettingsReader):
         self.container_names: list[str] = []
         self.proxy: dict[Any, Any] = {}
         self.proxy_path = ""
+        self._environment: dict[str, OptionValue] = {}
         self._scan_containers(pod_spec)
-        self._environment = self._read_environment()
+        self._environment |= self._read_environment(self.proxy, self.proxy_path, PROXY_VARIABLES)
         self.proxy_type = ""
         match self.proxy.get("args"):
             case list(["proxy", proxy_type, *_]) if not str(proxy_type).startswith("-"):
@@ -266,6 +297,10 @@ class _Manifest(SettingsReader):
     def proxy_env(self, name: str) -> OptionValue | None:
         """Return an environment variable of the proxy container, or None if it is unset."""
         return self._environment.get(name)
+
+    def meshnet_options(self) -> dict[str, OptionValue]:
+        """Return the options that the pod sets with MESHNET_ variables."""
+        return {option: setting for option, name in MESHNET_VARIABLES.items() if (setting := self.proxy_env(name))}
 
     def proxy_id(self, field: str) -> OptionValue:
         """Return the proxy's ``runAsUser`` or ``runAsGroup``, as selected by ``field``.
@@ -328,6 +363,9 @@ class _Manifest(SettingsReader):
             limit = max_entries(key)
             if entry_count > limit:
                 self.report(setting.label, f"too many entries ({entry_count})", f"the limit is {limit}")
+        sources = self.proxy_env(EXCLUDE_SOURCES)
+        if sources and (len(sources.text) > MAX_TOTAL_LENGTH or sources.text.count(",") >= MAX_CIDRS):
+            self.report(sources.label, "too long", f"the limit is {MAX_CIDRS} entries in {MAX_TOTAL_LENGTH} characters")
         total_length = sum(len(setting.text) for setting in settings.values())
         if total_length > MAX_TOTAL_LENGTH:
             longest = max(settings.values(), key=lambda setting: len(setting.text))
@@ -384,26 +422,36 @@ class _Manifest(SettingsReader):
                 if container.get("name") == PROXY_CONTAINER and keeps_running and not self.proxy:
                     self.proxy = container
                     self.proxy_path = path
+                if container.get("name") == VALIDATION_CONTAINER:  # it takes the place of the init container
+                    self._environment = self._read_environment(container, path, MESHNET_VARIABLES.values())
 
-    def _read_environment(self) -> dict[str, OptionValue]:
-        """Return the proxy container's environment variables that affect interception."""
+    def _read_environment(self, container: dict[Any, Any], path: str, names: Collection[str]) -> dict[str, OptionValue]:
+        """Return those of a container's environment variables that are in ``names``."""
         variables: dict[str, OptionValue] = {}
-        for entry in self.get_list(
-            self.proxy, "env", prefix=f"{self.proxy_path}.", item_description="environment variables"
-        ):
-            name = entry.get("name") if isinstance(entry, dict) else None
-            if name not in PROXY_VARIABLES:
+        for entry in self.get_list(container, "env", prefix=f"{path}.", item_description="environment variables"):
+            if not isinstance(entry, dict) or entry.get("name") not in names:
                 continue
-            location = f"{self.proxy_path}.env[{name}]"
+            name = entry["name"]
             variables.pop(name, None)  # the last definition wins, as in Kubernetes
-            if entry.get("valueFrom") is not None:
-                message = "valueFrom is ignored, because only the container gets its value"
-                self._warn(location, message, 'use a literal value, "true" or "false"')
-            elif (setting := self._get_string(entry, "value", location)) and (
-                not setting.text or self._check_bool(location, setting.text)
-            ):
+            if setting := self._read_variable(entry, f"{path}.env[{name}]"):
                 variables[name] = setting
         return variables
+
+    def _read_variable(self, entry: dict[Any, Any], location: str) -> OptionValue | None:
+        """Return the value of an entry in ``env``, or None if it counts as unset."""
+        is_boolean = entry["name"] in BOOLEAN_VARIABLES
+        if entry.get("valueFrom") is not None:
+            hint = 'use a literal value, "true" or "false"' if is_boolean else "use a literal value"
+            self._warn(location, "valueFrom is ignored, because only the container gets its value", hint)
+            return None
+        setting = self._get_string(entry, "value", location)
+        if setting is None:
+            return None
+        if not setting.text:
+            return setting if entry["name"] in ISTIO_VARIABLES else None  # to Istio, it means false
+        if is_boolean and not self._check_bool(location, setting.text):
+            return None
+        return setting
 
     def _get_string(self, parent: dict[Any, Any], key: str, location: str) -> OptionValue | None:
         """Return the string at ``parent[key]``, or None if there is none. Any other type is recorded as a problem."""

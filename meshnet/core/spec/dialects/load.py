@@ -28,16 +28,23 @@ def load_pod(
     ``warn`` gets each setting that is ignored. Raises SpecError if the manifest is invalid.
     """
     pod = parse_yaml(text, file_name, "Pod", convert_scalars=True)
-    spec = _with_file_name(file_name, lambda: spec_from_pod(pod, profile=profile))
+    return load_istio_pod(pod, file_name, profile, warn)
+
+
+def load_istio_pod(
+    pod: Any, file_name: str, profile: Profile | None, warn: Callable[[str], None] | None
+) -> Spec | NotIntercepted:
+    """Do the same as ``load_pod`` for a parsed manifest. Without a ``profile``, the pod's variables choose it."""
+    spec = with_file_name(file_name, lambda: spec_from_pod(pod, profile=profile))
     if isinstance(spec, NotIntercepted):
         return spec
     if warn is not None:
         for warning in pod_warnings(pod):
             warn(f"{file_name}: {warning}")
-    return limit_families(spec, istio_families(_address_facts(pod), dual_stack=is_dual_stack_pod(pod)))
+    return limit_families(spec, istio_families(address_facts(pod), dual_stack=is_dual_stack_pod(pod)))
 
 
-def _address_facts(pod: dict[str, Any]) -> Facts:
+def address_facts(pod: dict[str, Any]) -> Facts:
     """Return the address families in the pod's status. A pod that hasn't started has none."""
     status = pod.get("status")
     entries = status.get("podIPs") if isinstance(status, dict) else None
@@ -49,7 +56,7 @@ def _address_facts(pod: dict[str, Any]) -> Facts:
 def load_kuma(text: str, file_name: str) -> Translation:
     """Translate a Kuma transparent-proxy configuration. Raises SpecError if it is invalid."""
     document = parse_yaml(text, file_name, "configuration", convert_scalars=False)
-    return _with_file_name(file_name, lambda: translate(document))
+    return with_file_name(file_name, lambda: translate(document))
 
 
 def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars: bool) -> Any:
@@ -80,7 +87,7 @@ def parse_yaml(text: str, file_name: str, content_name: str, *, convert_scalars:
     return documents[0]
 
 
-def _with_file_name(file_name: str, load: Callable[[], T]) -> T:
+def with_file_name(file_name: str, load: Callable[[], T]) -> T:
     """Return ``load()``. If the call raises SpecError, prefix each problem with the file name."""
     try:
         return load()
