@@ -25,8 +25,8 @@ from meshnet.proxy.envoy.unsupported import (
 from meshnet.proxy.host_plan import HostProxyPlan
 
 PATCH_INSTRUCTIONS = (
-    "# Apply the EnvoyFilter above with kubectl. It affects every sidecar in its namespace, so add a\n"
-    "# spec.workloadSelector if other pods use different rules. Then apply this patch to the pod template:\n"
+    "# Apply the EnvoyFilter above with kubectl. The pod must get its rules from meshnet's init image or CNI plugin.\n"
+    "# Keep any other settings that it has in proxy.istio.io/config. Then apply this patch to the pod template:\n"
 )
 
 

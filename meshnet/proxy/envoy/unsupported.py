@@ -90,9 +90,12 @@ def envoyfilter_warnings(spec: Spec) -> Iterator[str]:
         )
     if spec.inbound.udp_active:
         yield "inbound.udpPort is not served: Istio's Envoy has no UDP listener; remove it, or omit --envoyfilter"
+    if spec.inbound.connect_to != DEFAULT.inbound.connect_to:
+        yield "inbound.connectTo has no effect with --envoyfilter; set defaultEndpoint in a Sidecar resource instead"
+    if spec.marks.inbound != DEFAULT.marks.inbound:
+        yield "marks.inbound reaches only an init container; with the CNI plugin, also set it in --interception"
     for name, setting, istio_setting in (
         ("inbound.port", spec.inbound.port, DEFAULT.inbound.port),
-        ("inbound.connectTo", spec.inbound.connect_to, DEFAULT.inbound.connect_to),
         ("outbound.port", spec.outbound.port, DEFAULT.outbound.port),
         ("outbound.mode", spec.outbound.mode == "tproxy", False),
         ("outbound.originalSource", spec.outbound.original_source, False),

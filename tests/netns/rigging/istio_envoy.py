@@ -140,7 +140,8 @@ def peer_resources(folder):
 def apply_envoyfilter(inbound, resource):
     """Patch the virtualInbound listener as istiod would."""
     for entry in resource["spec"]["configPatches"]:
-        assert entry["match"] == {"context": "SIDECAR_INBOUND", "listener": {"name": inbound["name"]}}
+        assert entry["match"]["context"] == "SIDECAR_INBOUND"
+        assert entry["match"]["listener"] == {"name": inbound["name"]}
         value = entry["patch"]["value"]
         match entry["applyTo"], entry["patch"]["operation"]:
             case "LISTENER", "MERGE":
