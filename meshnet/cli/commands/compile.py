@@ -16,10 +16,11 @@ from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec import Profile, Spec
 from meshnet.core.spec.dialects import linkerd
 from meshnet.core.spec.dialects.istio_annotations import NotIntercepted
-from meshnet.core.spec.dialects.load import load_kuma, load_pod
+from meshnet.core.spec.dialects.load import load_kuma
 from meshnet.core.spec.dump import to_document, to_yaml
 from meshnet.core.spec.schema import schema as spec_schema
 from meshnet.host.user_files import read_text, with_absolute_lists
+from meshnet.kube.pod_spec import load_pod_spec
 
 
 @click.command(name="compile")
@@ -27,11 +28,11 @@ from meshnet.host.user_files import read_text, with_absolute_lists
 @click.option(
     "--dialect", type=click.Choice(["linkerd", "kuma"]), help="Read Linkerd or Kuma settings instead of a meshnet spec."
 )
-@click.option("--pod", metavar="FILE", help="Read a Pod manifest with Istio annotations instead of SPEC.")
+@click.option("--pod", metavar="FILE", help="Take the spec from a Pod manifest instead of SPEC.")
 @click.option(
     "--profile",
     type=click.Choice(["istio", "meshnet"]),
-    help="With --pod: generate Istio's rules or meshnet's own.  [default: istio]",
+    help="With --pod: generate Istio's rules or meshnet's own.  [default: the pod's, or istio]",
 )
 @click.option("--print-spec", is_flag=True, help="Print the spec, including defaults, instead of the rules.")
 @click.option("-v", "--verbose", is_flag=True, help="Say in a comment why each group of rules is there.")
@@ -104,7 +105,7 @@ def _load_spec(
             other_input = f"--dialect {dialect}" if dialect else f"a spec ({arguments[0]})"
             raise meshnet.UsageError(f"cannot use both {other_input} and --pod ({pod_file})", hint="remove one of them")
         text, file_name = read_text(pod_file, "Pod")
-        result = load_pod(text, file_name, profile or "istio", lambda line: output.print_log(f"warning: {line}"))
+        result = load_pod_spec(text, file_name, profile, lambda line: output.print_log(f"warning: {line}"))
         if isinstance(result, Spec):
             return result, {"intercepted": True}
         return result, {"intercepted": False, "reason": result.reason}
