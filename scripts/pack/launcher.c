@@ -11,6 +11,8 @@
 #include <sys/file.h>
 #include <unistd.h>
 
+#include "queue.h"
+
 #ifndef LOADER
 #error "define LOADER and PYTHON, or build with cni_binary.py"
 #endif
@@ -39,12 +41,17 @@ int main(int argc, char **argv)
     }
     root[length] = '\0';
     char *slash = strrchr(root, '/');
-    const char *module = strcmp(slash + 1, "meshnet-init") == 0 ? "init.main" : "cni.plugin.entry";
+    int is_init = strcmp(slash + 1, "meshnet-init") == 0;
+    const char *module = is_init ? "init.main" : "cni.plugin.entry";
     *slash = '\0';
     /* Hold a lock until exit, so that the installer does not delete this directory while it is in use. */
     int root_fd = open(root, O_RDONLY | O_DIRECTORY);
     if (root_fd >= 0)
         flock(root_fd, LOCK_SH | LOCK_NB);
+
+    const char *verb = getenv("CNI_COMMAND");
+    if (!is_init && verb != NULL)
+        wait_for_slot(verb);
 
     char *python = bundle_path("bin/" PYTHON), *library = bundle_path("lib");
     char *start = malloc(sizeof START + 32), *path = malloc(3 * PATH_MAX);

@@ -3,11 +3,13 @@
 import ast
 import json
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from meshnet.core.kernel import links
+from tests.cni.api import FakeApi, injected_pod
 from tests.running import output_of, run_command
 from tests.scratch import scratch as scratch
 
@@ -69,6 +71,20 @@ def test_a_second_pod_gets_the_same_rules_without_a_spec(scratch, tmp_path):
             options = {"env": env | {"CNI_COMMAND": command}, "input": json.dumps(config)}
             compiled.append("meshnet.core.model.spec" in imported_modules("meshnet.cni.plugin.entry", **options))
     assert compiled == [True, True, False, True]
+
+
+@pytest.mark.parametrize("command", ["ADD", "CHECK", "DEL"])
+def test_a_pod_outside_the_mesh_loads_no_code_for_rules(tmp_path, command):
+    with closing(FakeApi()) as api:
+        pod = injected_pod()
+        del pod["metadata"]["annotations"]
+        api.put(pod)
+        config = {"cniVersion": "1.1.0", "name": "net", "kubernetes": {"kubeconfig": api.kubeconfig(tmp_path)}}
+        config |= {"stateDir": str(tmp_path / "state"), "logFile": str(tmp_path / "log")}
+        env = {"CNI_COMMAND": command, "CNI_CONTAINERID": "one", "CNI_IFNAME": "eth0", "CNI_NETNS": "/missing"}
+        env["CNI_ARGS"] = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web"
+        modules = imported_modules("meshnet.cni.plugin.entry", env=env, input=json.dumps(config))
+    assert not modules & {"meshnet.core.reconciler", "meshnet.core.model.plan", "meshnet.core.model.spec"}
 
 
 def test_the_api_client():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshnet.cni.protocol import (
     BAD_CONFIG,
@@ -14,9 +14,11 @@ from meshnet.cni.protocol import (
     require_version,
 )
 from meshnet.core.model.errors import CniError
-from meshnet.core.model.plan import BackendOption
 from meshnet.core.model.value import rare_value, replace
 from meshnet.core.spec.jsontext import decode
+
+if TYPE_CHECKING:
+    from meshnet.core.model.plan import BackendOption
 
 ANNOTATIONS_CAPABILITY = "io.kubernetes.cri.pod-annotations"
 """The CNI capability that makes containerd and CRI-O pass a pod's annotations to the plugin."""

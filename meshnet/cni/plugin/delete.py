@@ -10,7 +10,6 @@ import os
 from collections.abc import Callable, Mapping
 
 from meshnet.cni.plugin.attachments import AttachmentStore
-from meshnet.cni.plugin.cleanup import remove_rules
 from meshnet.cni.plugin.config import Config, decode_config, parse_config
 from meshnet.cni.plugin.errors import to_cni_error
 from meshnet.cni.plugin.limits import Deadline
@@ -64,6 +63,8 @@ def _delete_attachment(request: Request, config: Config, logger: Logger) -> None
     key = (config.network, request.container, request.interface)
     try:
         if config.remove_rules and request.netns:
+            from meshnet.cni.plugin.cleanup import remove_rules
+
             remove_rules(request.netns, key, attachments, logger)
     finally:
         attachments.delete(*key)

@@ -1,30 +1,23 @@
-"""Handlers for the CNI verbs (specification 1.1.0, section 2). Each returns the text for standard output."""
+"""Handlers for the CNI verbs (specification 1.1.0, section 2). Each returns the text for standard output.
+
+The code that reads and writes rules is imported late, so that a pod outside the mesh never loads it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshnet.cni.plugin import result
 from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
 from meshnet.cni.plugin.config import Config
-from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
 from meshnet.cni.plugin.log import Logger
-from meshnet.cni.plugin.plans import SavedPlans, Setup
-from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
 from meshnet.cni.plugin.podinfo import parse_pod_identity
-from meshnet.cni.plugin.selection import Candidate, Decision, decide, read_pod
-from meshnet.cni.protocol import BAD_NAMESPACE, DRIFTED, NOT_AVAILABLE, Request
-from meshnet.core.kernel.facts import gather_facts
-from meshnet.core.kernel.netns import Namespace
+from meshnet.cni.plugin.selection import Decision, decide, read_pod
+from meshnet.cni.protocol import DRIFTED, NOT_AVAILABLE, Request
 from meshnet.core.model.errors import CniError
-from meshnet.core.model.plan import Receipt, ReusablePlan
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
-from meshnet.core.reconciler.session import Session
-from meshnet.core.spec.jsontext import decode, encode
-
-if TYPE_CHECKING:
-    from meshnet.core.model.spec import Spec
+from meshnet.core.spec.jsontext import encode
 
 Handler = Callable[[Request, Config, Logger], str]
 
@@ -42,8 +35,16 @@ def add(request: Request, config: Config, logger: Logger) -> str:
     candidate = read_pod(config, request)
     if isinstance(candidate, Decision):
         _log_skip(request, logger, candidate)
-    elif not _add_like_an_earlier_pod(request, config, logger, candidate):
-        _add_from_settings(request, config, logger, candidate)
+        return reply
+    from meshnet.cni.plugin import pod_setup
+
+    if pod_setup.repeat_earlier_setup(request, config, logger, candidate):
+        return reply
+    decision = candidate.decide(config)
+    if decision.spec is None:
+        _log_skip(request, logger, decision)
+    else:
+        pod_setup.apply_decision(request, config, logger, candidate, decision)
     return reply
 
 
@@ -56,28 +57,10 @@ def check(request: Request, config: Config, logger: Logger) -> str:
     if decision.spec is None:
         logger.info(f"{request.container}: nothing to check: {decision.reason}")
         return ""
-    with open_pod_netns(request.netns) as namespace:
-        if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
-            raise CniError(
-                BAD_NAMESPACE,
-                f"CNI_NETNS ({request.netns}) is not the network namespace recorded for container {request.container}",
-            )
-        _reject_namespace_of_other_container(request, config, store, namespace)
-        spec = _spec_for_namespace(decision, namespace)
-        drift = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
-        if drift:
-            from meshnet.cni.plugin import traffic  # loads the simulator, which a pod with unchanged rules doesn't need
+    from meshnet.cni.plugin import pod_setup
 
-            drift = run_in_netns(
-                namespace, lambda session: drift if traffic.treats_traffic_differently(session, spec) else []
-            )
-    if drift:
-        count = f"{len(drift)} difference{'s' if len(drift) != 1 else ''}"
-        lines = [printable(line, MAX_DISPLAY_LENGTH) for line in drift[:MAX_DIFFERENCES]]
-        truncation_note = [f"and {len(drift) - len(lines)} more"] if len(drift) > len(lines) else []
-        legend = "+ means missing, - means unexpected"
-        message = f"the pod's rules have changed ({count}; {legend}). First difference: {lines[0]}"
-        raise CniError(DRIFTED, message, "\n".join([*lines, *truncation_note]))
+    if differences := pod_setup.find_drift(request, config, decision, record):
+        raise _drift_error(differences)
     return ""
 
 
@@ -102,84 +85,18 @@ def status(request: Request, config: Config, logger: Logger) -> str:
 HANDLERS: dict[str, Handler] = {"ADD": add, "CHECK": check, "GC": gc, "STATUS": status}
 
 
-def _add_from_settings(request: Request, config: Config, logger: Logger, candidate: Candidate) -> None:
-    from meshnet.core.spec.document import to_document
-
-    decision = candidate.decide(config)
-    if decision.spec is None:
-        _log_skip(request, logger, decision)
-        return
-    log_prefix = decision.pod or request.container
-    for line in decision.overrides:
-        logger.warn(f"{log_prefix}: {line}")
-    with open_pod_netns(request.netns) as namespace:
-        spec = _spec_for_namespace(decision, namespace)
-        document = to_document(spec)
-        _record(request, config, namespace, decision.pod, document)
-
-        def apply(session: Session) -> list[str]:
-            def keep(reusable: ReusablePlan) -> None:
-                if decision.spec_for(session.facts) == spec:  # unless an address has come or gone meanwhile
-                    is_named_after_pod = spec.name == candidate.name
-                    setup = Setup(reusable, encode(document), is_named_after_pod, decision.reason, decision.overrides)
-                    SavedPlans(config.state_dir).keep(_settings(config, candidate), setup)
-
-            require_mapped_uids_and_gids(spec)
-            session.on_reusable_plan = keep
-            return _debug_lines(session, session.apply(spec))
-
-        debug_lines = run_in_netns(namespace, apply, config.backend)
-    _log_success(logger, log_prefix, debug_lines, decision.reason)
-
-
-def _add_like_an_earlier_pod(request: Request, config: Config, logger: Logger, candidate: Candidate) -> bool:
-    """Repeat the setup of a pod with equal settings. Return False if there is none that fits this namespace."""
-    setup = SavedPlans(config.state_dir).find(_settings(config, candidate))
-    if setup is None:
-        return False
-
-    def repeat(session: Session) -> list[str]:
-        receipt = session.repeat(setup.reusable)
-        return _debug_lines(session, receipt) if receipt else []
-
-    document = decode(setup.document) | ({"name": candidate.name} if setup.is_named_after_pod else {})
-    with open_pod_netns(request.netns) as namespace:
-        _record(request, config, namespace, candidate.pod, document)
-        debug_lines = run_in_netns(namespace, repeat, config.backend)
-    if debug_lines:
-        log_prefix = candidate.pod or request.container
-        for line in setup.overrides:
-            logger.warn(f"{log_prefix}: {line}")
-        _log_success(logger, log_prefix, [*debug_lines, "reused the plan of an earlier pod"], setup.reason)
-    return bool(debug_lines)
-
-
-def _settings(config: Config, candidate: Candidate) -> object:
-    """Return everything that ``Candidate.decide`` reads, except the pod's name."""
-    return config.interception, candidate.manifest, candidate.source, bool(candidate.name)
-
-
-def _record(request: Request, config: Config, namespace: Namespace, pod: str, document: dict[str, Any]) -> None:
-    """Record the attachment. This comes before the rules, so that GC finds an ADD that failed."""
-    store = AttachmentStore(config.state_dir)
-    _reject_namespace_of_other_container(request, config, store, namespace)
-    place = (request.container, request.interface, request.netns, namespace.device, namespace.inode)
-    store.save(Attachment(config.network, *place, pod, document, request.arguments.get("K8S_POD_UID", "")))
-
-
-def _debug_lines(session: Session, receipt: Receipt) -> list[str]:
-    lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
-    return [*filter(None, lines), f"{len(receipt.changes.differences)} changes"]
+def _drift_error(differences: list[str]) -> CniError:
+    count = "1 difference" if len(differences) == 1 else f"{len(differences)} differences"
+    lines = [printable(line, MAX_DISPLAY_LENGTH) for line in differences[:MAX_DIFFERENCES]]
+    if len(differences) > MAX_DIFFERENCES:
+        lines.append(f"and {len(differences) - MAX_DIFFERENCES} more")
+    legend = "+ means missing, - means unexpected"
+    message = f"the pod's rules have changed ({count}; {legend}). First difference: {lines[0]}"
+    return CniError(DRIFTED, message, "\n".join(lines))
 
 
 def _log_skip(request: Request, logger: Logger, decision: Decision) -> None:
     logger.info(f"{decision.pod or request.container}: not intercepted: {decision.reason}")
-
-
-def _log_success(logger: Logger, prefix: str, debug_lines: list[str], reason: str) -> None:
-    for line in debug_lines:
-        logger.debug(f"{prefix}: {line}")
-    logger.info(f"{prefix}: intercepted: {reason}")
 
 
 def _previous_result(request: Request, config: Config) -> dict[str, Any]:
@@ -187,14 +104,6 @@ def _previous_result(request: Request, config: Config) -> dict[str, Any]:
     if config.raw.get("prevResult") is None and parse_pod_identity(request) is not None:
         return {}
     return result.require_prev_result(config.raw)
-
-
-def _spec_for_namespace(decision: Decision, namespace: Namespace) -> Spec:
-    assert decision.spec is not None
-    if decision.dual_stack is None:
-        return decision.spec
-    with namespace.entered():
-        return decision.spec_for(gather_facts(namespace.fd_ref))
 
 
 def _expected_decision(request: Request, config: Config, record: Attachment | None) -> Decision:
@@ -208,16 +117,3 @@ def _expected_decision(request: Request, config: Config, record: Attachment | No
 
         return Decision(load_data(record.spec, "recorded spec"), "recorded")
     return decide(config, request)
-
-
-def _reject_namespace_of_other_container(
-    request: Request, config: Config, store: AttachmentStore, namespace: Namespace
-) -> None:
-    """Raise CniError if the plugin has already set up this network namespace for a different container.
-
-    Namespaces are compared by both inode and path, because the kernel reuses inode numbers.
-    """
-    key = (config.network, request.container, request.interface)
-    for other in store.others_in_namespace(namespace.device, namespace.inode, exclude=key):
-        if other.container != request.container and other.netns == request.netns:
-            raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({request.netns}) already belongs to container {other.container}")

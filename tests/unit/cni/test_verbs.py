@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from meshnet.cni.plugin import verbs
+from meshnet.cni.plugin import pod_setup
 from meshnet.cni.plugin.attachments import AttachmentStore
 from meshnet.cni.plugin.config import parse_config
 from meshnet.cni.plugin.log import Logger
@@ -61,9 +61,9 @@ class Plugin:
 @pytest.fixture
 def pods(monkeypatch: pytest.MonkeyPatch) -> Pods:
     fake = Pods()
-    monkeypatch.setattr(verbs, "open_pod_netns", fake.open)
-    monkeypatch.setattr(verbs, "run_in_netns", fake.run_in_netns)
-    monkeypatch.setattr(verbs, "require_mapped_uids_and_gids", lambda _: None)
+    monkeypatch.setattr(pod_setup, "open_pod_netns", fake.open)
+    monkeypatch.setattr(pod_setup, "run_in_netns", fake.run_in_netns)
+    monkeypatch.setattr(pod_setup, "require_mapped_uids_and_gids", lambda _: None)
     return fake
 
 

@@ -1,0 +1,155 @@
+"""Writes and checks the rules of a pod in the mesh, for ADD and CHECK."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from meshnet.cni.plugin.attachments import Attachment, AttachmentStore
+from meshnet.cni.plugin.config import Config
+from meshnet.cni.plugin.id_map import require_mapped_uids_and_gids
+from meshnet.cni.plugin.log import Logger
+from meshnet.cni.plugin.plans import SavedPlans, Setup
+from meshnet.cni.plugin.pod_netns import open_pod_netns, run_in_netns
+from meshnet.cni.plugin.selection import Candidate, Decision
+from meshnet.cni.protocol import BAD_NAMESPACE, Request
+from meshnet.core.kernel.facts import gather_facts
+from meshnet.core.kernel.netns import Namespace
+from meshnet.core.model.errors import CniError
+from meshnet.core.model.plan import Receipt, ReusablePlan
+from meshnet.core.reconciler.session import Session
+from meshnet.core.spec.jsontext import decode, encode
+
+if TYPE_CHECKING:
+    from meshnet.core.model.spec import Spec
+
+
+def apply_decision(request: Request, config: Config, logger: Logger, candidate: Candidate, decision: Decision) -> None:
+    """Compile and apply the decision's spec, and save its plan for pods with equal settings."""
+    from meshnet.core.spec.document import to_document
+
+    log_prefix = decision.pod or request.container
+    for line in decision.overrides:
+        logger.warn(f"{log_prefix}: {line}")
+    with open_pod_netns(request.netns) as namespace:
+        spec = _spec_for_namespace(decision, namespace)
+        document = to_document(spec)
+        _record(request, config, namespace, decision.pod, document)
+
+        def save_plan(session: Session, reusable: ReusablePlan) -> None:
+            if decision.spec_for(session.facts) != spec:
+                return  # an address has come or gone meanwhile
+            is_named_after_pod = spec.name == candidate.name
+            setup = Setup(reusable, encode(document), is_named_after_pod, decision.reason, decision.overrides)
+            SavedPlans(config.state_dir).keep(_settings(config, candidate), setup)
+
+        def apply(session: Session) -> list[str]:
+            require_mapped_uids_and_gids(spec)
+            session.on_reusable_plan = partial(save_plan, session)
+            receipt = session.apply(spec)
+            return _debug_lines(session, receipt)
+
+        debug_lines = run_in_netns(namespace, apply, config.backend)
+    _log_success(logger, log_prefix, debug_lines, decision.reason)
+
+
+def repeat_earlier_setup(request: Request, config: Config, logger: Logger, candidate: Candidate) -> bool:
+    """Repeat the setup of a pod with equal settings. Return False if there is none that fits this namespace."""
+    setup = SavedPlans(config.state_dir).find(_settings(config, candidate))
+    if setup is None:
+        return False
+
+    def repeat(session: Session) -> list[str]:
+        receipt = session.repeat(setup.reusable)
+        return _debug_lines(session, receipt) if receipt else []
+
+    document = decode(setup.document)
+    if setup.is_named_after_pod:
+        document["name"] = candidate.name
+    with open_pod_netns(request.netns) as namespace:
+        _record(request, config, namespace, candidate.pod, document)
+        debug_lines = run_in_netns(namespace, repeat, config.backend)
+    if not debug_lines:
+        return False
+    log_prefix = candidate.pod or request.container
+    for line in setup.overrides:
+        logger.warn(f"{log_prefix}: {line}")
+    _log_success(logger, log_prefix, [*debug_lines, "reused the plan of an earlier pod"], setup.reason)
+    return True
+
+
+def find_drift(request: Request, config: Config, decision: Decision, record: Attachment | None) -> list[str]:
+    """Return a line for each difference from the decision's spec, or [] if the differences don't affect traffic."""
+    with open_pod_netns(request.netns) as namespace:
+        if record is not None and not record.is_in_namespace(namespace.device, namespace.inode):
+            raise CniError(
+                BAD_NAMESPACE,
+                f"CNI_NETNS ({request.netns}) is not the network namespace recorded for container {request.container}",
+            )
+        _reject_namespace_of_other_container(request, config, AttachmentStore(config.state_dir), namespace)
+        spec = _spec_for_namespace(decision, namespace)
+        differences = run_in_netns(namespace, lambda session: list(session.changes(spec).differences))
+        if not differences:
+            return []
+        # This loads the simulator. It can't be loaded in a session, which may be in the pod's user namespace.
+        from meshnet.cni.plugin import traffic
+
+        def confirm(session: Session) -> list[str]:
+            return differences if traffic.treats_traffic_differently(session, spec) else []
+
+        return run_in_netns(namespace, confirm)
+
+
+def _settings(config: Config, candidate: Candidate) -> object:
+    """Return everything that ``Candidate.decide`` reads, except the pod's name."""
+    return config.interception, candidate.manifest, candidate.source, bool(candidate.name)
+
+
+def _record(request: Request, config: Config, namespace: Namespace, pod: str, document: dict[str, Any]) -> None:
+    """Record the attachment. This comes before the rules, so that GC finds an ADD that failed."""
+    store = AttachmentStore(config.state_dir)
+    _reject_namespace_of_other_container(request, config, store, namespace)
+    attachment = Attachment(
+        network=config.network,
+        container=request.container,
+        interface=request.interface,
+        netns=request.netns,
+        device=namespace.device,
+        inode=namespace.inode,
+        pod=pod,
+        spec=document,
+        uid=request.arguments.get("K8S_POD_UID", ""),
+    )
+    store.save(attachment)
+
+
+def _debug_lines(session: Session, receipt: Receipt) -> list[str]:
+    lines = [f"backend {session.backend}: {session.reason}", session.lock_warning, *receipt.notices]
+    return [*filter(None, lines), f"{len(receipt.changes.differences)} changes"]
+
+
+def _log_success(logger: Logger, prefix: str, debug_lines: list[str], reason: str) -> None:
+    for line in debug_lines:
+        logger.debug(f"{prefix}: {line}")
+    logger.info(f"{prefix}: intercepted: {reason}")
+
+
+def _spec_for_namespace(decision: Decision, namespace: Namespace) -> Spec:
+    assert decision.spec is not None
+    if decision.dual_stack is None:
+        return decision.spec
+    with namespace.entered():
+        return decision.spec_for(gather_facts(namespace.fd_ref))
+
+
+def _reject_namespace_of_other_container(
+    request: Request, config: Config, store: AttachmentStore, namespace: Namespace
+) -> None:
+    """Raise CniError if the plugin has already set up this network namespace for a different container.
+
+    Namespaces are compared by both inode and path, because the kernel reuses inode numbers.
+    """
+    key = (config.network, request.container, request.interface)
+    for other in store.others_in_namespace(namespace.device, namespace.inode, exclude=key):
+        if other.container != request.container and other.netns == request.netns:
+            raise CniError(BAD_NAMESPACE, f"CNI_NETNS ({request.netns}) already belongs to container {other.container}")
