@@ -105,6 +105,7 @@ class Replacement:
         self._path = store_path(namespace)
         self._draft = self._path.with_suffix(".new")
         self._data = data
+        self._is_needless = False
         self.problem = ""
 
     def __enter__(self) -> Replacement:
@@ -115,6 +116,9 @@ class Replacement:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         except OSError as error:
             self.__exit__()
+            self._is_needless = error.errno == errno.ENOSPC and self._exists() and self._path.read_bytes() == self._data
+            if self._is_needless:  # so that a service can restart on a full disk
+                return self
             self.problem = f"cannot write to {DIRECTORY}: {error.strerror}"
             if error.errno not in UNWRITABLE_ERRNOS or self._exists():
                 hint = f"make room in {DIRECTORY.parents[1]}, and check that it is writable"
@@ -127,6 +131,8 @@ class Replacement:
                 self._draft.unlink(missing_ok=True)
 
     def commit(self) -> None:
+        if self._is_needless:
+            return
         try:
             if self._data is not None and not self.problem:
                 self._draft.replace(self._path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -25,6 +26,10 @@ from meshnet.proxy.wire.dns_rewrite import AddressRecord, rewrite
 FAMILY_OF_TYPE = {wire.A: 4, wire.AAAA: 6}
 SHORT_TTL_SECONDS = 2
 """For an answer that a change of the rules or of a file would end."""
+
+# When /run fills up, a query waits for the supervisor to move the table of names to memory.
+FULL_DISK_RETRIES = 6
+FULL_DISK_SECONDS = 0.25
 
 RCODE_MASK = 15
 MEMORY_BYTES = 8 << 20
@@ -66,10 +71,13 @@ class Responder:
         self.shared.replies_by_code[reply[3] & RCODE_MASK] += 1
         self._send(reply)
 
-    def attempt(self, step: Callable[[Any], None], argument: object) -> None:
+    def attempt(self, step: Callable[[Any], None], argument: object, retries: int = FULL_DISK_RETRIES) -> None:
         try:
             step(argument)
         except ERRORS as error:
+            if retries and isinstance(error, OSError) and error.errno == errno.ENOSPC:
+                asyncio.get_running_loop().call_later(FULL_DISK_SECONDS, self.attempt, step, argument, retries - 1)
+                return
             self.site.report_failure(self.asker, self.name, error)
             rcode = wire.REFUSED if isinstance(error, TooManyLookups) else wire.SERVER_FAILURE
             self.send(wire.build_reply(self.query, rcode=rcode))

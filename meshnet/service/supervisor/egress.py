@@ -73,6 +73,7 @@ class EgressService(Service):
         return Workers(self._count, self._start_worker)
 
     def maintain(self) -> None:
+        self._move_full_tables()
         if self._update_listeners() or not self._is_sent:
             self._send_plan(None)
             self._is_sent = True
@@ -120,19 +121,23 @@ class EgressService(Service):
                 self._namespace, self._outlet.fds() + ([health.fileno()] if health else []), worker.serve
             )
 
-    def _open_table(self) -> int:
-        fd = open_table(self._namespace, self._plan.synthetic)
-        if not lacks_room(fd):
-            return fd
-        self._log(f"warning: {DIRECTORY} is almost full, so new names stay in memory, and a restart forgets them")
-        return move_to_memory(fd)
+    def _move_full_tables(self) -> None:
+        """Move the tables of names to memory if their file system is full. Workers get them with the next plan."""
+        for cidrs, fd in self._tables.items():
+            if lacks_room(fd):
+                self._log(
+                    f"warning: {DIRECTORY} is almost full, so new names stay in memory, and a restart forgets them"
+                )
+                self._tables[cidrs] = move_to_memory(fd)
+                self._is_sent = False
 
     def _send_plan(self, controls: list[socket.socket] | None) -> None:
         assert self.workers is not None
         was_sent = self._is_sent
         self._is_sent = False
         if self._plan.synthetic not in self._tables:
-            self._tables[self._plan.synthetic] = self._open_table()
+            self._tables[self._plan.synthetic] = open_table(self._namespace, self._plan.synthetic)
+            self._move_full_tables()
         fds = [listener.fileno() for listeners in self._listeners.values() for listener in listeners]
         if self._plan.admits and not self._journal_fds:
             self._journal_fds.append(open_journal(self._namespace))
