@@ -64,6 +64,8 @@ def _header_faults(program: str, group: list[Headers]) -> Iterator[Fault]:
     fix = f"if {peer} is your load balancer or tunnel, add it to {TRUST_OPTIONS[program]} and restart the proxy"
     if refusal.is_trusted:
         fix = f"make {peer} send exactly one valid header, of the kind that the proxy expects"
+        if latest.transport == "tcp":
+            fix += '. Health checks need one too, or must send nothing, as frpc\'s do with healthCheck.type = "tcp"'
     detail = f"the last header that it refused came from {peer}: {refusal.reason}"
     yield Fault("headers-refused", latest.transport, "refuses every header", detail, fix)
 

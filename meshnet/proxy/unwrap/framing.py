@@ -64,12 +64,12 @@ class Framing:
             return self._read(link, session, data, now, is_pinned=True)
         if self._lost.has(link, now):
             self.lose(link, now)
-            raise NotAllowed(UNKNOWN_CLIENT)
+            raise NotAllowed(self._lost.reason(link) or UNKNOWN_CLIENT)
         try:
             return self._read(link, session, data, now, is_pinned=False)
-        except NotAllowed:
+        except NotAllowed as refusal:
             if self._headers == "first":  # the sender has spent its one header
-                self.lose(link, now)
+                self._lost.add(link, now, SOCKET_SECONDS, now, f"{refusal.rule} in the first datagram from its socket")
             raise
 
     def lose(self, link: Link, now: float) -> None:
