@@ -26,6 +26,7 @@ from meshnet.proxy.dns.lookup import CachingResolver as CachingResolver
 from meshnet.proxy.dns.site import Site
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS, NameTable
 from meshnet.proxy.dns.through_upstream import Upstream
+from meshnet.proxy.egress.configured_clients import open_onward
 from meshnet.proxy.egress.plan import EgressPlan
 from meshnet.proxy.egress.router import CONNECT_TIMEOUT_SECONDS as CONNECT_TIMEOUT_SECONDS
 from meshnet.proxy.egress.router import BaseRouter, note_server_address
@@ -198,6 +199,10 @@ class Gateway(Site):
         route.describe(connection)
         if route.name is not None:
             connection.address = None  # do not log the synthetic address
+        return await open_onward(router, self.events, route, connection, self._open_route)
+
+    async def _open_route(self, route: Route, connection: Connection) -> socket.socket:
+        router = self.router
 
         async def connect_onward(final: Route, addresses: tuple[str, ...]) -> socket.socket:
             if final.host != final.name:

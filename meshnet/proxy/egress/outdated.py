@@ -23,6 +23,8 @@ def _is_outdated(connection: Connection, router: Router) -> bool:
         return group is None
     try:
         route = router.route(group, connection.client, connection.destination, "tcp")
+        if connection.host and connection.host != route.name:  # the client has asked its proxy for that name
+            route = router.reroute(route, connection.host, connection.destination.port)
         if route.name and connection.address and not route.refusal:
             route = route._replace(decision=router.decide_address(route, connection.address))
         if connection.server_name and not route.refusal:

@@ -18,11 +18,13 @@ from meshnet.core.model.ports import Transport
 from meshnet.proxy.dns.failures import LookupFailed, UpstreamDown
 from meshnet.proxy.dns.synthetic_addresses import UNASSIGNED_ADDRESS
 from meshnet.proxy.egress.state import REJECT, Route, RoutingState, blames_upstream, upstreams_of
+from meshnet.proxy.local_addresses import locate
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.upstream.connect import connect, sockets_needed
 from meshnet.proxy.way_out import WayOut
+from meshnet.proxy.wire.socks import is_name
 
 CONNECT_TIMEOUT_SECONDS = 30.0
 T = TypeVar("T")
@@ -64,6 +66,17 @@ class BaseRouter(RoutingState, abc.ABC):
             decision = self._by_route(decision, sender, destination, transport)
         way = self.way(group, sender, name, is_indirect=bool(decision.via))
         return tuple.__new__(Route, (group, client, destination, transport, name, host, decision, way))  # for speed
+
+    def reroute(self, route: Route, host: str, port: int) -> Route:
+        """Return the route from the same client to a name or an address that it has asked for. Raises OSError."""
+        name = host if is_name(host) else self.names.find_name(host)
+        destination = Endpoint(route.destination.host if name else host, port)
+        if name is None and (destination.may_reach_loopback or locate(host).place != "remote"):
+            decision = Decision(Verdict.REJECT, refusal="it is this host, link-local or multicast")
+        else:
+            decision = self.decide(route.group, name, destination, route.transport)
+        way = self.way(route.group, route.way.sender, name, is_indirect=bool(decision.via))
+        return route._replace(destination=destination, name=name, host=name or host, decision=decision, way=way)
 
     def _by_route(self, decision: Decision, sender: Sender | None, target: Endpoint, transport: Transport) -> Decision:
         """Return the decision without its upstream if the sender's route exempts the target from that."""

@@ -44,6 +44,7 @@ class Router(BaseRouter):
             self.usage.forget_names()
         self.plan = plan
         self.lookups.follow_plan()
+        self.upstream_ports = {upstream.port for upstream in plan.upstreams.values() if not isinstance(upstream, str)}
         groups = plan.groups.values()
         lists = {rule.upstreams for group in groups for spec in group.specs for rule in spec.rules if rule.via}
         self.upstreams.follow({name: plan.upstreams[name] for via in lists for name in via if name in plan.upstreams})

@@ -10,6 +10,7 @@ from meshnet.core.model.errors import NotAllowed
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.server import serve_stream
+from meshnet.proxy.egress.configured_clients import open_onward
 from meshnet.proxy.egress.router import CONNECT_TIMEOUT_SECONDS, note_server_address
 from meshnet.proxy.egress.routes import Route, Router
 from meshnet.proxy.egress.state import blames_upstream
@@ -68,12 +69,15 @@ class EgressAdmitter(Admitter):
             return
         if router.events.log is not None:
             router.find_owner(connection, group)
-        if router.checks_server_names(group):
-            connection.filter = HelloFilter(partial(self._check_server_name, connection, route), strict=True)
-        if not self._connect_without_task(connection, route):
+        self._set_filter(connection, route)
+        if route.destination.port in router.upstream_ports or not self._connect_without_task(connection, route):
             connection.connect_task = asyncio.create_task(
                 self._open.connect(connection, partial(self._open_upstream, route))
             )
+
+    def _set_filter(self, connection: Connection, route: Route) -> None:
+        if self._router.checks_server_names(route.group):
+            connection.filter = HelloFilter(partial(self._check_server_name, connection, route), strict=True)
 
     def _connect_without_task(self, connection: Connection, route: Route) -> bool:
         """Start the connection if it needs no lookup and no more than a SOCKS handshake. A task costs as much again."""
@@ -116,6 +120,11 @@ class EgressAdmitter(Admitter):
             self._open.events.announce(connection)
 
     async def _open_upstream(self, route: Route, connection: Connection) -> None:
+        connection.upstream = await open_onward(self._router, self._open.events, route, connection, self._open_route)
+
+    async def _open_route(self, route: Route, connection: Connection) -> socket.socket:
+        self._set_filter(connection, route)
+
         async def connect(final: Route, addresses: tuple[str, ...]) -> socket.socket:
             nonlocal route
             route = final
@@ -123,13 +132,14 @@ class EgressAdmitter(Admitter):
             return await self._router.connect(final, addresses, partial(self._reserve, connection))
 
         try:
-            connection.upstream = await self._router.open(route, connect)
+            onward = await self._router.open(route, connect)
         except OSError as error:
             self._log_failure(connection, route, error)
             raise
         if not route.via:
             self._pool.resize(connection, 2)
-            note_server_address(connection, connection.upstream)
+            note_server_address(connection, onward)
+        return onward
 
     def _reserve(self, connection: Connection, onward_sockets: int) -> None:
         if not self._pool.resize(connection, 1 + onward_sockets):

@@ -158,9 +158,14 @@ async def _connect_through_proxy(
     return forward_request(await connect_to_proxy(proxy, way), proxy, host, port, on_failure, may_name)
 
 
+async def proxy_addresses(proxy: ProxyAddress, way: WayOut) -> tuple[str, ...]:
+    """Return the addresses of the proxy's host. Raises OSError."""
+    return await _PROXY_ADDRESSES.resolve(proxy.host, way if way.confinement else OWN_WAY)
+
+
 async def connect_to_proxy(proxy: ProxyAddress, way: WayOut = OWN_WAY) -> socket.socket:
     """Return a plain socket connected to the proxy. For an https proxy, TLS is handled in the background."""
-    addresses = await _PROXY_ADDRESSES.resolve(proxy.host, way if way.confinement else OWN_WAY)
+    addresses = await proxy_addresses(proxy, way)
     sock = await connect_to_any(addresses, proxy.port, way)
     if proxy.scheme != "https":
         return sock
