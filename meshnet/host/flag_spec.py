@@ -22,12 +22,17 @@ from meshnet.core.spec.host_fields import SENDERS
 from meshnet.core.spec.nodes import Mapping, to_node
 from meshnet.core.spec.shapes import ScalarList
 from meshnet.host.user_files import read_text
-from meshnet.proxy.policy.access import Rule, parse_rules
+from meshnet.proxy.policy.access import Rule, RuleIndex, parse_rules
 from meshnet.proxy.policy.file import parse_policy
+from meshnet.proxy.policy.no_proxy import is_exact_name, parse_direct
 from meshnet.proxy.policy.overlap import common_rules
+from meshnet.proxy.policy.rule_warnings import OVERRIDDEN, overriding_rule
 
 UPSTREAM = "upstream"
 MAX_NAME_LENGTH = 63
+MAX_PORT_RULES = 50
+"""With more different ports than this, entries share rules, because a spec has room for only 1,000."""
+
 USER_IDS = re.compile(r"\*|\d.*")
 OPTIONS = {"users": "--from-user", "interfaces": "--from-interface", "containers": "--from-container"}
 
@@ -38,7 +43,7 @@ METADATA = "169.254.0.0/16"
 """The part of ``link`` that a host forwards to, as for a cloud's metadata service."""
 
 NO_SITE = Rule("", "*.invalid")
-"""These names never exist. Denying them keeps DNS with meshnet, in case the sender's resolver is a closed address."""
+"""These names never exist. Denying them makes meshnet answer the sender's DNS, even if all entries are addresses."""
 
 Patterns = tuple[list[Rule], list[Rule]]
 
@@ -130,6 +135,23 @@ def read_patterns(flags: Flags) -> Patterns:
     return allow, deny
 
 
+def flag_warnings(flags: Flags, patterns: Patterns) -> Iterator[str]:
+    """Yield a warning for each entry that may match less than the user expects."""
+    allow, deny = patterns
+    denied = RuleIndex(deny)
+    direct = [rule for text in flags.direct for rule in parse_direct(text)]
+    by_label: dict[str, list[Rule | None]] = {}
+    for entry in allow + direct:
+        by_label.setdefault(entry.label, []).append(_covering_entry(entry, denied))
+    for label, denials in by_label.items():
+        if denials[0] and all(denials):
+            yield OVERRIDDEN.format(label, denials[0].label)
+    hosts = {entry.host for entry in direct}
+    exact_names = (str(entry.host) for entry in direct if is_exact_name(entry) and f"*.{entry.host}" not in hosts)
+    if domain := next((name for name in exact_names if name.count(".") == 1), None):
+        yield f"--direct {domain} leaves its subdomains to the proxy; to include them, write .{domain}"
+
+
 def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> list[dict[str, Any]]:
     direct = _direct_patterns(flags, patterns[0])
     return [
@@ -142,10 +164,16 @@ def _rules(flags: Flags, senders: dict[str, list[str]], patterns: Patterns) -> l
 def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: list[str]) -> Iterator[dict[str, Any]]:
     """Yield the rules for one kind of sender, without ``from``. Only an entry that names them opens ``closed``."""
     allow, deny = patterns
-    named_direct, remote_direct = direct
+    named_direct = _without_covered(direct[0], deny)
+    remote_direct = _without_covered(direct[1], deny + named_direct)
+    allow = _without_covered(allow, deny + named_direct)
+    allows_some = bool(allow or named_direct)
     relayed, allowed, unproxied = _actions(flags, has_denials=bool(deny))
     only_denies = bool(deny) and not (flags.is_confined or flags.proxy or flags.is_logged)
-    if only_denies and not any("domains" in to for to in _targets(deny)):
+    allows_only_addresses = (
+        flags.is_confined and allows_some and all(isinstance(rule.host, Cidr) for rule in allow + named_direct)
+    )
+    if (only_denies or allows_only_addresses) and not any(map(_is_domain, deny)):
         deny = [*deny, NO_SITE]
     metadata = [METADATA] if flags.is_confined and "link" not in closed else []
     yield from _each(deny, {"action": "reject"})
@@ -159,13 +187,30 @@ def _sender_rules(flags: Flags, patterns: Patterns, direct: Patterns, closed: li
     else:
         yield from _each(allow, allowed)
     if flags.is_confined:
-        if not allow:  # a rule with domains makes the proxy answer DNS, so that no name gets out
+        if not allows_some:  # a rule with domains makes the proxy answer DNS, so that no name gets out
             yield {"to": {"domains": ["*"]}, "action": "reject"}
         closed = ["any", *closed]
     elif not only_denies:
         yield relayed
     yield from _rejection(metadata)
     yield from _rejection(closed)
+
+
+def _without_covered(entries: list[Rule], earlier: list[Rule]) -> list[Rule]:
+    """Return the entries that can still match after the ``earlier`` ones."""
+    index = RuleIndex(earlier)
+    return [entry for entry in entries if _covering_entry(entry, index) is None]
+
+
+def _covering_entry(entry: Rule, earlier: RuleIndex) -> Rule | None:
+    covering = overriding_rule(entry, earlier)
+    if covering and covering.host == "*" and isinstance(entry.host, Cidr):
+        return None  # ``any`` leaves out this host and link-local addresses
+    return covering
+
+
+def _is_domain(entry: Rule) -> bool:
+    return isinstance(entry.host, str) and entry.host != "*"
 
 
 def _actions(flags: Flags, *, has_denials: bool) -> tuple[dict[str, str], dict[str, str], dict[str, str]]:
@@ -189,7 +234,7 @@ def _direct_patterns(flags: Flags, allow: list[Rule]) -> Patterns:
     """Return the allowed part of ``--direct``. The second list must not open what ``CLOSED_TOO`` closes."""
     if flags.direct and flags.proxy is None:
         raise UsageError("--direct needs --proxy", hint="leave it out, because all connections are direct without one")
-    entries = [rule for text in flags.direct for rule in parse_rules(text, "--direct")]
+    entries = [rule for text in flags.direct for rule in parse_direct(text)]
     named = [rule for rule in entries if not rule.is_from_keyword]
     private = [rule for rule in entries if rule.is_from_keyword]
     if not flags.is_confined:
@@ -219,14 +264,36 @@ def _checked(key: str, texts: Sequence[str]) -> list[str]:
 
 
 def _targets(rules: Sequence[Rule]) -> Iterator[dict[str, list[str]]]:
-    """Yield a ``to`` for each range of ports."""
+    """Yield a ``to`` for each range of ports, or fewer if there are many."""
+    if len({rule.ports for rule in rules}) > MAX_PORT_RULES:
+        yield from _shared_targets(rules)
+        return
+    for ports, lists in _hosts_by_ports(rules).items():
+        yield {key: list(entries) for key, entries in lists.items()} | ({"ports": [str(ports)]} if ports else {})
+
+
+def _shared_targets(rules: Sequence[Rule]) -> Iterator[dict[str, list[str]]]:
+    """Yield one ``to`` for all domains with ports, and one for all ports that have the same addresses."""
+    yield from _targets([rule for rule in rules if rule.ports is None])
+    with_ports = [rule for rule in rules if rule.ports]
+    if domains := dict.fromkeys(f"{rule.host}:{rule.ports}" for rule in with_ports if _is_domain(rule)):
+        yield {"domains": list(domains)}
+    ports_by_cidrs: dict[tuple[str, ...], list[str]] = {}
+    for ports, lists in _hosts_by_ports(with_ports).items():
+        if "cidrs" in lists:
+            ports_by_cidrs.setdefault(tuple(sorted(lists["cidrs"])), []).append(str(ports))
+    for cidrs, port_list in ports_by_cidrs.items():
+        yield {"cidrs": list(cidrs), "ports": port_list}
+
+
+def _hosts_by_ports(rules: Sequence[Rule]) -> dict[PortRange | None, dict[str, dict[str, None]]]:
+    """Return the ``cidrs`` and the ``domains`` for each range of ports, as ordered sets."""
     by_ports: dict[PortRange | None, dict[str, dict[str, None]]] = {}
     for rule in rules:
-        is_everything = rule.host == "*"
-        key = "cidrs" if is_everything or isinstance(rule.host, Cidr) else "domains"
-        by_ports.setdefault(rule.ports, {}).setdefault(key, {})["any" if is_everything else str(rule.host)] = None
-    for ports, lists in by_ports.items():
-        yield {key: list(entries) for key, entries in lists.items()} | ({"ports": [str(ports)]} if ports else {})
+        key = "domains" if _is_domain(rule) else "cidrs"
+        host = "any" if rule.host == "*" else str(rule.host)
+        by_ports.setdefault(rule.ports, {}).setdefault(key, {})[host] = None
+    return by_ports
 
 
 def _upstreams(flags: Flags) -> dict[str, Any]:

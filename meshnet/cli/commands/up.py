@@ -42,7 +42,7 @@ WATCHER_EVENTS = ("watching", "waiting")
     "--direct",
     multiple=True,
     metavar="HOSTS",
-    help="With --proxy: reach these hosts without it. Takes the patterns of --allow.",
+    help="With --proxy: reach these hosts without it. Takes the patterns of --allow, or the value of NO_PROXY.",
 )
 @click.option(
     "--resolver",
@@ -134,7 +134,9 @@ def _read_flags(
 def _print_spec(flags: flag_spec.Flags, output_format: str) -> None:
     from meshnet.core.spec.dump import to_document, to_yaml
 
-    spec = flag_spec.build_spec(flags)
+    patterns = flag_spec.read_patterns(flags)
+    spec = flag_spec.build_spec(flags, patterns)
+    print_warnings(tuple(flag_spec.flag_warnings(flags, patterns)))
     if flags.proxy and flags.proxy.password:
         spec = replace(spec, upstreams=(replace(spec.upstreams[0], password_file=PRINTED_PASSWORD_FILE),))
         output.print_notes((f"a spec holds no password, so write it to {PRINTED_PASSWORD_FILE} beside the spec",))

@@ -144,9 +144,10 @@ class _Writer:
         if blocks_all and THIS_HOST not in left_out:
             parts.append(f"even to {THIS_HOST}")
         exceptions = self._exceptions(selector, exemptions)
-        exceptions += (
-            self._domains(other) for other in by_name if other.action == "direct" and other not in exemptions
-        )
+        if _may_take_names(selector) or self._domains(capture):
+            exceptions += (
+                self._domains(other) for other in by_name if other.action == "direct" and other not in exemptions
+            )
         if selector.direction == "out" and self._list.proxy:
             exceptions.insert(0, "the proxy")
         if exceptions or still_open:
@@ -189,6 +190,8 @@ class _Writer:
             ):
                 network_lists.append(own.destinations.listed)
                 size += self._sizes.get(capture.origin) or _count(own.destinations.listed)
+                if _may_take_names(scope) and (domains := self._domains(capture)):
+                    others.append(domains)
             else:
                 others.append(self._phrase(replace(capture, selector=own)))
         sources = Addresses.union(source_lists)
@@ -277,6 +280,12 @@ def _unwrap_line(entry: UnwrapEntry) -> str:
     listeners, targets = (_join([str(sockets) for sockets in some], "or") for some in (entry.listen, entry.to))
     verb = "are" if len(entry.transports) > 1 else "is"
     return f"{transports} to {listeners} {verb} unwrapped and sent to {targets}{place}"
+
+
+def _may_take_names(selector: Selector) -> bool:
+    """Return False for a rule that only takes this host and link-local addresses, which no name opens."""
+    places = selector.destinations
+    return places is None or bool(places.remote) or places.listed - ON_LINK != Addresses()
 
 
 def _to_anywhere(selector: Selector) -> Selector:

@@ -6,6 +6,7 @@ from meshnet.core.model.cidr import LOOPBACK, Cidr
 from meshnet.proxy.policy.access import SYNTHETIC_CIDRS, Rule, RuleIndex
 
 DNS_PORT = 53
+OVERRIDDEN = "{} has no effect: {} overrides it; narrow or remove the deny rule"
 LOCAL_CIDRS = (*LOOPBACK.values(), Cidr(4, 0, 32), Cidr(6, 0, 128))
 
 
@@ -21,10 +22,10 @@ def rule_warnings(
 def _allow_warnings(allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Collection[int]) -> Iterator[str]:
     deny_index = RuleIndex(deny)
     effective_keywords = {
-        rule.label for rule in allow if rule.is_from_keyword and not _overriding_rule(rule, deny_index)
+        rule.label for rule in allow if rule.is_from_keyword and not overriding_rule(rule, deny_index)
     }
     for rule in allow:
-        if _is_local(rule):
+        if is_localhost(rule):
             if not any(map(rule.covers, host_ports)):
                 port = rule.ports.first if rule.ports and rule.ports.first == rule.ports.last else "PORT"
                 yield (
@@ -35,15 +36,15 @@ def _allow_warnings(allow: Sequence[Rule], deny: Sequence[Rule], host_ports: Col
             yield _dns_warning(rule)
         elif _is_within(rule, SYNTHETIC_CIDRS):
             yield f"{rule.label} has no effect on connections by address: the sandbox reserves it; connect by name"
-        elif rule.label not in effective_keywords and (deny_rule := _overriding_rule(rule, deny_index)):
-            yield f"{rule.label} has no effect: {deny_rule.label} overrides it; narrow or remove the deny rule"
+        elif rule.label not in effective_keywords and (deny_rule := overriding_rule(rule, deny_index)):
+            yield OVERRIDDEN.format(rule.label, deny_rule.label)
 
 
 def _deny_warnings(
     deny: Sequence[Rule], host_ports: Collection[int], *, refuses_all: bool, has_proxy: bool
 ) -> Iterator[str]:
     for rule in deny:
-        if _is_local(rule):
+        if is_localhost(rule):
             if ports := sorted(filter(rule.covers, host_ports)):
                 yield f"{rule.label} has no effect on --host-port {ports[0]}; remove that option to block the port"
             elif not has_proxy or isinstance(rule.host, str):  # a CIDR keeps a proxy from reaching its own localhost
@@ -57,7 +58,7 @@ def _deny_warnings(
             yield f"{rule.label} has no effect: every host is refused already; allow `*` to permit the rest"
 
 
-def _is_local(rule: Rule) -> bool:
+def is_localhost(rule: Rule) -> bool:
     if isinstance(rule.host, str):
         return rule.host.rpartition(".")[2] == "localhost" or rule.host == "ip6-localhost"
     return _is_within(rule, LOCAL_CIDRS)
@@ -75,7 +76,7 @@ def _dns_warning(rule: Rule) -> str:
     return f"{rule.label} has no effect: the sandbox answers all DNS queries itself; write rules for the names instead"
 
 
-def _overriding_rule(rule: Rule, deny: RuleIndex) -> Rule | None:
+def overriding_rule(rule: Rule, deny: RuleIndex) -> Rule | None:
     """Return a deny rule that matches everything that ``rule`` does."""
     first, last = (rule.ports.first, rule.ports.last) if rule.ports else (None, None)
     if isinstance(rule.host, str):

@@ -66,6 +66,8 @@ class SpecArguments:
     def _read_flags(self, flags: flag_spec.Flags) -> HostSpec:
         allow, deny = patterns = flag_spec.read_patterns(flags)
         spec = flag_spec.build_spec(flags, patterns)
+        for warning in flag_spec.flag_warnings(flags, patterns):
+            say(f"warning: {warning}")
         self._access = AccessRules(RuleIndex(allow), RuleIndex(deny), flags.is_confined)
         return spec
 

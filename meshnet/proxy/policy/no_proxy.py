@@ -1,0 +1,43 @@
+"""Read the value of ``--direct``, which has the patterns of ``--allow`` or is a copy of ``NO_PROXY``.
+
+The two differ on ``example.org``, which in ``NO_PROXY`` includes its subdomains. That would send more traffic past the
+proxy, so it holds only in a list that names localhost. ``NO_PROXY`` nearly always does, and ``--direct`` never needs to.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from meshnet.proxy.policy.access import Rule, parse_rules
+from meshnet.proxy.policy.rule_warnings import is_localhost
+
+ORIGIN = "--direct"
+LEADING_DOT = re.compile(r"\.(\w.*)")
+ADDRESS_WILDCARD = re.compile(r"((?:[0-9]{1,3}\.){1,3})\*(?:\.\*){0,2}")
+
+
+def parse_direct(text: str) -> list[Rule]:
+    """Return the entries, without those for localhost, which is never intercepted. Raises UsageError."""
+    patterns = [pattern for entry in text.replace(",", " ").split() for pattern in _as_patterns(entry)]
+    listed = parse_rules(" ".join(patterns), ORIGIN) if patterns else ()
+    rules = [rule for rule in listed if not is_localhost(rule)]
+    if len(rules) < len(listed):
+        rules += [replace(rule, host=f"*.{rule.host}") for rule in rules if is_exact_name(rule)]
+    return rules
+
+
+def is_exact_name(rule: Rule) -> bool:
+    return isinstance(rule.host, str) and not rule.host.startswith("*")
+
+
+def _as_patterns(entry: str) -> list[str]:
+    """Return ``.example.org`` or ``192.168.*`` in the syntax of ``--allow``, and any other entry unchanged."""
+    if domain := LEADING_DOT.fullmatch(entry):
+        name, colon, ports = domain[1].partition(":")
+        return [f"{name.removesuffix('.')}.{colon}{ports}", f"*{entry}"]  # with a final dot, it is never a keyword
+    if wildcard := ADDRESS_WILDCARD.fullmatch(entry):
+        octets = wildcard[1].count(".")
+        zeros = ".".join("0" * (4 - octets))
+        return [f"{wildcard[1]}{zeros}/{8 * octets}"]
+    return [entry]
