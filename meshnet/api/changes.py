@@ -137,7 +137,8 @@ def _emptied_list(update: applied_specs.Update, spec: AnySpec) -> UsageError | N
         return None
     from meshnet.service.watch import emptied_lists, list_files
 
-    return next(map(list_files.emptied_error, emptied_lists.previous_lists(spec, update.before.specs)), None)
+    emptied = emptied_lists.previous_lists(spec, update.before.specs)
+    return next((list_files.emptied_error(location) for location, _ in emptied), None)
 
 
 def _apply(update: applied_specs.Update, limits: tuple[str, ...], summary: tuple[str, ...], *, reset: bool) -> Changes:

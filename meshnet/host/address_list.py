@@ -28,7 +28,8 @@ def parse_list(text: str, path: str, name: str) -> ListFile:
     if problems := [f"{name}:{problem}" for problem in read(text, entries)]:
         raise SpecError(problems)
     is_meant_empty = not entries.count and any(map(_is_empty_marker, io.StringIO(text, newline=None)))
-    return ListFile(path, entries.addresses(), entries.count, is_meant_empty, tuple(sorted(entries.any_families)))
+    any_families = tuple(sorted(entries.any_families))
+    return ListFile(path, entries.addresses(), entries.count, is_meant_empty, any_families, is_mixed=entries.is_mixed)
 
 
 def _read_json(text: str, entries: Entries) -> Iterator[str]:

@@ -57,7 +57,15 @@ def parse_domain_list(text: str | bytes, path: str, name: str) -> ListFile:
         raise SpecError(f"{name}: {_too_many()}")
     count = entries.count if has_names else 0
     is_meant_empty = reader.has_empty_marker and not has_names
-    return ListFile(path, count=count, is_meant_empty=is_meant_empty, domains=domains, notes=notes, omission=omission)
+    return ListFile(
+        path,
+        count=count,
+        is_meant_empty=is_meant_empty,
+        domains=domains,
+        notes=notes,
+        omission=omission,
+        is_mixed=entries.is_mixed,
+    )
 
 
 class _Reader:

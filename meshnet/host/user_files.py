@@ -26,6 +26,7 @@ Document = Mapping[str, Any]
 """The content of a spec file, as Python data."""
 SpecInput = AnySpec | Document | File
 BPF_TERMINATOR = re.compile(rb"(match bpf [\d ,]*+)\0")  # iptables -L prints a NUL byte after a BPF program
+BINARY_RULE_SET = re.compile(rb"SRS[\x00-\x08]")  # sing-box's signature, and a version
 STDIN_NAME = "<stdin>"
 STREAMS = ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
 MAX_FILE_BYTES = 64 * 1024 * 1024
@@ -142,6 +143,8 @@ def read_list(directory: Path, path: str, *, of_domains: bool = False) -> ListFi
         raise UsageError(f"cannot read {file} ({error.strerror})", "use a path relative to the spec") from error
     if len(data) > limit:
         raise UsageError(f"{file} is larger than {limit >> 20} MiB", f"check that it is a list of {entry}s")
+    if BINARY_RULE_SET.match(data):
+        raise UsageError(f"{file} is a binary rule set", "convert it to JSON with `sing-box rule-set decompile`")
     data = _from_wide_encoding(data)
     if b"\0" in data:
         raise UsageError(f"{file} is not text", f"use a text file with one {entry} on each line")

@@ -74,6 +74,7 @@ class ListFile:
     ``domains`` is None in a file of CIDRs. ``subdomains`` is as in the spec, and None if it is not set.
     ``notes`` name the entries that were left out. ``omission``: the names that the list seems to mean, but lacks.
     ``stamp``: the state in which the file of a long list was read. While it holds, the file isn't read again.
+    ``is_mixed``: the file is a rule set that also has entries of the other kind.
     """
 
     path: str
@@ -86,6 +87,16 @@ class ListFile:
     notes: tuple[str, ...] = ()
     omission: Omission | None = None
     stamp: str = ""
+    is_mixed: bool = False
+
+    @property
+    def of_domains(self) -> bool:
+        return self.domains is not None
+
+    @property
+    def key(self) -> tuple[str, bool]:
+        """Identifies the content. One rule set can supply both a list of domains and a list of CIDRs."""
+        return self.path, self.of_domains
 
     def with_content(self, content: ListFile) -> ListFile:
         """Return this use of a file, with the entries of ``content``."""

@@ -32,22 +32,22 @@ def decode_host(root: Mapping, file: str, read_list: ListReader) -> HostSpec:
     decoder = Decoder(file, unknown_key_hint)
     spec: HostSpec = decoder.decode_kind(HOST, root, HOST_KIND, HOST_KIND)
     decoder.report_conflicts(find_conflicts(spec))
-    lists: dict[str, ListFile] = {}
+    lists: dict[tuple[str, bool], ListFile] = {}
     bad_lines: list[str] = []
     entry_count = 0
     for path, entry in list_files(spec):
         is_hopeless = len(decoder.problems) + len(bad_lines) > MAX_PROBLEMS or entry_count > MAX_ENTRIES
-        if entry.path in lists or is_hopeless:
+        if entry.key in lists or is_hopeless:
             continue
-        lists[entry.path] = entry
+        lists[entry.key] = entry
         line = spec.source.line_number(path)
         try:
-            lists[entry.path] = _read(read_list, entry)
+            lists[entry.key] = _read(read_list, entry)
         except UsageError as error:
             decoder.problems.append(Problem(line, path, error.message, error.hint))
         except SpecError as error:
             bad_lines += error.problems
-        entry_count += lists[entry.path].count
+        entry_count += lists[entry.key].count
         if entry_count > MAX_ENTRIES:
             message = f"the lists have more than {MAX_ENTRIES:,} entries together"
             hint = "merge them into larger CIDRs" if entry.domains is None else "use fewer or shorter lists"
@@ -55,7 +55,7 @@ def decode_host(root: Mapping, file: str, read_list: ListReader) -> HostSpec:
     if decoder.problems or bad_lines:
         problems = sorted(decoder.problems, key=lambda problem: problem.line)
         raise SpecError([*(problem.text(file) for problem in problems), *bad_lines])
-    return map_lists(spec, lambda entry: entry.with_content(lists[entry.path]))
+    return map_lists(spec, lambda entry: entry.with_content(lists[entry.key]))
 
 
 def _read(read_list: ListReader, entry: ListFile) -> ListFile:
@@ -112,10 +112,10 @@ def validate_host(spec: HostSpec, read_list: ListReader | None = None) -> HostSp
         raise SpecError(f"HostSpec: a field has the wrong type ({error})") from error
     if problems:
         raise SpecError([f"HostSpec.{problem}" for problem in problems])
-    lists = {entry.path: entry for _, entry in list_files(spec)}
+    lists = {entry.key: entry for _, entry in list_files(spec)}
 
     def content(path: str, *, of_domains: bool = False) -> ListFile:
-        entry = lists[path]
+        entry = lists.get((path, of_domains)) or lists[path, not of_domains]
         entry = replace(entry, domains=entry.domains if of_domains else None)
         has_only_path = replace(entry, domains=entry.domains or None, subdomains=None) == ListFile(path)
         return _read(read_list, entry) if read_list and has_only_path else entry
@@ -134,14 +134,14 @@ def _find_unwritten_problems(spec: HostSpec) -> Iterator[str]:
     """Check the values that a document doesn't show."""
     if (spec.routing.table, spec.routing.reply_table) != (Routing().table, Routing().reply_table):
         yield "routing: only kind: Interception can choose routing tables: leave table and reply_table unset"
-    lists: dict[str, ListFile] = {}
+    lists: dict[tuple[str, bool], ListFile] = {}
     for path, entry in list_files(spec):
-        if entry.path in lists:
-            if entry.with_content(lists[entry.path]) != entry.with_content(entry):
+        if entry.key in lists:
+            if entry.with_content(lists[entry.key]) != entry.with_content(entry):
                 yield f"{path}: another list has the same path and other addresses: give each list its own path"
         elif not (is_normalised(entry.addresses.ipv4, 32) and is_normalised(entry.addresses.ipv6, 128)):
             yield f"{path}: the ranges are not sorted and merged: build them with Addresses.of"
-        lists.setdefault(entry.path, entry)
+        lists.setdefault(entry.key, entry)
 
 
 def is_normalised(ranges: Ranges, bits: int) -> bool:

@@ -98,7 +98,11 @@ def in_host(spec: HostSpec) -> Iterator[Note]:
     for index, rule in enumerate(spec.rules):
         yield from _in_rule(rule, f"rules[{index}]")
         yield from _in_domains(rule, f"rules[{index}]")
+    used_lists = {entry.key for _, entry in list_files(spec)}
     for path, entry in list_files(spec):
+        if entry.is_mixed and (entry.path, not entry.of_domains) not in used_lists:
+            kind, field = ("addresses", "to.files") if entry.of_domains else ("names", "to.domainFiles")
+            yield path, f"{entry.path}: its {kind} are left out; to use them, add the file to {field} too"
         if entry.looks_failed:
             yield path, f"{entry.path} has no entries, so it matches nothing; fill it, or remove it from the rule"
         yield from ((path, f"{entry.path}: {note}") for note in entry.notes)

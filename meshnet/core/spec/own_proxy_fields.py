@@ -159,12 +159,6 @@ def find_own_proxy_conflicts(spec: HostSpec) -> Iterator[Conflict]:
             yield Conflict(f"{path}.passwordFile", "a password needs a user", "add user", (path,))
     for index, entry in enumerate(spec.unwrap):
         yield from _check_unwrap(entry, spec.unwrap[:index], f"unwrap[{index}]")
-    address_lists = {file.path for rule in spec.rules for file in rule.to.files}
-    for index, rule in enumerate(spec.rules):
-        if address_lists.intersection(file.path for file in rule.to.domain_files):
-            message = "the file is also in to.files"
-            hint = "keep names and addresses in separate files"
-            yield Conflict(f"rules[{index}].to.domainFiles", message, hint, ())
 
 
 def _check_rule(spec: HostSpec, rule: HostRule, path: str) -> Iterator[Conflict]:

@@ -29,23 +29,30 @@ def to_record(spec: AnySpec, appendix: Appendix | None = None) -> dict[str, Any]
 
     Long lists of domains are added to the ``appendix``, if there is one, so that a reader can skip them.
     """
-    lists = {entry.path: entry for _, entry in list_files(spec)} if isinstance(spec, HostSpec) else {}
+    entries = {entry.key: entry for _, entry in list_files(spec)} if isinstance(spec, HostSpec) else {}
+    lists: dict[str, dict[str, object]] = {}
+    for (path, of_domains), entry in entries.items():
+        packed = _pack_list(entry, appendix)
+        if of_domains and (path, False) in entries:
+            packed = {"as_domains": packed}
+        lists.setdefault(path, {}).update(packed)
     source = spec.source
     return {
         "spec": to_document(spec),
-        "lists": {
-            path: {
-                "count": entry.count,
-                "ipv4": _pack(entry.addresses.ipv4, 32),
-                "ipv6": _pack(entry.addresses.ipv6, 128),
-                **({} if entry.domains is None else _pack_domains(entry.domains, appendix)),
-                **{key: getattr(entry, key) for key in ("notes", "omission", "stamp") if getattr(entry, key)},
-                **({"meant_empty": True} if entry.is_meant_empty else {}),
-                **({"any": list(entry.any_families)} if entry.any_families else {}),
-            }
-            for path, entry in lists.items()
-        },
+        "lists": lists,
         "source": {"file": source.file, "keys": dict(source.key_lines), "rules": [*source.item_lines.get("rules", ())]},
+    }
+
+
+def _pack_list(entry: ListFile, appendix: Appendix | None) -> dict[str, object]:
+    return {
+        "count": entry.count,
+        "ipv4": _pack(entry.addresses.ipv4, 32),
+        "ipv6": _pack(entry.addresses.ipv6, 128),
+        **({} if entry.domains is None else _pack_domains(entry.domains, appendix)),
+        **{key: getattr(entry, key) for key in ("notes", "omission", "stamp", "is_mixed") if getattr(entry, key)},
+        **({"meant_empty": True} if entry.is_meant_empty else {}),
+        **({"any": list(entry.any_families)} if entry.any_families else {}),
     }
 
 
@@ -54,6 +61,8 @@ def from_record(record: Any, name: str, appendix: bytes | memoryview = b"") -> A
 
     def read_list(path: str, *, of_domains: bool = False) -> ListFile:
         entry = record["lists"][path]
+        if of_domains:
+            entry = entry.get("as_domains", entry)
         addresses = Addresses(_unpack(entry["ipv4"], 32), _unpack(entry["ipv6"], 128))
         domains = _unpack_domains(entry, appendix) if of_domains else None
         any_families = tuple(family for family in FAMILIES if family in entry.get("any", ()))
@@ -63,7 +72,7 @@ def from_record(record: Any, name: str, appendix: bytes | memoryview = b"") -> A
         notes = tuple(map(str, entry.get("notes", ())))
         stamp = str(entry.get("stamp", ""))
         omission = next((omission for omission in get_args(Omission) if omission == entry.get("omission")), None)
-        return replace(content, notes=notes, omission=omission, stamp=stamp)
+        return replace(content, notes=notes, omission=omission, stamp=stamp, is_mixed=entry.get("is_mixed") is True)
 
     try:
         document, source = record["spec"], record["source"]

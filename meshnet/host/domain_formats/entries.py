@@ -40,6 +40,7 @@ class Entries(Packer):
         super().__init__()
         self.line_number = 0
         self.exceptions = 0
+        self.is_mixed = False
         self._first_exception = ""
         self._unusable: Counter[Unusable] = Counter()
         self._examples: dict[Unusable, list[str]] = {}

@@ -9,11 +9,9 @@ from typing import Any
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.packed_domains import BELOW, EXACT, WHOLE
 from meshnet.host.domain_formats.entries import Entries, Unusable
+from meshnet.host.list_formats.sing_box import ALTERNATIVES
 
-UNUSABLE = {"domain_keyword": Unusable.PARTIAL, "domain_regex": Unusable.PARTIAL, "ip_cidr": Unusable.ADDRESS}
-ALTERNATIVES = frozenset(("domain", "domain_suffix", *UNUSABLE))
-"""A rule matches if one of these does. Every other key narrows or inverts it."""
-
+UNUSABLE = {"domain_keyword": Unusable.PARTIAL, "domain_regex": Unusable.PARTIAL}
 EXPECTED = 'use JSON such as {"rules": [{"domain_suffix": ["example.org"]}]}, or one name on each line'
 
 
@@ -48,6 +46,8 @@ def _add_values(entries: Entries, key: str, values: object) -> None:
     for text in _take_texts(values):
         if key in UNUSABLE:
             entries.leave_out(UNUSABLE[key], f"{key} {text}")
+        elif key == "ip_cidr":
+            entries.is_mixed = True
         elif key == "domain":
             entries.add_name(text, EXACT, text)
         else:

@@ -6,17 +6,18 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import permutations
+from typing import TypeGuard
 
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.text import printable
 from meshnet.host.list_formats.entries import ADDRESS, ENTRY, Entries
 from meshnet.host.list_formats.rows import names_range
+from meshnet.host.list_formats.sing_box import NAME_KEYS, require_plain_rule
 
 CONVERT = "extract the addresses with jq, one on each line"
 OTHER_MEANING = re.compile(r"invert|source_|src_|exclu|except", re.IGNORECASE)
 """Keys that make addresses something else than destinations, as in a rule set of sing-box."""
 
-DOMAIN_KEYS = ("domain", "domain_suffix", "domain_keyword", "domain_regex", "port", "port_range")
 WHITESPACE = re.compile(r"\s*")
 
 
@@ -31,7 +32,10 @@ def add_json(text: str, entries: Entries) -> None:
     try:
         documents = list(_documents(text))
         for document in documents:
-            _add(document, entries, is_in_list=len(documents) > 1)
+            if _is_rule_set(document):
+                _add_rules(dict(document)["rules"], entries)
+            else:
+                _add(document, entries, is_in_list=len(documents) > 1)
     except json.JSONDecodeError as error:
         message = f"invalid JSON in line {error.lineno} ({error.msg})"
         raise InvalidValue(message, "download the list again") from None
@@ -49,6 +53,40 @@ def _documents(text: str) -> Iterator[object]:
         yield document
 
 
+def _is_rule_set(document: object) -> TypeGuard[_Object]:
+    """Return whether a document is a rule set of sing-box with addresses."""
+    if not isinstance(document, _Object):
+        return False
+    return sorted(key for key, _ in document) in (["rules"], ["rules", "version"]) and _has_ip_cidr(document)
+
+
+def _has_ip_cidr(rule: object) -> bool:
+    members = dict(rule) if isinstance(rule, _Object) else {}
+    rules = members.get("rules")
+    return "ip_cidr" in members or (isinstance(rules, list) and any(map(_has_ip_cidr, rules)))
+
+
+def _add_rules(rules: object, entries: Entries) -> None:
+    for rule in rules if isinstance(rules, list) else [rules]:
+        if not isinstance(rule, _Object):
+            raise InvalidValue("a rule of the rule set is not an object", "download the list again")
+        _add_rule(rule, entries)
+
+
+def _add_rule(rule: _Object, entries: Entries) -> None:
+    require_plain_rule(rule)
+    for key, value in rule:
+        if not value:
+            continue
+        if key == "rules":
+            _add_rules(value, entries)
+        elif key == "ip_cidr":
+            for text in value if isinstance(value, list) else [value]:
+                entries.add(str(text).strip())
+        elif key in NAME_KEYS:
+            entries.is_mixed = True
+
+
 def _add(value: object, entries: Entries, *, is_in_list: bool) -> None:
     if isinstance(value, str) and ENTRY.fullmatch(value.strip()):
         entries.add(value.strip())
@@ -64,14 +102,16 @@ def _add(value: object, entries: Entries, *, is_in_list: bool) -> None:
 
 
 def _add_object(members: _Object, entries: Entries, *, is_in_list: bool) -> None:
-    is_rule = any(key == "ip_cidr" for key, _ in members)
+    if any(key == "ip_cidr" for key, _ in members) or ("type", "logical") in members:
+        _add_rule(members, entries)
+        return
     singles = [(key, value) for key, value in members if isinstance(value, str) and ADDRESS.fullmatch(value)]
     for key, value in members:
         count = entries.count
         if not (isinstance(value, str) and ADDRESS.fullmatch(value)):
             _add(value, entries, is_in_list=is_in_list)
         is_condition = value is True or entries.count > count
-        if (is_condition and OTHER_MEANING.match(key)) or (is_rule and key in DOMAIN_KEYS):
+        if is_condition and OTHER_MEANING.match(key):
             raise InvalidValue(f"the key {printable(key)} is not a list of destination addresses", CONVERT)
     if len(singles) == 2:
         for (first_key, first), (last_key, last) in permutations(singles):

@@ -29,6 +29,7 @@ class Entries:
 
     def __init__(self) -> None:
         self.count = 0
+        self.is_mixed = False
         self.any_families: set[Family] = set()
         self._cidrs: dict[Family, list[int]] = {4: [], 6: []}
         self._ranges: dict[Family, list[tuple[int, int]]] = {4: [], 6: []}

@@ -15,21 +15,21 @@ from meshnet.service.watch import list_files as lists
 from meshnet.service.watch.log import Entry
 
 
-def previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> dict[str, ListFile]:
-    """Return the applied content of each list that ``spec`` would empty, by the list's location."""
+def previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> dict[tuple[str, bool], ListFile]:
+    """Return the applied content of each list that ``spec`` would empty, by its location and ``of_domains``."""
     if not isinstance(spec, HostSpec):
         return {}
-    emptied = {file.path: _location(spec, file) for _, file in list_files(spec) if file.looks_failed}
-    previous: dict[str, ListFile] = {}
+    emptied = {file.key: _location(spec, file) for _, file in list_files(spec) if file.looks_failed}
+    previous: dict[tuple[str, bool], ListFile] = {}
     if not emptied:
         return previous
     for entry in sorted(stored, key=lambda entry: entry.name != spec.name):
         for old, old_location in _applied_lists(entry):
-            for path, location in emptied.items():
+            for (path, of_domains), location in emptied.items():
                 is_same_file = bool(old_location) and os.path.realpath(old_location) == os.path.realpath(location)
                 is_same_list = is_same_file or (entry.name, old.path) == (spec.name, path)
-                if is_same_list and old.count:
-                    previous.setdefault(location, old)
+                if is_same_list and old.count and old.of_domains == of_domains:
+                    previous.setdefault((location, of_domains), old)
     return previous
 
 
@@ -38,8 +38,9 @@ def with_previous_lists(spec: AnySpec, stored: Iterable[StoredSpec]) -> tuple[An
     previous = previous_lists(spec, stored)
     if not (previous and isinstance(spec, HostSpec)):
         return spec, []
-    kept = map_lists(spec, lambda file: file.with_content(previous.get(_location(spec, file), file)))
-    return kept, [keeping(location, lists.emptied_error(location)) for location in previous]
+    kept = map_lists(spec, lambda file: file.with_content(previous.get((_location(spec, file), file.of_domains), file)))
+    locations = dict.fromkeys(location for location, _ in previous)
+    return kept, [keeping(location, lists.emptied_error(location)) for location in locations]
 
 
 def keeping(path: str, error: MeshnetError) -> Entry:
@@ -78,8 +79,8 @@ def _applied_lists(entry: StoredSpec) -> list[tuple[ListFile, str]]:
     if not isinstance(entry.spec, HostSpec):
         return []
     locations = lists.locations(entry)
-    by_path = {file.path: file for _, file in list_files(entry.spec)}
-    return [(file, locations.get(path, "")) for path, file in by_path.items()]
+    files = {file.key: file for _, file in list_files(entry.spec)}
+    return [(file, locations.get(file.path, "")) for file in files.values()]
 
 
 def _location(spec: AnySpec, file: ListFile) -> str:

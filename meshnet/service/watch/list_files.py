@@ -85,11 +85,6 @@ def locations(entry: StoredSpec) -> dict[str, str]:
     return {name: str(path) for name, path in paths.items() if path.is_absolute()}
 
 
-def has_domains(entries: Iterable[StoredSpec], path: str) -> bool:
-    """Return whether the specs use the list at an absolute path for domains."""
-    return any(file.domains is not None for file in uses(entries, path))
-
-
 def uses(entries: Iterable[StoredSpec], path: str) -> list[ListFile]:
     """Return each use that the specs make of the list at an absolute path."""
     return [
@@ -130,7 +125,7 @@ def with_list(entry: StoredSpec, path: str, content: ListFile) -> StoredSpec:
     names = {name for name, location in locations(entry).items() if location == path}
 
     def update(old: ListFile) -> ListFile:
-        if old.path not in names:
+        if old.path not in names or old.of_domains != content.of_domains:
             return old
         if old.count and content.looks_failed:
             raise emptied_error(path)

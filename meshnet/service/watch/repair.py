@@ -252,8 +252,12 @@ class Check:
         state = self._state.list_states[path] = self._state.readings.get(list_subject(path))
         if all(is_unchanged(file, path) for file in list_files.uses(entries, path)):
             return ()
-        content = list_files.read_finished(path, state, of_domains=list_files.has_domains(entries, path))
-        changed = tuple(list_files.with_list(entry, path, content) for entry in entries) if content else entries
+        changed = entries
+        for of_domains in {file.of_domains for file in list_files.uses(entries, path)}:
+            content = list_files.read_finished(path, state, of_domains=of_domains)
+            if content is None:
+                return ()
+            changed = tuple(list_files.with_list(entry, path, content) for entry in changed)
         return () if changed == entries else changed
 
     def _report_warnings(self, session: Session) -> None:
