@@ -20,6 +20,7 @@ from meshnet.core.model.ports import Transport
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.choice import Asker, upstream_servers
 from meshnet.proxy.dns.failures import NotCarried
+from meshnet.proxy.dns.fake_addresses import FAKE_UPSTREAM, FakeAnswers, real_addresses
 from meshnet.proxy.dns.lookup import CACHE_TTL_SECONDS as CACHE_TTL_SECONDS
 from meshnet.proxy.dns.lookup import MAX_CACHE_ENTRIES as MAX_CACHE_ENTRIES
 from meshnet.proxy.dns.lookup import CachingResolver as CachingResolver
@@ -237,6 +238,9 @@ class Gateway(Site):
             servers = upstream_servers(None, upstream.resolver)
             try:
                 return await self.through_upstream.resolve(upstream, servers, OWN_WAY, "", name)
+            except FakeAnswers:
+                self.say_once("fake", FAKE_UPSTREAM.format(upstream.address))
+                return await real_addresses(self.direct.resolve, name)
             except NotCarried as error:
                 self.report_unchecked(upstream, str(error), loses_records=False)
         return await self.direct.resolve(name)

@@ -21,6 +21,7 @@ from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.choice import Servers
 from meshnet.proxy.dns.failures import LookupFailed, NoAnswer, NotCarried, TooManyLookups, UpstreamDown
+from meshnet.proxy.dns.fake_addresses import real_addresses
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.lookup import ask_both_families, required_addresses
 from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS, Done, Result, ServerGroup, running_resolver
@@ -126,11 +127,15 @@ class UpstreamLookups:
     async def resolve(
         self, upstream: Upstream, servers: Servers, way: WayOut, client: str, name: str
     ) -> tuple[str, ...]:
-        """Return a name's addresses. Raises LookupFailed."""
+        """Return a name's real addresses. Raises LookupFailed, which may be FakeAnswers."""
         route = self._route(upstream, servers, way)
         route.retry_if_due()
         ask = partial(route.ask, client)
-        return host_files().hosts.get(name) or await required_addresses(name, ask_both_families(ask, name))
+
+        async def look_up(host: str) -> tuple[str, ...]:
+            return await required_addresses(host, ask_both_families(ask, host))
+
+        return host_files().hosts.get(name) or await real_addresses(look_up, name)
 
     def _route(self, upstream: Upstream, servers: Servers, way: WayOut) -> _Route:
         key = upstream, servers, way

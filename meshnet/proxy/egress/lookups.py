@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+from functools import partial
 
 from meshnet.core.model.decision import Verdict, decide
 from meshnet.core.model.name_policy import NameDecision, NameRule, SenderGroup
@@ -18,6 +19,7 @@ from meshnet.proxy.dns import choice
 from meshnet.proxy.dns.cache import ENTRY_BYTES, Cache
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.failures import NoResolver, NotCarried, UpstreamDown
+from meshnet.proxy.dns.fake_addresses import FAKE_UPSTREAM, FakeAnswers, real_addresses
 from meshnet.proxy.dns.holders import holder_of
 from meshnet.proxy.dns.host_files import host_files
 from meshnet.proxy.dns.name_shares import CLIENT_SHARE as CLIENT_SHARE
@@ -38,9 +40,11 @@ SYNTHETIC = (
     "note: relayed names get synthetic addresses (fake IPs), so ping fails. "
     "With --allow and no --proxy, --real-addresses avoids that"
 )
+FAKE_RESOLVER = "warning: this host's resolver answers with fake IPs too, so rejected CIDRs don't apply to names"
 UNCHECKED = (
-    "warning: no resolver can be asked through {}: {}. MX and SRV records are empty, and "
-    "rejected CIDRs don't apply to names. See --resolver or names.resolver"
+    "warning: no resolver can be asked through {}: {}. MX and SRV records are empty, "
+    "rejected CIDRs don't apply to names, and a search list may stop at its first domain. "
+    "See --resolver or names.resolver"
 )
 
 
@@ -171,6 +175,9 @@ class Lookups(Site):
         """Return the name's addresses, or none if only its upstream can know them. Raises OSError."""
         if upstream := self._upstream(route.via):
             return () if upstream.hides(route.group, name) else await self._ask_upstream(route, name, way, upstream)
+        return await self._ask_directly(route, way, name)
+
+    async def _ask_directly(self, route: Route, way: WayOut, name: str) -> tuple[str, ...]:
         if way is OWN_WAY or name in host_files().hosts:
             return await self.direct.resolve(name, way, route.client.host)
         other_family: tuple[str, ...] = ()
@@ -194,6 +201,8 @@ class Lookups(Site):
                 continue
             try:
                 addresses = await self.through_upstream.resolve(upstream, servers, way, asker.client, name)
+            except FakeAnswers:
+                return await self._ask_instead_of(upstream, route, way, name)
             except NotCarried as error:
                 problem = str(error)
                 continue
@@ -201,6 +210,15 @@ class Lookups(Site):
                 return usable
         self.report_unchecked(upstream, problem)
         return ()
+
+    async def _ask_instead_of(self, upstream: Upstream, route: Route, way: WayOut, name: str) -> tuple[str, ...]:
+        """Look a name up without the upstream, which has fake IPs. Return nothing if this host's resolver has too."""
+        self.say_once(f"fake {upstream.address}", FAKE_UPSTREAM.format(upstream.address))
+        try:
+            return await real_addresses(partial(self._ask_directly, route, way), name)
+        except FakeAnswers:
+            self.say_once("fake resolver", FAKE_RESOLVER)
+            return ()
 
     def _likely_askers(self, route: Route, name: str, way: WayOut) -> list[Asker]:
         """Return the client with its own resolver, with none, and with the one that was last asked for the name.
