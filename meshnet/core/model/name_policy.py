@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 from meshnet.core.model.captures import Action, Destinations, Selector
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.domains import covering_patterns
+from meshnet.core.model.own_proxy import DNS_PORT
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.ranges import Ranges
 from meshnet.core.model.value import rare_value, value
@@ -247,10 +248,17 @@ class SenderGroup:
         patterns = covering_patterns(name)
         return tuple([rule for rule in self.rules_with_domains if not rule.domains.isdisjoint(patterns)])
 
+    def allows_only_lookups(self, name: str) -> bool:
+        """Return whether rules list a name, but only to allow its port 53, as a learned policy does."""
+        listing = self.listing(name)
+        return bool(listing) and all(rule.ports == ((DNS_PORT, DNS_PORT),) and not rule.refuses for rule in listing)
+
     def keeps_local_name(self, name: str, decision: NameDecision) -> bool:
         """Return whether a local resolver may answer for a name such as ``nas.lan``, in spite of a rule for ``any``."""
         if name.partition(".")[2] not in LOCAL_ZONES:
             return False
+        if decision.treatment is not Treatment.REJECT and self.allows_only_lookups(name):
+            return True
         is_listed = any(rule is decision.rule or rule.action != "direct" for rule in self.listing(name))
         return not is_listed and self.keeps_local_names(decision)
 

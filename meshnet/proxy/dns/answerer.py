@@ -13,8 +13,8 @@ from meshnet.proxy.dns.channels import connect_stream, framed, receive_message
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.question import Question
 from meshnet.proxy.dns.resolver import TIMEOUT_SECONDS
+from meshnet.proxy.dns.responder import ANSWER_COUNT, RCODE_MASK, Send, SharedState
 from meshnet.proxy.dns.responder import MEMORY_BYTES as MEMORY_BYTES
-from meshnet.proxy.dns.responder import RCODE_MASK, Send, SharedState
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire import dns_message as wire
@@ -48,6 +48,8 @@ class Answerer(SharedState):
             self.replies_by_code[reply[3] & RCODE_MASK] += 1
         else:
             report(port)
+        if self.search_noise and (report or reply[ANSWER_COUNT]):
+            self.search_noise.note_query(asker.client, message, now)
         return message[:2] + reply[2:]
 
     def answer(self, asker: Asker, port: int, message: bytes, send: Send) -> bool:

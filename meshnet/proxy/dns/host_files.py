@@ -32,7 +32,8 @@ class HostFiles:
         self.own_name = own_name.lower()
         self.version = hash((resolv_conf, hosts, nsswitch, own_name))
         searches = [words for key, words in lines if key in ("search", "domain")] or [own_name.split(".", 1)[1:]]
-        self._search = os.environ.get("LOCALDOMAIN", "").split() or searches[-1]
+        domains = os.environ.get("LOCALDOMAIN", "").split() or searches[-1]
+        self.search_domains = [domain.lower().removesuffix(".") for domain in domains]
         options = [word for key, words in lines if key == "options" for word in words]
         options += os.environ.get("RES_OPTIONS", "").split()
         self._ndots = int(["1", *re.findall(r"\bndots:([0-9]{1,2})", " ".join(options))][-1])
@@ -43,8 +44,13 @@ class HostFiles:
 
     def candidates(self, name: str) -> list[str]:
         """Return the names that the search list makes of one, in the order of resolv.conf(5)."""
-        longer = list(filter(None, (normalise_host_name(f"{name}.{domain}") for domain in self._search)))
+        longer = list(filter(None, (normalise_host_name(f"{name}.{domain}") for domain in self.search_domains)))
         return [name, *longer] if name.count(".") >= self._ndots else [*longer, name]
+
+    def name_tried_later(self, name: str) -> str | None:
+        """Return the name without its search domain, if the rest has dots and ``ndots`` makes libc try it last."""
+        shortest = min((name.removesuffix(f".{domain}") for domain in self.search_domains), key=len, default=name)
+        return shortest if shortest != name and 0 < shortest.count(".") < self._ndots else None
 
     def fixed_addresses(self, name: str) -> tuple[str, ...]:
         """Return the addresses that a name has without DNS."""

@@ -72,6 +72,8 @@ class Question(Responder):
         elif treatment is Treatment.FORWARD or self._stays_local(reverse):
             is_plain = self.query.record_type in FAMILY_OF_TYPE or self.query.has_records
             step = self._pass_on if is_plain else partial(self._pass_on_screened, self._for_untouched_name)
+            if treatment is not Treatment.FORWARD and reverse is None:
+                step = partial(self._report_local_name, step)
             self._forward(step, is_untouched=True)
         elif own := self._own_addresses():
             self._reply_with(own, SHORT_TTL_SECONDS)
@@ -105,6 +107,14 @@ class Question(Responder):
         resolver = self.asker.direct_resolver() if is_local_name else None
         return resolver is not None and choice.is_near(resolver.host)
 
+    def _report_local_name(self, pass_on: Callable[[Result], None], result: Result) -> None:
+        """Tell ``--learn`` about a name that keeps its real address, because its connections show only that."""
+        exists = not isinstance(result, LookupFailed) and result.answers
+        if exists and self.name not in self.site.upstream_names:
+            self.site.report_answer(self.asker, self.name)
+            self.site.report_resolver(self.asker)
+        pass_on(result)
+
     def _own_addresses(self) -> Sequence[str]:
         """Return the addresses that /etc/hosts gives one of this host's own names, unless a rule lists that name."""
         group = self.asker.group
@@ -117,7 +127,9 @@ class Question(Responder):
     def _bypasses_proxy(self, addresses: Sequence[str]) -> bool:
         """Return whether only a rule for ``any`` took the name, and its addresses are such as ``any`` leaves out."""
         group = self.asker.group
-        if group.is_sandbox or not all(map(choice.is_on_this_host, addresses)) or group.listing(self.name):
+        if group.is_sandbox or not all(map(choice.is_on_this_host, addresses)):
+            return False
+        if group.listing(self.name) and not group.allows_only_lookups(self.name):
             return False
         return all(leaves_to_kernel(group, locate(address)) for address in addresses)
 
@@ -142,6 +154,7 @@ class Question(Responder):
             self._reply_with_synthetic(TTL_SECONDS)
             return
         report(port)
+        self._note_query()
         exists = query.is_for_root or parents_of(self.asker.group).allowed_below(self.name)
         rcode = wire.NO_ERROR if exists else wire.NO_SUCH_NAME
         an_alias_may_allow_it = query.record_type in KEY_TYPES or (query.edns_flags and self.asker.group.admits)
@@ -352,7 +365,7 @@ class Question(Responder):
             self._ask_through_upstream(is_for_address=is_for_address)
         elif isinstance(result, NotCarried):
             self.site.report_unchecked(upstream, str(result), loses_records=not is_for_address)
-            self._reply_with_synthetic(RETRY_SECONDS if is_for_address else 0)
+            self._reply_unchecked(RETRY_SECONDS if is_for_address else 0)
         elif not is_for_address:
             self._pass_on_records(result)
         elif isinstance(result, UpstreamDown):  # the connection then fails, and is logged with the reason
@@ -363,6 +376,26 @@ class Question(Responder):
                 self.site.say_once("unknown name", UNKNOWN_NAME.format(self.name, upstream.address))
             self._reply_as_found(answer, is_direct=False)
 
+    def _reply_unchecked(self, seconds: float) -> None:
+        """Reply as if the name exists, unless that would end a search before the name that the program asked for."""
+        wanted_name = self._name_before_search()
+        if wanted_name is None:
+            self._reply_with_synthetic(seconds)
+            return
+        self.site.names.write_note(f"searched {wanted_name}", b"1")  # it may end in a search domain itself
+        self._reply_without_records(wire.NO_SUCH_NAME, 0)
+
+    def _name_before_search(self) -> str | None:
+        """Return the name that this host's search list seems to have extended to this one, if any."""
+        group = self.asker.group
+        name = self.name
+        shorter = host_files().name_tried_later(name) if group.is_local and not group.is_sandbox else None
+        if shorter is None or self.site.names.read_note(f"searched {name}"):
+            return None
+        # A rule that is narrower than the search domain shows that the name is meant.
+        any_in_domain = "*" + name.removeprefix(shorter)
+        return shorter if group.listing(name) == group.listing(any_in_domain) else None
+
     def _reply_as_found(self, answer: NameAddresses, *, is_direct: bool = True) -> None:
         """Reply with a synthetic address only where the name has a real one."""
         addresses = answer.addresses
@@ -370,8 +403,10 @@ class Question(Responder):
         group = self.asker.group
         may_be_real = is_direct and addresses
         if may_be_real and group.is_local and all(Endpoint(address, 0).is_loopback for address in addresses):
+            self.site.report_answer(self.asker, self.name)
             self._reply_with(LOOPBACK if group.is_sandbox else addresses, seconds, answer.aliases)
         elif may_be_real and self._bypasses_proxy(addresses):
+            self.site.report_answer(self.asker, self.name)
             self._reply_with(addresses, seconds, answer.aliases)
         elif (self.query.record_type == wire.AAAA) in [":" in address for address in addresses]:
             self._reply_with_synthetic(seconds, answer.aliases)

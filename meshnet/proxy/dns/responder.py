@@ -32,6 +32,7 @@ FULL_DISK_RETRIES = 6
 FULL_DISK_SECONDS = 0.25
 
 RCODE_MASK = 15
+ANSWER_COUNT = 7  # the offset of its low byte
 MEMORY_BYTES = 8 << 20
 ERRORS = (OSError, ValueError, MeshnetError, NotAllowed)
 
@@ -46,6 +47,7 @@ class SharedState:
 
     def __init__(self, site: Site) -> None:
         self.site = site
+        self.search_noise = site.events.search_noise
         self.resolver = running_resolver()
         self.earlier: Cache[tuple[Asker, bytes], Earlier] = Cache(MEMORY_BYTES)
         self.tasks: dict[asyncio.Task[NameAddresses], str] = {}
@@ -69,7 +71,13 @@ class Responder:
 
     def send(self, reply: bytes) -> None:
         self.shared.replies_by_code[reply[3] & RCODE_MASK] += 1
+        if reply[ANSWER_COUNT]:
+            self._note_query()
         self._send(reply)
+
+    def _note_query(self) -> None:
+        if search_noise := self.shared.search_noise:
+            search_noise.note_query(self.asker.client, self.message, time.monotonic())
 
     def attempt(self, step: Callable[[Any], None], argument: object, retries: int = FULL_DISK_RETRIES) -> None:
         try:

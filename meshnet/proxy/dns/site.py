@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from meshnet.core.model.name_policy import NameDecision
 from meshnet.core.model.own_proxy import DNS_PORT, VALIDATION, VALIDATION_FIX
-from meshnet.proxy.dns.choice import Asker
+from meshnet.proxy.dns.choice import Asker, is_on_this_host
 from meshnet.proxy.dns.lookup import CachingResolver
 from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.dns.through_upstream import Upstream, UpstreamLookups
@@ -61,6 +61,11 @@ class Site(abc.ABC):
         if self.events.destinations is not None:
             ends = Endpoint(asker.client, 0), Endpoint("", DNS_PORT)
             self.events.announce(Attempt("lookup", asker.transport, *ends, host=name))
+
+    def report_resolver(self, asker: Asker, /) -> None:
+        """Tell ``--learn`` about the resolver of a local name. It is asked only if the rules let the client reach it."""
+        if self.events.destinations is not None and asker.resolver and not is_on_this_host(asker.resolver.host):
+            self.events.announce(Attempt("lookup", asker.transport, Endpoint(asker.client, 0), asker.resolver))
 
     def report_failure(self, _asker: Asker, _name: str, _error: Exception, /) -> None:
         """Say why a client gets SERVFAIL."""

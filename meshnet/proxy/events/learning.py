@@ -1,4 +1,4 @@
-"""Keep the file of ``--learn``: a sorted policy with the destinations of the events."""
+"""Keep the file of ``--learn``: a policy with the destinations of the events."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -21,6 +22,7 @@ from meshnet.proxy.policy.access import MAX_RULES, RuleIndex
 from meshnet.proxy.policy.file import MAX_FILE_BYTES, parse_policy
 
 FTP_PORT = 21
+HEADING = "# learned"
 SAVE_SECONDS = 0.5
 SAVING_SHARE = 0.02
 LOCK_ATTEMPTS = 200
@@ -141,7 +143,7 @@ class LearnedPolicy:
             unsaved = sorted(self._unsaved - needless)
             new = [target for target in unsaved if not (target.port and target.host in all_ports)]
             new = self._fitting([target for target in new if not target.find_in(listed)], len(listed.rules), lines)
-            lines = _sorted(lines, [f"allow {target}" for target in new])
+            lines = _with_rules(lines, [f"allow {target}" for target in new])
             if new or obsolete:
                 self._write(file.fileno(), _encode(lines))
         self._added = (self._added - needless).union(new)
@@ -242,19 +244,19 @@ def _encode(lines: Iterable[str]) -> bytes:
     return "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
 
 
-def _sorted(lines: list[str], new: list[str]) -> list[str]:
-    """Sort the rules. The comments at the top and at the end stay there, and others stay above their rule."""
-    blocks: list[list[str]] = [[]]
-    for line in lines:
-        blocks[-1].append(line)
-        if line.partition("#")[0].strip():
-            blocks.append([])
-    *rules, footer = blocks
-    if rules:
-        header = rules[0][:-1]
-        rules[0] = rules[0][-1:]
-    else:
-        header = footer
-        footer = []
-    rules = sorted([*rules, *([line] for line in new)], key=lambda block: block[-1].split())
-    return [*header, *(line for block in rules for line in block), *footer]
+def _with_rules(lines: list[str], new: list[str]) -> list[str]:
+    """Add rules in sorted order. If the user has divided the file into sections, they go below ``HEADING``."""
+    if not new:
+        return lines
+    positions = [index for index, line in enumerate(lines) if _is_rule(line)]
+    start = positions[0] if positions else len(lines)
+    if HEADING in lines:
+        start = lines.index(HEADING) + 1
+    elif positions and not all(map(_is_rule, lines[start : positions[-1]])):
+        return [*lines, "", HEADING, *sorted(new)]
+    section = list(takewhile(_is_rule, lines[start:]))
+    return [*lines[:start], *sorted(section + new, key=str.split), *lines[start + len(section) :]]
+
+
+def _is_rule(line: str) -> bool:
+    return bool(line.partition("#")[0].strip())

@@ -80,10 +80,12 @@ class Outlet:
     def open_egress_stream(self, spec: str) -> EventStream:
         """Return a stream that also leads to the supervisor's terminal and ``--learn``."""
         from meshnet.proxy.events.repeats import Repeats  # a watcher without proxies has no use for asyncio
+        from meshnet.proxy.events.search_noise import SearchNoise
 
         stream = self.open_stream(spec)
-        stream.repeats = None if self.writer else Repeats(self._send)
-        stream.refusals = self._send
+        stream.search_noise = SearchNoise(self._send)
+        stream.repeats = None if self.writer else Repeats(stream.search_noise.add_repeats)
+        stream.refusals = stream.search_noise.add
         stream.destinations = self._send_once if self.sends_destinations else None
         stream.find_owner = Owners(self._ask_for_program if self.writer else None).identify
         return stream

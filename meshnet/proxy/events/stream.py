@@ -13,6 +13,7 @@ from meshnet.proxy.limited_log import LimitedLog
 
 if TYPE_CHECKING:
     from meshnet.proxy.events.repeats import Repeats
+    from meshnet.proxy.events.search_noise import SearchNoise
 
 Reader = Callable[[ConnectionRecord], object]
 
@@ -30,6 +31,7 @@ class EventStream:
         warnings: Prints refusals by their reason, for a proxy that has no rules about destinations.
         budget: Limits the records of refusals. ``on_lost`` counts the others.
         repeats: Without a log, it counts the refusals that repeat a recent one.
+        search_noise: Holds back the refused lookups that a search list may have caused.
         find_owner: Fills in the user and the program of a local client.
     """
 
@@ -42,6 +44,7 @@ class EventStream:
         self.destinations: Reader | None = None
         self.budget: RefusalBudget | None = None
         self.repeats: Repeats | None = None
+        self.search_noise: SearchNoise | None = None
         self.on_lost: Callable[[int], None] = lambda _count: None
         self.find_owner: Callable[[Event], None] | None = None
 
@@ -95,6 +98,8 @@ class EventStream:
     def close(self) -> None:
         if self.repeats is not None:
             self.repeats.flush()
+        if self.search_noise is not None:
+            self.search_noise.flush()
 
     def _deliver(self, event: Event, reader: Reader | None) -> ConnectionRecord:
         record = build_record(event, self._spec)
