@@ -23,7 +23,7 @@ class FakeAnswers(LookupFailed):
 
 
 async def real_addresses(resolve: Callable[[str], Awaitable[tuple[str, ...]]], name: str) -> tuple[str, ...]:
-    """Return a name's addresses without the fake ones. Raises LookupFailed if none is left, which may be FakeAnswers."""
+    """Return a name's addresses without the fake ones. Raises LookupFailed or FakeAnswers if none is left."""
     addresses = await resolve(name)
     if real := tuple(address for address in addresses if not _is_fake(address)):
         return real

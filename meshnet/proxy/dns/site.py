@@ -63,7 +63,7 @@ class Site(abc.ABC):
             self.events.announce(Attempt("lookup", asker.transport, *ends, host=name))
 
     def report_resolver(self, asker: Asker, /) -> None:
-        """Tell ``--learn`` about the resolver of a local name. It is asked only if the rules let the client reach it."""
+        """Tell ``--learn`` about the resolver of a local name, which the learned rules must let the client reach."""
         if self.events.destinations is not None and asker.resolver and not is_on_this_host(asker.resolver.host):
             self.events.announce(Attempt("lookup", asker.transport, Endpoint(asker.client, 0), asker.resolver))
 

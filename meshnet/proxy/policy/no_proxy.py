@@ -1,7 +1,7 @@
 """Read the value of ``--direct``, which has the patterns of ``--allow`` or is a copy of ``NO_PROXY``.
 
 The two differ on ``example.org``, which in ``NO_PROXY`` includes its subdomains. That would send more traffic past the
-proxy, so it holds only in a list that names localhost. ``NO_PROXY`` nearly always does, and ``--direct`` never needs to.
+proxy, so it holds only in a list that names localhost. ``NO_PROXY`` nearly always does, and other lists needn't.
 """
 
 from __future__ import annotations

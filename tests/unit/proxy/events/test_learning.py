@@ -28,14 +28,14 @@ def learn(path, *records, **options):
     return lines
 
 
-def test_the_file_is_sorted_and_keeps_its_rules_comments_and_mode(path):
+def test_the_file_keeps_its_sections_comments_and_mode(path):
     path.write_bytes(b"\xef\xbb\xbf# caf\xe9\r\ndeny ads.test\r\n# ours\r\nallow *.z.test # all")
     path.chmod(0o640)
     records = [replace(ALLOWED, host=name) for name in ("ads.test", "www.z.test", "B.test", "a.test")]
     lines = learn(path, *records, REJECTED, replace(ALLOWED, host=None, address="2001:db8::1"))
     assert path.read_bytes() == (
-        b"# caf\xe9\n# ours\nallow *.z.test # all\nallow [2001:db8::1]:443\n"
-        b"allow a.test:443\nallow b.test:443\ndeny ads.test\n"
+        b"# caf\xe9\ndeny ads.test\n# ours\nallow *.z.test # all\n\n"
+        b"# learned\nallow [2001:db8::1]:443\nallow a.test:443\nallow b.test:443\n"
     )
     assert lines == [f"added 3 destinations to {path}"] and path.stat().st_mode & 0o777 == 0o640
 
