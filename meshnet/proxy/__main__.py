@@ -106,11 +106,19 @@ async def _run(sidecar: Sidecar, writer: RecordWriter | None, limits: str) -> No
             draining = loop.create_task(sidecar.drain())
             draining.add_done_callback(lambda _: serving.cancel())
 
+    def reload() -> None:
+        _reopen_log(writer)  # many logrotate files send SIGHUP
+        print_line(f"sidecar: {NO_RELOAD}")
+
+    def report() -> None:
+        _reopen_log(writer)
+        sidecar.print_stats()
+
     answers: dict[Request, Callable[[], object]] = {
         "terminate": terminate,
         "interrupt": serving.cancel,
-        "reload": lambda: print_line(f"sidecar: {NO_RELOAD}"),
-        "reopen-log": lambda: _reopen_log(sidecar, writer),
+        "reload": reload,
+        "reopen-log": report,
     }
     for number, request in REQUESTS.items():
         loop.add_signal_handler(number, answers[request])
@@ -127,7 +135,7 @@ def _report_dropped_lines() -> None:
     asyncio.get_running_loop().call_later(INTERVAL_SECONDS, _report_dropped_lines)
 
 
-def _reopen_log(sidecar: Sidecar, writer: RecordWriter | None) -> None:
+def _reopen_log(writer: RecordWriter | None) -> None:
     try:
         if writer is not None:
             writer.reopen()
@@ -136,7 +144,6 @@ def _reopen_log(sidecar: Sidecar, writer: RecordWriter | None) -> None:
         print_line(
             f"sidecar: cannot reopen the log, so the previous file stays in use: {describe_error(error)}; {remedy}"
         )
-    sidecar.print_stats()
 
 
 if __name__ == "__main__":

@@ -127,8 +127,9 @@ class Supervisor:
         """Do what the signals ask for, and return the requests to stop."""
         requests = read_requests(self.signals)
         stops = [request for request in requests if request in STOPS]
-        if "reopen-log" in requests:
+        if "reopen-log" in requests or "reload" in requests:  # many logrotate files send SIGHUP
             self._reopen_log()
+        if "reopen-log" in requests:
             for task in tasks:
                 task.report()
         if "reload" in requests and not (stops or is_draining):
