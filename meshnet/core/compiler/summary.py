@@ -163,7 +163,11 @@ class _Writer:
                 f"{upstream.name} ({upstream.url})" for upstream in self._spec.upstreams_of(self._rules[capture.origin])
             )
             return f"{verb} sent through " + (" or else ".join(upstreams) or "meshnet's proxy")
-        outcomes = {"reject": "blocked", "forward": f"forwarded to {capture.target}"}
+        outcomes = {
+            "reject": "blocked",
+            "forward": f"forwarded to {capture.target}",
+            "tproxy": f"sent by TPROXY to {capture.target}",
+        }
         return f"{verb} " + outcomes.get(capture.action, f"redirected to {capture.target}")
 
     def _exceptions(self, scope: Selector, exemptions: list[Capture]) -> list[str]:

@@ -20,7 +20,7 @@ rules:
 - {from: {interfaces: [br-lan]}, action: tproxy, port: 12345}
 """
     (line,) = summarise(parse_spec(text, str(tmp_path / "lan.yaml")), FACTS)
-    assert line == "TCP and UDP from br-lan are redirected to port 12345, except for 2 devices and 8,003 networks"
+    assert line == "TCP and UDP from br-lan are sent by TPROXY to port 12345, except for 2 devices and 8,003 networks"
 
 
 @pytest.mark.parametrize(
@@ -48,14 +48,14 @@ rules:
             spec("inbound: {ports: [9000]}"),
             (
                 "TCP from local processes, including SSH, is redirected to port 15001, except for the proxy",
-                "TCP from other hosts to port 9000 is redirected to port 15006",
+                "TCP from other hosts to port 9000 is sent by TPROXY to port 15006",
                 "all outbound TCP is intercepted by default. To intercept only what you list, use kind: Host",
             ),
         ),
         (
             spec("interfaces: {guest: [lan0]}\noutbound: {mode: tproxy, ports: [80, 443], users: []}"),
             (
-                "TCP from lan0, including SSH, is redirected to port 15001",
+                "TCP from lan0, including SSH, is sent by TPROXY to port 15001",
                 "outbound.ports adds to outbound.cidrs. To intercept only those ports, set outbound.cidrs to []",
             ),
         ),
