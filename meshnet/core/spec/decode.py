@@ -56,6 +56,8 @@ def is_meant_as_host(root: Mapping) -> bool:
 
 def _interception_key_hint(path: str, key: str) -> str:
     """Return a hint for a key that belongs to a Host, or "" for any other key."""
+    if (path, key) == ("", "proxy"):
+        return f"did you mean sidecar? Only kind: {HOST_KIND} calls it proxy"
     if not path and key in HOST_KEYS:
         return f"it belongs to kind: {HOST_KIND}; change the kind, or remove the key"
     if (path, key) == ("routing", "replyInterfaces"):
@@ -317,7 +319,8 @@ class Decoder:
             raise self._report(node.line, path, f"{empty_message} ({describe_node(node)})", hint)
         if len(node.text) > scalar_type.max_length:
             raise self._report(node.line, path, f"value is too long ({describe_node(node)})", hint)
-        if not node.text.isprintable():
+        visible_text = "".join(node.text.split()) if scalar_type.is_multiline else node.text
+        if not visible_text.isprintable():
             raise self._report(node.line, path, f"value has unprintable characters ({describe_node(node)})", hint)
         if self._find_id and scalar_type.account and is_account_name(node.text):
             number = self._find_id(scalar_type.account, node.text)

@@ -105,7 +105,7 @@ def load_document(section: Section, text: str, file: str) -> Any:
 
     Returns the object built by ``section.factory``. Raises SpecError listing every problem.
     """
-    decoder = Decoder(file)
+    decoder = Decoder(file, key_hint=lambda _path, _key: "")  # the default hints are about a spec's kind
     instance = decoder.decode_document(section, _parse(text, file))
     if decoder.problems:
         raise to_spec_error(file, decoder.problems)

@@ -27,6 +27,7 @@ class ScalarType:
     allow_quotes: bool = True
     max_length: int = 100
     account: str = ""
+    is_multiline: bool = False
 
 
 @value

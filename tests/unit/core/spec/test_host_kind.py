@@ -98,6 +98,7 @@ MANY_PORTS = ", ".join(f"{{{LAN}, action: tproxy, port: {number}}}" for number i
         (HOST + "rules: [{from: {users: [1]}, to: {interfaces: [lo]}, action: direct}]", "to.cidrs: [host]"),
         (HOST + "outbound: {}", "it belongs to kind: Interception"),
         (HOST.replace("Host", "host") + "rules: []", "unknown kind (host): use Host"),
+        (POD + "proxy: {uids: [1337]}", "did you mean sidecar"),
         (POD + "rules: []", "it belongs to kind: Host"),
         (POD + "outbound: {excludeSources: [10.0.0.1]}", "use kind: Host"),
         (POD + "sidecar: {gids: [no-such-group]}", "s.yaml:3: sidecar.gids[0]: unknown group (no-such-group)"),
