@@ -19,6 +19,7 @@ from meshnet.testing.fixtures import (
     meshnet_backend,
     pod,
     pytest_addoption,
+    pytest_runtest_makereport,
     sidecar,
 )
 from meshnet.testing.pod import CallResult, Pod, from_client, from_pod
@@ -35,6 +36,7 @@ __all__ = [
     "meshnet_backend",
     "pod",
     "pytest_addoption",
+    "pytest_runtest_makereport",
     "sidecar",
 ]
 

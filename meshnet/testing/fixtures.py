@@ -13,6 +13,8 @@ from meshnet.lab.testbed.network import Network
 from meshnet.lab.testbed.servers import Sidecar
 from meshnet.testing.pod import Pod
 
+PODS = pytest.StashKey[list[Pod]]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the ``--meshnet-backend`` and ``--meshnet-sidecar`` options."""
@@ -33,6 +35,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """Add the sidecars' stderr to the report of a failed test, whichever assertion failed."""
+    if call.excinfo is None:
+        return
+    for test_pod in item.stash.get(PODS, []):
+        item.add_report_section(call.when, "sidecar stderr", test_pod.sidecar_stderr)
+
+
 @pytest.fixture(scope="session")
 def meshnet_backend(request: pytest.FixtureRequest) -> LabBackend:
     """Return the backend selected with ``--meshnet-backend``."""
@@ -48,10 +59,18 @@ def make_namespace() -> Iterator[Callable[[], Namespace]]:
 
 
 @pytest.fixture
-def make_pod(meshnet_backend: LabBackend) -> Iterator[Callable[[], Pod]]:
+def make_pod(meshnet_backend: LabBackend, request: pytest.FixtureRequest) -> Iterator[Callable[[], Pod]]:
     """Provide a function that creates a pod and its client. They are deleted after the test."""
+    pods = request.node.stash.setdefault(PODS, [])
     with contextlib.ExitStack() as stack:
-        yield lambda: stack.enter_context(Pod(meshnet_backend))
+
+        def create_pod() -> Pod:
+            new_pod = stack.enter_context(Pod(meshnet_backend))
+            pods.append(new_pod)
+            return new_pod
+
+        yield create_pod
+    pods.clear()
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ from meshnet.lab.testbed import servers
 from meshnet.lab.testbed.capture import Capture
 from meshnet.lab.testbed.client import Endpoints, HttpConnection
 from meshnet.lab.testbed.installed import has_envoy
-from meshnet.lab.testbed.process import start_application, stderr_excerpt
+from meshnet.lab.testbed.process import STATS_PREFIX, start_application, stderr_excerpt
 from meshnet.lab.testbed.servers import Counts, ProxyKind
 from meshnet.lab.testbed.topology import ADDRESSES, Layout, Topology
 from meshnet.proxy.envoy.bootstrap import EnvoyOptions
@@ -289,9 +289,9 @@ class Pod:
             self._fail(f"expected a direct connection, but {OUTCOMES[result.answered_by]}", flow, result)
 
     def _fail(self, message: str, flow: tuple[Family, Step], result: CallResult) -> None:
-        """Raise AssertionError with the simulator's prediction and the captured packets."""
+        """Raise AssertionError with the sidecar's stderr, the simulator's prediction and the captured packets."""
         lines = [
-            message + self._exit_notice(),
+            message + self._exit_notice() + stderr_excerpt(self.sidecar_stderr),
             "",
             "predicted by the simulator:",
             *self._format_prediction(flow),
@@ -304,7 +304,17 @@ class Pod:
     def _exit_notice(self) -> str:
         if self.sidecar is None or self.sidecar.child.running:
             return ""
-        return f"\nthe sidecar is no longer running{stderr_excerpt(self.sidecar.child.stderr)}"
+        return "\nthe sidecar is no longer running"
+
+    @property
+    def sidecar_stderr(self) -> str:
+        """The end of what the sidecar has written to stderr."""
+        if self.sidecar is None:
+            return ""
+        lines = self.sidecar.child.stderr.splitlines(keepends=True)
+        if self.sidecar.kind == "embedded":  # each call asks it to print its counters
+            lines = [line for line in lines if not line.startswith(STATS_PREFIX)]
+        return "".join(lines)
 
     def _format_prediction(self, flow: tuple[Family, Step]) -> list[str]:
         """Return lines that describe the path the simulator predicts for a flow."""

@@ -23,6 +23,7 @@ from meshnet.proxy.settings import Settings
 READY_SECONDS = 15.0
 STOP_SECONDS = 5.0
 STDERR_BYTES = 65536
+STATS_PREFIX = '{"stats"'
 POLL_SECONDS = 0.01
 """How often to check a server that does not print ``ready``."""
 
@@ -84,12 +85,12 @@ class Child:
 
         Raises ToolError if they do not appear within ``timeout`` seconds.
         """
-        earlier_reports = self.stderr.count('{"stats"')
+        earlier_reports = self.stderr.count(STATS_PREFIX)
         if self.running:
             self._process.send_signal(signal.SIGUSR1)
         deadline = time.monotonic() + timeout
         while True:
-            lines = [line for line in self.stderr.splitlines() if line.startswith('{"stats"') and line.endswith("}")]
+            lines = [line for line in self.stderr.splitlines() if line.startswith(STATS_PREFIX) and line.endswith("}")]
             if lines and (len(lines) > earlier_reports or not self.running):
                 counters: dict[str, Any] = json.loads(lines[-1])["stats"]
                 return counters

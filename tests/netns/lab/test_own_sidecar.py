@@ -17,6 +17,7 @@ from meshnet.proxy.envoy.bootstrap import EnvoyOptions, build_bootstrap
 from meshnet.proxy.settings import settings_from_spec
 from meshnet.testing import Pod, from_client, from_pod
 from tests.package_copy import copy_package
+from tests.running import run_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -97,3 +98,32 @@ def test_error_shows_the_end_of_stderr_and_private_files_stay_private(tmp_path):
         pod.apply(Spec())
         with pytest.raises(ToolError, match=r"(?s)exited with code 1.*key: Permission denied"):
             pod.start_sidecar(["sh", "-c", 'seq 50 >&2; LC_ALL=C cat "$0"', tmp_path / "key"])
+
+
+FAILING_TESTS = """
+import sys, pytest
+
+PROXY = '''
+import socket, sys
+outbound, inbound = (socket.create_server(("", port)) for port in (15001, 15006))
+connection, _ = inbound.accept()
+print("no upstream".upper(), file=sys.stderr, flush=True)
+connection.close()
+inbound.accept()
+'''
+
+def test_own_proxy(pod):
+    pod.apply("inbound: {mode: redirect}")
+    pod.start_sidecar([sys.executable, "-c", PROXY])
+    with pytest.raises(AssertionError, match="(?i)stderr: no upstream"):
+        pod.assert_app_sees("client")
+    assert 1 == 2
+"""
+
+
+@pytest.mark.slow
+def test_any_failed_assertion_shows_the_stderr_of_a_running_proxy(tmp_path):
+    (tmp_path / "test_own.py").write_text(FAILING_TESTS)
+    output = run_command([sys.executable, "-m", "pytest", "-p", "meshnet.testing"], cwd=tmp_path).stdout
+    failure, _, section = output.partition("Captured sidecar stderr call")
+    assert "E       assert 1 == 2" in failure and "NO UPSTREAM" in section, output
