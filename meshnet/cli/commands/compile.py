@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 import meshnet
+from meshnet.api.pod_spec import load_pod_spec
 from meshnet.cli import output
 from meshnet.cli.commands.apply import print_summary
 from meshnet.cli.options import backend_option, netns_options, output_option
@@ -20,7 +21,6 @@ from meshnet.core.spec.dialects.load import load_kuma
 from meshnet.core.spec.dump import to_document, to_yaml
 from meshnet.core.spec.schema import schema as spec_schema
 from meshnet.host.user_files import read_text, with_absolute_lists
-from meshnet.kube.pod_spec import load_pod_spec
 
 
 @click.command(name="compile")

@@ -1,8 +1,8 @@
 import pytest
 
+from meshnet.api.pod_spec import pod_spec
 from meshnet.cni.install.manifests import init_container
 from meshnet.core.model.errors import SpecError
-from meshnet.kube.pod_spec import pod_spec
 from tests.cni.api import injected_pod
 
 FLAGS = ["-m", "TPROXY", "-b", "81"]
