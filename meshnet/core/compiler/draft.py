@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from meshnet.core.model.cidr import Cidr, Family
 from meshnet.core.model.facts import Facts
@@ -46,6 +46,9 @@ ENTRY_CHAINS: tuple[tuple[Hook, str, str], ...] = (
 
 LATE_CHAINS = {"in": "MESHNET_LATE_IN", "out": "MESHNET_LATE_OUT"}
 LATE_HOOKS: dict[str, Hook] = {"in": "PREROUTING", "out": "OUTPUT"}
+
+HOOKED_CHAINS = {*(chain for _, chain, _ in ENTRY_CHAINS), *LATE_CHAINS.values(), PROXY_ZONE_CHAIN, LAST_NAT_CHAIN}
+"""The chains that a built-in chain jumps to."""
 
 MATCH_ALL: tuple[Match, ...] = ()
 KEEP_NAT_RULE = RuleId("nat.out.translation.keep")
@@ -140,24 +143,10 @@ class Draft:
 
         Unused chains are removed, and jumps from the built-in chains to meshnet's chains are added.
         """
-        chains = _sort_chains(self._keep_nat_enabled(self._prune_chains()))
-        entries = tuple(
-            Entry(table, hook, _entry_rule(table, direction, chain))
-            for table in TABLES
-            for hook, chain, direction in ENTRY_CHAINS
-            if (table, chain) in chains
-        )
-        entries += tuple(
-            Entry("mangle", LATE_HOOKS[way], _entry_rule("mangle", f"{way}.late", chain), late=True)
-            for way, chain in LATE_CHAINS.items()
-            if ("mangle", chain) in chains
-        )
-        if ("raw", PROXY_ZONE_CHAIN) in chains:
-            entries += (Entry("raw", "OUTPUT", _entry_rule("raw", "out.late", PROXY_ZONE_CHAIN), first=False),)
-        if ("nat", LAST_NAT_CHAIN) in chains:
-            last = _entry_rule("nat", "in.last", LAST_NAT_CHAIN)
-            entries += (Entry("nat", "PREROUTING", last, first=False, late=True),)
-        return self._build_program(chains, entries)
+        chains = _prune_chains(self._chains)
+        chains = self._keep_nat_enabled(chains)
+        chains = _sort_chains(chains)
+        return self._build_program(chains, tuple(_entries(chains)))
 
     def finish_without_pruning(self) -> Program:
         """Return the finished Program for the istio profile. Like istio-iptables, it keeps unused chains and rules."""
@@ -200,38 +189,55 @@ class Draft:
         output_rules = chains.get(("nat", OUTPUT_CHAIN), [])
         return {**chains, ("nat", OUTPUT_CHAIN): [*output_rules, rule]}
 
-    def _prune_chains(self) -> Chains:
-        """Return only the chains that are in use and have an effect. Jumps to the other chains are removed too.
 
-        A chain may become useless once a jump is removed from it, so pruning repeats until nothing changes.
-        """
-        chains = dict(self._chains)
-        entry_chains = {chain for _, chain, _ in ENTRY_CHAINS} | {
-            *LATE_CHAINS.values(),
-            PROXY_ZONE_CHAIN,
-            LAST_NAT_CHAIN,
-        }
-        while True:
-            without_dead_jumps = {
-                (table, name): [
-                    rule for rule in rules if not isinstance(rule.target, Jump) or (table, rule.target.chain) in chains
-                ]
-                for (table, name), rules in chains.items()
-            }
-            jump_targets = {
-                (table, rule.target.chain)
-                for (table, _), rules in without_dead_jumps.items()
-                for rule in rules
-                if isinstance(rule.target, Jump)
-            }
-            useful_chains = {
-                (table, name): rules
-                for (table, name), rules in without_dead_jumps.items()
-                if (name in entry_chains or (table, name) in jump_targets) and _has_effect(rules)
-            }
-            if useful_chains == chains:
-                return _sort_chains(chains)
-            chains = useful_chains
+def _prune_chains(chains: Chains) -> Chains:
+    """Return only the chains that are in use and have an effect. Jumps to the other chains are removed too.
+
+    A chain may become useless once a jump is removed from it, so pruning repeats until nothing changes.
+    """
+    while True:
+        pruned = _without_useless_chains(_without_dead_jumps(chains))
+        if pruned == chains:
+            return pruned
+        chains = pruned
+
+
+def _without_dead_jumps(chains: Chains) -> Chains:
+    def is_dead_jump(table: TableName, rule: SpecRule) -> bool:
+        return isinstance(rule.target, Jump) and (table, rule.target.chain) not in chains
+
+    pruned: Chains = {}
+    for (table, name), rules in chains.items():
+        pruned[table, name] = [rule for rule in rules if not is_dead_jump(table, rule)]
+    return pruned
+
+
+def _without_useless_chains(chains: Chains) -> Chains:
+    jump_targets: set[tuple[TableName, str]] = set()
+    for (table, _), rules in chains.items():
+        jump_targets.update((table, rule.target.chain) for rule in rules if isinstance(rule.target, Jump))
+    useful: Chains = {}
+    for (table, name), rules in chains.items():
+        is_reached = name in HOOKED_CHAINS or (table, name) in jump_targets
+        if is_reached and _has_effect(rules):
+            useful[table, name] = rules
+    return useful
+
+
+def _entries(chains: Chains) -> Iterator[Entry]:
+    """Yield the jumps from the built-in chains to meshnet's."""
+    for table in TABLES:
+        for hook, chain, direction in ENTRY_CHAINS:
+            if (table, chain) in chains:
+                yield Entry(table, hook, _entry_rule(table, direction, chain))
+    for direction, chain in LATE_CHAINS.items():
+        if ("mangle", chain) in chains:
+            yield Entry("mangle", LATE_HOOKS[direction], _entry_rule("mangle", f"{direction}.late", chain), late=True)
+    # These two are appended, so that other programs' NOTRACK and DNAT rules decide first.
+    if ("raw", PROXY_ZONE_CHAIN) in chains:
+        yield Entry("raw", "OUTPUT", _entry_rule("raw", "out.late", PROXY_ZONE_CHAIN), first=False)
+    if ("nat", LAST_NAT_CHAIN) in chains:
+        yield Entry("nat", "PREROUTING", _entry_rule("nat", "in.last", LAST_NAT_CHAIN), first=False, late=True)
 
 
 def _entry_rule(table: TableName, name: str, chain: str) -> SpecRule:

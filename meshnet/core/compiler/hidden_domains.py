@@ -42,15 +42,21 @@ def _comparisons(spec: HostSpec) -> Iterator[tuple[int, int, int]]:
 
 
 def _includes(wide: Senders, narrow: Senders) -> bool:
+    """Return whether one ``from`` selects every sender that another does."""
     keys = ("interfaces", "cidrs", "macs", "containers", "users", "groups", "cgroups")
-    for entries, others in ((getattr(wide, key), getattr(narrow, key)) for key in keys):
-        is_everyone = ("*" in entries and narrow.names_local) or ("any" in entries and narrow.names_arriving)
-        if entries and not is_everyone and not (others and set(others) <= set(entries)):
+    for key in keys:
+        wide_entries = getattr(wide, key)
+        narrow_entries = getattr(narrow, key)
+        is_everyone = ("*" in wide_entries and narrow.names_local) or ("any" in wide_entries and narrow.names_arriving)
+        if not wide_entries or is_everyone:
+            continue
+        if not narrow_entries or not set(narrow_entries) <= set(wide_entries):
             return False
     return True
 
 
 def _takes(earlier: HostRule, listed: frozenset[str], rule: HostRule, domain: str) -> bool:
+    """Return whether an earlier rule, whose domains are ``listed``, matches a later rule's domain on all its ports."""
     pattern, _, port_text = domain.partition(":")
     patterns = covering_patterns(pattern)
     ports = _ports(rule)

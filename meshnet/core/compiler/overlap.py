@@ -1,4 +1,7 @@
-"""Find rules that can never match, and packets that two specs would both send to a proxy."""
+"""Find rules that can never match, and packets that two specs would both send to a proxy.
+
+A set of captures is a bit mask, in which bit N stands for the Nth capture. A lower bit is thus an earlier capture.
+"""
 
 from __future__ import annotations
 
@@ -56,12 +59,15 @@ def unmatchable_rules(
 def _rule_problem(
     space: PacketSpace, ordered: Sequence[Capture], indexes: list[int], acting: int, source: SpecSource
 ) -> str:
-    """``indexes`` are the captures of one rule, and ``acting`` is the mask of those that aren't ``direct``."""
-    earlier = (1 << indexes[0]) - 1
+    """Return why a rule has no effect, or "" if it has one.
+
+    ``indexes`` are the rule's captures, and ``acting`` is the mask of all captures that aren't ``direct``.
+    """
+    earlier = _bit_range(0, indexes[0])
     is_exemption = ordered[indexes[0]].action == "direct"
 
     def is_reached(later: int) -> bool:
-        """With ``later``, one of these captures must match the packet too."""
+        """Return whether a packet gets to the rule. With ``later``, one of these captures must match it too."""
 
         def narrow(matching: int, certain: int) -> int | None:
             is_hopeless = matching & certain & earlier or (later and not matching & later)
@@ -77,9 +83,11 @@ def _rule_problem(
         return ""
     touching = 0
     covering = earlier
-    for some, every in (space.neighbours(1 << index) for index in indexes):
-        touching |= some
-        covering &= every if some else earlier
+    for index in indexes:
+        matching_some, matching_all = space.neighbours(1 << index)
+        if matching_some:
+            touching |= matching_some
+            covering &= matching_all
     if can_match:
         if not touching & earlier & acting:
             return ""
@@ -90,7 +98,7 @@ def _rule_problem(
             "can never match: no packet has such a source and destination; check that from.cidrs and to share a "
             "family, and use loopback addresses only with local senders"
         )
-    takers = name_rules(ordered, covering & -covering or touching & earlier, source)
+    takers = name_rules(ordered, _lowest_bit(covering) or touching & earlier, source)
     fix = "narrow proxy" if covering and _first(ordered, covering).origin.startswith("proxy.") else "move it up"
     return f"can never match: its traffic is already decided by {takers}; {fix}, or remove the rule"
 
@@ -102,11 +110,13 @@ def may_name_the_host(ordered: Sequence[Capture], index: int) -> bool:
 
 
 def name_rules(ordered: Sequence[Capture], mask: int, source: SpecSource) -> str:
+    """Return the rules in a mask as text, such as "rules[0] and rules[2]"."""
     origins = list(dict.fromkeys(capture.origin for index, capture in enumerate(ordered) if mask >> index & 1))
     names = [f"{origin} (line {source.line_number(origin)})" if source.file else origin for origin in origins]
     if len(names) > MAX_NAMED_RULES:
         names[MAX_NAMED_RULES:] = [f"{len(names) - MAX_NAMED_RULES} more"]
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def check_overlaps(
@@ -140,9 +150,10 @@ def find_overlaps(lists: Sequence[CaptureList], own: Addresses = NO_ADDRESSES) -
     exempt = 0
     start = 0
     for captures in lists:
-        exempt |= (1 << len(captures.proxy)) - 1 << start
-        spans.append((1 << len(captures.proxy) + len(captures.captures)) - 1 << start)
-        start += spans[-1].bit_count()
+        count = len(captures.proxy) + len(captures.captures)
+        exempt |= _bit_range(start, len(captures.proxy))
+        spans.append(_bit_range(start, count))
+        start += count
     reported = set()
     for index, capture in enumerate(ordered):
         bit = 1 << index
@@ -150,11 +161,14 @@ def find_overlaps(lists: Sequence[CaptureList], own: Addresses = NO_ADDRESSES) -
         if not capture.diverts or rule in reported:
             continue
         own_span = next(span for span in spans if span & bit)
-        rivals = proxied & ~own_span & -bit
-        search = _RivalSearch(
-            [span for span in spans if span != own_span], exempt | own_span & bit - 1, rejecting, rivals
-        )
-        if rivals and (packet := space.find(bit, ~own_span | search.blocking, search.narrow)):
+        earlier = _bit_range(0, index)
+        rivals = proxied & ~own_span & ~earlier
+        if not rivals:
+            continue
+        other_spans = [span for span in spans if span != own_span]
+        blocking = exempt | (own_span & earlier)
+        search = _RivalSearch(other_spans, blocking, rejecting, rivals)
+        if packet := space.find(bit, ~own_span | blocking, search.narrow):
             reported.add(rule)
             other = search.rival.bit_length() - 1
             yield Overlap(packet, (owners[index].name, capture), (owners[other].name, ordered[other]))
@@ -177,11 +191,14 @@ class _RivalSearch:
         if matching & certain & self.blocking:
             return None
         for span in self._spans:
-            if sure := matching & certain & span:
-                last = sure & -sure
-                matching &= ~span | 2 * last - 1 | self.blocking  # the rest of this spec is never reached
-                if last & self._rejecting and matching & span == last:
-                    return None
+            deciding = _lowest_bit(matching & certain & span)
+            if not deciding:
+                continue
+            up_to_deciding = deciding | (deciding - 1)
+            matching &= ~span | up_to_deciding | self.blocking  # the rest of this spec is never reached
+            is_only_match = (matching & span) == deciding
+            if is_only_match and deciding & self._rejecting:
+                return None
         self.rival = matching & self._rivals
         return matching if self.rival else None
 
@@ -190,8 +207,16 @@ def _bits(ordered: Sequence[Capture], holds: Callable[[Capture], bool]) -> int:
     return sum(1 << index for index, capture in enumerate(ordered) if holds(capture))
 
 
+def _bit_range(start: int, count: int) -> int:
+    return ((1 << count) - 1) << start
+
+
+def _lowest_bit(mask: int) -> int:
+    return mask & -mask
+
+
 def _first(ordered: Sequence[Capture], mask: int) -> Capture:
-    return ordered[(mask & -mask).bit_length() - 1]
+    return ordered[_lowest_bit(mask).bit_length() - 1]
 
 
 def _describe(overlap: Overlap, sources: Mapping[str, SpecSource]) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from meshnet.core.rules.extensions.owner import Owner, group, not_owned_by
 from meshnet.core.rules.match import Match
 
@@ -11,12 +13,15 @@ MAX_NEGATED_GROUPS = 47
 
 def unlisted_group_matches(groups: tuple[int, ...]) -> list[tuple[str, list[Match]]]:
     """Return (rule id, matches) for the rules that select the processes outside ``groups``, which may be empty."""
+    if not groups:
+        return [("out.groups.others", [])]
     if len(groups) <= MAX_NEGATED_GROUPS:
-        return [("out.groups.others", [not_owned_by(group(*groups))] if groups else [])]
+        return [("out.groups.others", [not_owned_by(group(*groups))])]
     # Negations must share one rule, but positive matches needn't. So match the gaps between the groups instead.
     ids = sorted(groups)
-    neighbours = (ids[index : index + 2] for index in range(len(ids) - 1))
-    gaps = tuple((low + 1, high - 1) for low, high in neighbours if high - low > 1)
-    outside: list[Match] = [not_owned_by(Owner("gid", ((ids[0], ids[-1]),)))]
-    between: list[tuple[str, list[Match]]] = [("out.groups.between", [Owner("gid", gaps)])] if gaps else []
-    return [("out.groups.others", outside), *between]
+    whole_span = Owner("gid", ((ids[0], ids[-1]),))
+    rules: list[tuple[str, list[Match]]] = [("out.groups.others", [not_owned_by(whole_span)])]
+    gaps = tuple((low + 1, high - 1) for low, high in pairwise(ids) if high - low > 1)
+    if gaps:
+        rules.append(("out.groups.between", [Owner("gid", gaps)]))
+    return rules

@@ -34,33 +34,36 @@ def resolve(spec: Spec, facts: Facts) -> tuple[Spec, tuple[Family, ...]]:
     The keyword ``node`` in ``inbound.excludeSources`` becomes the node's addresses. An empty ``dns.resolvers`` becomes
     the name servers from resolv.conf, and user names become ids. Raises SpecError if any of these are unknown.
     """
-    families = resolve_families(spec, facts)
     if spec.outbound.user_names:
         spec = _resolve_users(spec, dict(facts.uids))
     if spec.inbound.excludes_node:
-        if not facts.node:
-            raise SpecError(
-                [
-                    "inbound.excludeSources: the entry 'node' needs the node's IP addresses; "
-                    f"set the environment variable {NODE_VARIABLE} (in Kubernetes, set it from status.hostIPs)"
-                ]
-            )
-        sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))
-        spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=tuple(sources)))
+        spec = _resolve_node(spec, facts)
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
-        if not facts.resolvers and spec.profile == "istio":
-            return spec, families  # like istio-iptables, capture no DNS
-        if not facts.resolvers and spec.inbound.has_istio_proxy:
-            return replace(spec, dns=replace(spec.dns, capture="off")), families
-        if not facts.resolvers:
-            raise SpecError(
-                [
-                    f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers; "
-                    "add your DNS servers to dns.resolvers, or set dns.capture to 'all'"
-                ]
-            )
-        spec = replace(spec, dns=replace(spec.dns, resolvers=facts.resolvers))
-    return spec, families
+        spec = _resolve_name_servers(spec, facts)
+    return spec, resolve_families(spec, facts)
+
+
+def _resolve_node(spec: Spec, facts: Facts) -> Spec:
+    if not facts.node:
+        raise SpecError(
+            "inbound.excludeSources: the entry 'node' needs the node's IP addresses; "
+            f"set the environment variable {NODE_VARIABLE} (in Kubernetes, set it from status.hostIPs)"
+        )
+    sources = dict.fromkeys((*spec.inbound.excluded_cidrs, *facts.node))
+    return replace(spec, inbound=replace(spec.inbound, exclude_sources=tuple(sources)))
+
+
+def _resolve_name_servers(spec: Spec, facts: Facts) -> Spec:
+    if facts.resolvers:
+        return replace(spec, dns=replace(spec.dns, resolvers=facts.resolvers))
+    if spec.profile == "istio":
+        return spec  # like istio-iptables, capture no DNS
+    if spec.inbound.has_istio_proxy:
+        return replace(spec, dns=replace(spec.dns, capture="off"))
+    raise SpecError(
+        f"dns.resolvers: the list is empty and {facts.resolvers_from} has no name servers; "
+        "add your DNS servers to dns.resolvers, or set dns.capture to 'all'"
+    )
 
 
 def _resolve_users(spec: Spec, uids: dict[str, int]) -> Spec:
@@ -95,8 +98,11 @@ def _by_kind(specs: Sequence[AnySpec], facts: Facts) -> tuple[Spec | None, tuple
     pods = [resolve(spec, facts) for spec in specs if isinstance(spec, Spec)]
     if len(pods) > 1:
         raise SpecError(["a namespace can have only one Interception; use kind: Host for specs that coexist"])
-    spec, families = pods[0] if pods else (None, facts.families)
-    return spec, families, [spec for spec in specs if not isinstance(spec, Spec)]
+    hosts = [spec for spec in specs if not isinstance(spec, Spec)]
+    if not pods:
+        return None, facts.families, hosts
+    spec, families = pods[0]
+    return spec, families, hosts
 
 
 def compile_spec(spec: AnySpec, facts: Facts) -> Program:

@@ -39,25 +39,30 @@ def combine(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[Hos
     if spec is not None:
         names.append(spec.name)
         paths.append(_return_path(spec, families))
-        backends += [Backend(spec.routing, spec.marks.connection_mark, families)] if spec.routing.reply_via else []
+        if spec.routing.reply_via:
+            backends.append(Backend(spec.routing, spec.marks.connection_mark, families))
         sidecar = replace(spec, routing=Routing(table=spec.routing.table))
         if hosts or spec.selects_like_a_host:
             sidecar = _without_outbound(sidecar)
+    # A Host also covers a family that is disabled now, so that nothing leaks once it is enabled.
+    all_families = tuple(sorted({*families, *facts.rule_families})) if hosts else families
     return Intent(
-        ", ".join(names),
-        tuple(sorted({*families, *facts.rule_families})) if hosts else families,
-        sidecar,
-        families,
-        tuple(lists),
-        _merge([path for path in paths if path is not None]),
-        next(iter(backends), None),
-        _reply_interfaces(hosts),
+        name=", ".join(names),
+        families=all_families,
+        sidecar=sidecar,
+        sidecar_families=families,
+        captures=tuple(lists),
+        return_path=_merge([path for path in paths if path is not None]),
+        backend=backends[0] if backends else None,
+        reply_interfaces=_reply_interfaces(hosts),
     )
 
 
 def policy_of(spec: Spec | None, families: tuple[Family, ...], hosts: Sequence[HostSpec], facts: Facts) -> Policy:
     """Return the policy of the same specs as for ``combine``."""
-    interception = outbound_captures(spec, families) if spec and (hosts or spec.selects_like_a_host) else None
+    interception = None
+    if spec and (hosts or spec.selects_like_a_host):
+        interception = outbound_captures(spec, families)
     return Policy(hosts, interception, facts)
 
 
@@ -79,11 +84,14 @@ def _reply_interfaces(hosts: Sequence[HostSpec]) -> tuple[str, ...]:
 
 
 def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
-    specs: list[Spec | HostSpec] = [*hosts, *([spec] if spec else [])]
-    backends = [spec.name for spec in specs if spec.routing.reply_via]
+    """Yield a message for each setting that keeps the specs from sharing a namespace."""
+    backends = [host.name for host in hosts if host.routing.reply_via]
+    if spec and spec.routing.reply_via:
+        backends.append(spec.name)
     if len(backends) > 1:
         yield f"routing.replyVia: the specs {' and '.join(backends)} both set it; list all ports in one of them"
-    if len(names := _reply_interfaces(hosts)) > len(LINK_TABLES):
+    names = _reply_interfaces(hosts)
+    if len(names) > len(LINK_TABLES):
         yield f"routing.replyInterfaces: the specs list {len(names)} interfaces; use at most {len(LINK_TABLES)}"
     exits = {name for host in hosts for rule in host.rules for name in rule.to.interfaces}
     if len(exits) > len(labels.BOUND):
@@ -95,7 +103,9 @@ def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
         "marks": spec.marks != Marks(),
         "routing.table": spec.routing.table != ROUTE_TABLE,
     }
-    for field in filter(unshared.__getitem__, unshared):
+    for field, is_changed in unshared.items():
+        if not is_changed:
+            continue
         yield (
             f"{field}: the Interception {spec.name} can't be combined with the Host {hosts[0].name}; "
             "use the default, or remove one of the specs"
@@ -103,7 +113,10 @@ def _conflicts(spec: Spec | None, hosts: Sequence[HostSpec]) -> Iterator[str]:
 
 
 def _without_outbound(spec: Spec) -> Spec:
-    """The exclusions stay, because they also apply to the sidecar's connections to its own pod."""
+    """Return the spec without the settings that have become captures.
+
+    The exclusions stay, because they also apply to the sidecar's connections to its own pod.
+    """
     outbound = replace(spec.outbound, mode="none", otherwise="direct", users=ALL, groups=ALL, cgroups=ALL)
     return replace(spec, outbound=outbound, dns=Dns())
 
@@ -128,17 +141,21 @@ def _return_path(spec: Spec, families: tuple[Family, ...]) -> ReturnPath | None:
 
 
 def _merge(paths: list[ReturnPath]) -> ReturnPath | None:
+    """Return one return path that serves the proxies of all specs."""
     if len(paths) < 2:
         return next(iter(paths), None)
-    clients = [path.clients for path in paths if path.is_gateway]
+    gateways = [path for path in paths if path.is_gateway]
+    clients = None  # behind any interface
+    if all(path.clients is not None for path in gateways):
+        clients = tuple(dict.fromkeys(name for path in gateways for name in path.clients or ()))
     return ReturnPath(
         paths[0].origin,
         tuple(sorted({family for path in paths for family in path.families})),
         ("tcp", "udp"),
         for_anyone=True,  # at least one belongs to a Host
         from_localhost=any(path.from_localhost for path in paths),
-        is_gateway=bool(clients),
-        clients=None if None in clients else tuple(dict.fromkeys(name for names in clients for name in names or ())),
+        is_gateway=bool(gateways),
+        clients=clients,
         keeps_port=any(path.keeps_port for path in paths),
         uses_mark=any(path.uses_mark for path in paths),
         uses_label=True,

@@ -1,4 +1,8 @@
-"""Translate a ``Host`` spec."""
+"""Translate a ``Host`` spec to captures.
+
+A rule becomes one capture for each direction, container bridge and outgoing interface that it selects. Names of users
+and containers, and keywords such as ``private``, become numbers here.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from meshnet.core.model.errors import SpecError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.host_spec import HostRule, HostSpec, Ids, Senders, Targets
 from meshnet.core.model.marks import Mark
+from meshnet.core.model.name_policy import NameRule
 from meshnet.core.model.names import matches_interface
 from meshnet.core.model.observed.containers import ABSENT, ContainerLink
 from meshnet.core.model.own_proxy import PROXY_ID
@@ -33,15 +38,19 @@ def host_captures(spec: HostSpec, facts: Facts, proxy: OwnProxy | None = None) -
     """Return the spec's rules as captures. Raises SpecError if ``facts`` lacks one of its users or groups."""
     if not spec.uses_own_proxy:
         return written_captures(spec, facts)
-    captures = tuple((proxy or own_proxy(spec, facts)).captures())
-    itself = Capture(Selector("out", users=((PROXY_ID, PROXY_ID),)), "direct", "proxy.own")
-    return CaptureList(spec.name, facts.rule_families, (*_proxy(spec, facts), itself), captures, is_sealed=True)
+    if proxy is None:
+        proxy = own_proxy(spec, facts)
+    captures = tuple(proxy.captures())
+    own_traffic = Capture(Selector("out", users=((PROXY_ID, PROXY_ID),)), "direct", "proxy.own")
+    return CaptureList(
+        spec.name, facts.rule_families, (*_proxy_exemptions(spec, facts), own_traffic), captures, is_sealed=True
+    )
 
 
 def written_captures(spec: HostSpec, facts: Facts) -> CaptureList:
     """Like ``host_captures``, but with ``action: proxy`` as it was written, and without the rules for names."""
     captures = tuple(capture for of_rule in _captures_by_rule(spec, facts) for capture in of_rule)
-    return CaptureList(spec.name, facts.rule_families, tuple(_proxy(spec, facts)), captures, is_sealed=True)
+    return CaptureList(spec.name, facts.rule_families, tuple(_proxy_exemptions(spec, facts)), captures, is_sealed=True)
 
 
 def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), avoid: Collection[int] = ()) -> OwnProxy:
@@ -60,13 +69,10 @@ def own_proxy(spec: HostSpec, facts: Facts, others: Iterable[SpecPolicy] = (), a
 
 def spec_policy(spec: HostSpec, facts: Facts) -> SpecPolicy:
     """Return the spec's rules as meshnet's proxy evaluates them. Raises SpecError."""
-    written = zip(spec.rules, _captures_by_rule(spec, facts), strict=True)
-    rules = [
-        (rule.senders, name_rule)
-        for rule, captures in written
-        if captures
-        for name_rule in name_rules(rule, captures[0])
-    ]
+    rules: list[tuple[Senders, NameRule]] = []
+    for rule, captures in zip(spec.rules, _captures_by_rule(spec, facts), strict=True):
+        if captures:
+            rules += [(rule.senders, name_rule) for name_rule in name_rules(rule, captures[0])]
     keys = dict.fromkeys(key for key, _ in rules if key != EVERYONE)
     policy = SpecPolicy(spec.name, spec, rules, {key: tuple(_senders(key, facts)) for key in keys})
     return with_admissions(policy) if spec.names.has_real_addresses else policy
@@ -81,32 +87,39 @@ def _captures_by_rule(spec: HostSpec, facts: Facts) -> list[list[Capture]]:
 def _rule_captures(rule: HostRule, origin: str, facts: Facts) -> Iterator[Capture]:
     hairpin = _hairpin(rule, facts)
     for selector in _selectors(rule, facts):
-        if rule.to.interfaces:
-            for name in rule.to.interfaces:
-                field = "interfaces" if selector.direction == "out" else "exits"
-                yield Capture(replace(selector, **{field: (name,)}), rule.action, origin, is_bound=True)
-        else:
+        if not rule.to.interfaces:
             yield Capture(selector, rule.action, origin, rule.port or 0, addresses=rule.address, hairpin=hairpin)
+        for name in rule.to.interfaces:
+            yield Capture(_leaving_by(selector, name), rule.action, origin, is_bound=True)
+
+
+def _leaving_by(selector: Selector, interface: str) -> Selector:
+    if selector.direction == "out":
+        return replace(selector, interfaces=(interface,))
+    return replace(selector, exits=(interface,))
 
 
 def host_return_path(spec: HostSpec, captures: CaptureList) -> ReturnPath | None:
-    """The return path serves every process, so that naming one proxy doesn't cut off another."""
+    """Return the spec's return path, or None if no proxy connects from its clients' addresses.
+
+    The return path serves every process, so that naming one proxy doesn't cut off another.
+    """
     if not (spec.routing.return_path or spec.proxy.original_source):
         return None
-    taken = [
+    client_selectors = [
         capture.selector
         for capture in captures.captures
         if capture.action == "tproxy" and capture.selector.direction == "in"
     ]
-    names = tuple(dict.fromkeys(name for selector in taken for name in selector.interfaces or ()))
+    names = tuple(dict.fromkeys(name for selector in client_selectors for name in selector.interfaces or ()))
     return ReturnPath(
         "routing.returnPath" if spec.routing.return_path else "proxy.originalSource",
         captures.families,
         TCP_AND_UDP,
         for_anyone=True,
         from_localhost=spec.routing.return_path,
-        is_gateway=bool(taken),
-        clients=names if all(selector.interfaces for selector in taken) else None,
+        is_gateway=bool(client_selectors),
+        clients=names if all(selector.interfaces for selector in client_selectors) else None,
         keeps_port=spec.proxy.original_port,
         uses_mark=False,
         uses_label=True,
@@ -114,6 +127,7 @@ def host_return_path(spec: HostSpec, captures: CaptureList) -> ReturnPath | None
 
 
 def _hairpin(rule: HostRule, facts: Facts) -> Addresses | None:
+    """Return the clients that share a network with the rule's server, or None without ``hairpin``."""
     if not rule.hairpin:
         return None
     return Addresses.of(
@@ -122,6 +136,7 @@ def _hairpin(rule: HostRule, facts: Facts) -> Addresses | None:
 
 
 def _unknown_names(spec: HostSpec, facts: Facts) -> Iterator[str]:
+    """Yield a message for each user and group that doesn't exist."""
     owners = {"proxy": spec.proxy} | {f"rules[{index}].from": rule.senders for index, rule in enumerate(spec.rules)}
     for section, owner in owners.items():
         for kind, ids, known in (("user", owner.users, facts.uids), ("group", owner.groups, facts.gids)):
@@ -132,18 +147,19 @@ def _unknown_names(spec: HostSpec, facts: Facts) -> Iterator[str]:
                     yield f"{place}: unknown {kind} {name}; create the {kind}, or use its id"
 
 
-def _proxy(spec: HostSpec, facts: Facts) -> Iterator[Capture]:
+def _proxy_exemptions(spec: HostSpec, facts: Facts) -> Iterator[Capture]:
+    """Yield a ``direct`` capture for each way in which the spec identifies its proxy."""
     proxy = spec.proxy
     selectors = {
         "marks": Selector("out", marks=tuple(map(Mark, proxy.marks))),
-        "users": Selector("out", users=_ids(proxy.users, facts.uids)),
-        "groups": Selector("out", groups=_ids(proxy.groups, facts.gids)),
+        "users": Selector("out", users=_id_ranges(proxy.users, facts.uids)),
+        "groups": Selector("out", groups=_id_ranges(proxy.groups, facts.gids)),
         "cgroups": Selector("out", cgroups=proxy.cgroups),
     }
     return (Capture(selector, "direct", f"proxy.{key}") for key, selector in selectors.items() if getattr(proxy, key))
 
 
-def _ids(ids: Ids, known: tuple[tuple[str, int], ...]) -> Ranges | None:
+def _id_ranges(ids: Ids, known: tuple[tuple[str, int], ...]) -> Ranges | None:
     numbers = {name: IdRange(number, number) for name, number in known} | {"*": IdRange(0, MAX_ID)}
     ranges = (numbers[entry] if isinstance(entry, str) else entry for entry in ids)
     return merge_ranges((entry.first, entry.last) for entry in ranges) or None
@@ -152,12 +168,17 @@ def _ids(ids: Ids, known: tuple[tuple[str, int], ...]) -> Ranges | None:
 def _senders(senders: Senders, facts: Facts) -> Iterator[Selector]:
     """Yield a selector for each direction. No packet both arrives and is local, so such a rule has none."""
     if not senders.names_local:
-        sources = None if not senders.cidrs or "any" in senders.cidrs else _listed(senders.cidrs, facts)
+        sources = None
+        if senders.cidrs and "any" not in senders.cidrs:
+            sources = _listed(senders.cidrs, facts)
         arriving = Selector("in", senders.interfaces or None, sources, senders.macs or None)
-        yield from _containers(arriving, senders.containers, facts) if senders.containers else (arriving,)
+        if senders.containers:
+            yield from _containers(arriving, senders.containers, facts)
+        else:
+            yield arriving
     if not senders.names_arriving:
-        users = _ids(senders.users, facts.uids)
-        groups = _ids(senders.groups, facts.gids)
+        users = _id_ranges(senders.users, facts.uids)
+        groups = _id_ranges(senders.groups, facts.gids)
         yield Selector("out", users=users, groups=groups, cgroups=senders.cgroups or None)
 
 
@@ -167,7 +188,7 @@ def _containers(selector: Selector, names: tuple[str, ...], facts: Facts) -> Ite
     by_bridge: dict[str, list[str]] = {}
     absent = []
     for name in names:
-        selected = [link for link in links.get(name, ()) if _admits(selector, link)]
+        selected = [link for link in links.get(name, ()) if _selects_link(selector, link)]
         for link in selected:
             by_bridge.setdefault(link.bridge, []).append(link.mac)
         if not selected:
@@ -178,7 +199,7 @@ def _containers(selector: Selector, names: tuple[str, ...], facts: Facts) -> Ite
         yield replace(selector, macs=tuple(absent))
 
 
-def _admits(selector: Selector, link: ContainerLink) -> bool:
+def _selects_link(selector: Selector, link: ContainerLink) -> bool:
     is_listed = matches_interface(selector.interfaces or ("+",), link.bridge)
     return is_listed and (selector.macs is None or link.mac in selector.macs)
 
@@ -194,7 +215,10 @@ def _selectors(rule: HostRule, facts: Facts) -> Iterator[Selector]:
 
 
 def _in_families(sources: Addresses | None, servers: tuple[Cidr, ...]) -> Addresses | None:
-    """A rule that forwards to one address leaves the other family to later rules."""
+    """Narrow ``sources`` to the families for which a rule has a server.
+
+    A rule that forwards to one address leaves the other family to later rules.
+    """
     if len(servers) != 1:
         return sources
     sources = sources or EVERYWHERE
@@ -202,22 +226,34 @@ def _in_families(sources: Addresses | None, servers: tuple[Cidr, ...]) -> Addres
 
 
 def _transports(rule: HostRule) -> tuple[Transport, ...] | None:
-    transport = rule.transport or ("tcp" if rule.action == "redirect" else "all")
-    if transport != "all":
-        return (transport,)
+    """Return the transports that a rule selects, or None for every IP protocol."""
+    if rule.transport is None and rule.action == "redirect":
+        return ("tcp",)
+    if rule.transport is not None and rule.transport != "all":
+        return (rule.transport,)
     needs_ports = rule.action in ("tproxy", "redirect", "forward") or rule.to.ports
     return TCP_AND_UDP if needs_ports else None
 
 
 def _destinations(targets: Targets, facts: Facts) -> Destinations:
+    """Return the addresses that a rule's ``to`` selects. Its domains are for the proxy to match."""
     if not (targets.cidrs or targets.files):
         return Destinations() if targets.has_domains else Destinations(remote=FAMILIES)
-    everything = [Cidr(family, 0, 0) for family in FAMILIES]
-    listed = _listed(tuple(cidr for cidr in targets.cidrs if cidr not in everything), facts) | _files(targets)
-    entries = {*targets.cidrs, *(Cidr(family, 0, 0) for file in targets.files for family in file.any_families)}
-    remote = tuple(cidr.family for cidr in everything if cidr in entries or "any" in entries)
-    on_link = "link" in targets.cidrs
-    return Destinations(listed | ON_LINK if on_link else listed, remote, "host" in targets.cidrs, broadcast=on_link)
+    # 0.0.0.0/0 and ::/0 mean ``any`` for one family, so they leave out this host too.
+    whole_families = [Cidr(family, 0, 0) for family in FAMILIES]
+    entries = tuple(entry for entry in targets.cidrs if entry not in whole_families)
+    listed = _listed(entries, facts) | _files(targets)
+    includes_link = "link" in entries
+    if includes_link:
+        listed |= ON_LINK
+    remote = tuple(family for family in FAMILIES if _selects_any(targets, family))
+    return Destinations(listed, remote, own="host" in entries, broadcast=includes_link)
+
+
+def _selects_any(targets: Targets, family: Family) -> bool:
+    if "any" in targets.cidrs or Cidr(family, 0, 0) in targets.cidrs:
+        return True
+    return any(family in file.any_families for file in targets.files)
 
 
 def _files(targets: Targets) -> Addresses:
@@ -228,7 +264,10 @@ def _files(targets: Targets) -> Addresses:
 
 
 def _listed(entries: tuple[Cidr | str, ...], facts: Facts) -> Addresses:
+    """Return the addresses of the CIDRs, and of the keywords ``attached`` and ``private``."""
     listed = Addresses.of(entry for entry in entries if isinstance(entry, Cidr))
     if "attached" in entries:
         listed |= Addresses.of(network.cidr for network in facts.attached or ())
-    return listed | PRIVATE if "private" in entries else listed
+    if "private" in entries:
+        listed |= PRIVATE
+    return listed

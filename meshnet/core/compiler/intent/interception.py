@@ -33,7 +33,7 @@ def outbound_captures(spec: Spec, families: tuple[Family, ...]) -> CaptureList:
         spec.name,
         families,
         tuple(_sidecar(spec)),
-        (*_guests(spec), *_local(spec)),
+        (*_excluded_interfaces(spec), *_guests(spec), *_local(spec)),
         takes_open_connections=spec.enrol == "any-segment",
         tproxy_mark=spec.marks.connection_mark,
         is_sealed=spec.outbound.otherwise == "reject",
@@ -47,6 +47,7 @@ def all_captures(spec: Spec, families: tuple[Family, ...]) -> CaptureList:
 
 
 def _sidecar(spec: Spec) -> Iterator[Capture]:
+    """Yield a ``direct`` capture for each way to recognise the sidecar's own traffic."""
     sidecar = spec.sidecar
     inbound = spec.inbound
     marks = spec.marks
@@ -56,10 +57,10 @@ def _sidecar(spec: Spec) -> Iterator[Capture]:
     if preserves_source(spec):
         yield _direct(Selector("out", marks=(marks.inbound_mark,), transports=("tcp",)), "inbound.originalSource")
     if sidecar.mark is not None:
-        # On the way to its own pod, the sidecar's mark is replaced.
-        is_replaced = inbound.mode == "tproxy" and inbound.active and inbound.own_pod
-        own_marks = (Mark(sidecar.mark, marks.mask), *([marks.outbound_mark] if is_replaced else []))
-        yield _direct(Selector("out", marks=own_marks), "sidecar.mark")
+        own_marks = [Mark(sidecar.mark, marks.mask)]
+        if inbound.mode == "tproxy" and inbound.active and inbound.own_pod:
+            own_marks.append(marks.outbound_mark)  # it replaces the sidecar's mark on the way to its own pod
+        yield _direct(Selector("out", marks=tuple(own_marks)), "sidecar.mark")
     if sidecar.uids:
         yield _direct(Selector("out", users=_numbers(sidecar.uids)), "sidecar.uids")
     if sidecar.gids:
@@ -67,11 +68,13 @@ def _sidecar(spec: Spec) -> Iterator[Capture]:
 
 
 def _local(spec: Spec) -> Iterator[Capture]:
+    """Yield the captures for the connections of local processes, in their order of precedence."""
     outbound = spec.outbound
     if spec.interfaces.exclude:
         yield _direct(Selector("out", spec.interfaces.exclude), "interfaces.exclude")
     is_dns_first = captures_excluded_dns(spec)
-    yield from () if is_dns_first else _exclusions(spec, LOCAL)
+    if not is_dns_first:
+        yield from _exclusions(spec, LOCAL)
     yield from _excluded_owners(spec)
     service = Selector(
         "out",
@@ -80,7 +83,8 @@ def _local(spec: Spec) -> Iterator[Capture]:
     )
     application = replace(service, groups=None if outbound.groups == "*" else _numbers(outbound.groups))
     yield from _dns(spec, application)
-    yield from _exclusions(spec, LOCAL) if is_dns_first else ()
+    if is_dns_first:
+        yield from _exclusions(spec, LOCAL)
     yield from _loopback(spec, replace(application, interfaces=("lo",)))
     yield _direct(ON_LOOPBACK, "outbound.loopbackCidr")
     yield from _group_addresses(spec, service, outbound.otherwise)
@@ -89,13 +93,22 @@ def _local(spec: Spec) -> Iterator[Capture]:
         yield Capture(service, "reject", "outbound.otherwise")
 
 
-def _guests(spec: Spec) -> Iterator[Capture]:
-    """Each step covers all guests before the next one, because two entries may name the same interface."""
+def _excluded_interfaces(spec: Spec) -> Iterator[Capture]:
+    """Yield the captures for traffic that arrives on ``interfaces.exclude``."""
     interfaces = spec.interfaces
-    if interfaces.exclude:
-        if interfaces.guest and spec.has_guests_before_exclusions:
-            yield from _proxied(spec, Selector("in", interfaces.guest), ())
-        yield _direct(Selector("in", interfaces.exclude), "interfaces.exclude")
+    if not interfaces.exclude:
+        return
+    if interfaces.guest and spec.has_guests_before_exclusions:
+        yield from _proxied(spec, Selector("in", interfaces.guest), ())
+    yield _direct(Selector("in", interfaces.exclude), "interfaces.exclude")
+
+
+def _guests(spec: Spec) -> Iterator[Capture]:
+    """Yield the captures for the connections of guests, such as a virtual machine in the pod.
+
+    Each step covers all guests before the next one, because two entries may name the same interface.
+    """
+    interfaces = spec.interfaces
     guests = [Selector("in", interfaces.guest)] if interfaces.guest else []
     queries: list[Capture] = []
     for network in interfaces.networks:
@@ -114,8 +127,10 @@ def _guests(spec: Spec) -> Iterator[Capture]:
     if guests and spec.outbound.mode == "tproxy":
         yield _direct(Selector("in", interfaces.all_guests, destinations=Destinations(own=True)), "outbound.mode")
         yield from _group_addresses(spec, Selector("in", interfaces.all_guests), "direct")
-    yield from (capture for guest in guests for capture in _proxied(spec, guest, guest_ports(spec)))
-    yield from (_direct(guest, "interfaces") for guest in guests)
+    for guest in guests:
+        yield from _proxied(spec, guest, guest_ports(spec))
+    for guest in guests:
+        yield _direct(guest, "interfaces")
 
 
 def _inbound(spec: Spec) -> Iterator[Capture]:
@@ -179,7 +194,10 @@ def _loopback(spec: Spec, senders: Selector) -> Iterator[Capture]:
 
 
 def _group_addresses(spec: Spec, senders: Selector, action: Action) -> Iterator[Capture]:
-    """A proxy can't answer from a multicast or broadcast address."""
+    """Yield the capture that keeps multicast and broadcast datagrams from the proxy.
+
+    A proxy can't answer from a multicast or broadcast address.
+    """
     if spec.outbound.mode == "tproxy" and spec.outbound.udp_port is not None:
         yield Capture(replace(senders, destinations=GROUP_ADDRESSES), action, "outbound.mode")
 

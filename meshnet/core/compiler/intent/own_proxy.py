@@ -7,12 +7,12 @@ It is REDIRECT and not TPROXY, because TPROXY fails on Docker's bridges and besi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from meshnet.core.compiler.intent.sender_groups import MAX_REGIONS as MAX_REGIONS
 from meshnet.core.compiler.intent.sender_groups import Region as Region
 from meshnet.core.compiler.intent.sender_groups import SenderGroups, applies
-from meshnet.core.compiler.intent.sender_overlap import common_senders
+from meshnet.core.compiler.intent.sender_overlap import common_ranges, common_senders
 from meshnet.core.model.captures import Addresses, Capture, Destinations, Selector
 from meshnet.core.model.cidr import LINK_LOCAL
 from meshnet.core.model.domains import with_ports
@@ -20,7 +20,7 @@ from meshnet.core.model.host_spec import HostRule, HostSpec
 from meshnet.core.model.name_policy import FAMILIES, Domains, DomainUnion, NameRule, SenderGroup, uses_names
 from meshnet.core.model.own_proxy import DNS_PORT
 from meshnet.core.model.ports import Transport, parse_port_range
-from meshnet.core.model.ranges import subtract_ranges
+from meshnet.core.model.ranges import Ranges, subtract_ranges
 from meshnet.core.model.value import replace
 
 DNS_ORIGIN = "proxy.dns"
@@ -59,9 +59,13 @@ class OwnProxy:
         for region in self._regions[: max(using_names, default=-1) + 1]:
             yield from self._name_captures(region)
         for rule, captures in self._rules:
-            yield from self._proxy_captures(rule, captures) if rule.action == "proxy" else captures
+            yield from self._rule_captures(rule, captures)
+
+    def _rule_captures(self, rule: HostRule, written: Sequence[Capture]) -> Iterable[Capture]:
+        return self._proxy_captures(rule, written) if rule.action == "proxy" else written
 
     def _name_captures(self, region: Region) -> Iterator[Capture]:
+        """Yield the captures for a region's DNS queries, and for its connections to synthetic addresses."""
         group = self._groups[region.senders]
         server = self._name_servers[region.senders]
         queries = replace(region.selector, transports=TCP_AND_UDP, destinations=RESOLVERS, ports=DNS_PORTS)
@@ -84,29 +88,39 @@ class OwnProxy:
         for rule, written in self._rules:
             if not applies(rule.senders, region.senders):
                 continue
-            captures = self._proxy_captures(rule, written) if rule.action == "proxy" else written
-            for capture in captures:
-                selector = capture.selector
-                senders = common_senders(region.selector, capture.selector)
-                if senders and not (selector.ports and subtract_ranges(DNS_PORTS, selector.ports)):
-                    transports = selector.transports or TCP_AND_UDP
-                    places = selector.destinations
-                    queries = replace(senders, transports=transports, destinations=places, ports=DNS_PORTS)
-                    yield replace(capture, selector=replace(queries, exits=selector.exits))
+            for capture in self._rule_captures(rule, written):
+                if queries := _narrow_to_queries(capture.selector, region.selector):
+                    yield replace(capture, selector=queries)
 
     def _proxy_captures(self, rule: HostRule, written: Sequence[Capture]) -> Iterator[Capture]:
+        """Yield a redirect to the port of each group that a rule with ``action: proxy`` selects."""
         first = written[0]
         upstreams = self._spec.upstreams_of(rule)
         carries_udp = not upstreams or any(upstream.carries_udp for upstream in upstreams)
         selected = first.selector.transports or TCP_AND_UDP
         carried = tuple(transport for transport in selected if transport == "tcp" or carries_udp)
+        destinations = first.selector.destinations
         for senders, keys in self._regions:
             if carried and rule.senders in keys:
-                places, ports = first.selector.destinations, first.selector.ports
-                selector = replace(senders, transports=carried, destinations=places, ports=ports)
+                selector = replace(senders, transports=carried, destinations=destinations, ports=first.selector.ports)
                 yield Capture(selector, "redirect", first.origin, self._groups[keys].port, is_own_proxy=True)
-        if carried != first.selector.transports:
+        if carried != first.selector.transports:  # what the proxy can't carry must not leave directly
             yield from (Capture(capture.selector, "reject", capture.origin) for capture in written)
+
+
+def _narrow_to_queries(selector: Selector, senders: Selector) -> Selector | None:
+    """Return the DNS queries of ``senders`` that a selector matches, or None if it matches none."""
+    common = common_senders(senders, selector)
+    excludes_dns = selector.ports and subtract_ranges(DNS_PORTS, selector.ports)
+    if common is None or excludes_dns:
+        return None
+    return replace(
+        common,
+        transports=selector.transports or TCP_AND_UDP,
+        destinations=selector.destinations,
+        ports=DNS_PORTS,
+        exits=selector.exits,
+    )
 
 
 def _synthetic(spec: HostSpec) -> Destinations:
@@ -116,20 +130,15 @@ def _synthetic(spec: HostSpec) -> Destinations:
 def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     """Yield the rule for the proxy, and another one for each port that its domains name, as in ``example.org:443``."""
     selector = capture.selector
-    lists = [
-        domains for domains in (frozenset(rule.to.domains), *(file.domains for file in rule.to.domain_files)) if domains
-    ]
-    by_ports: dict[str, set[str]] = {}
-    for pattern, _, ports in (domain.partition(":") for domains in lists for domain in with_ports(domains)):
-        by_ports.setdefault(ports, set()).add(pattern)
-    domains: Domains = DomainUnion(tuple(lists)) if len(lists) > 1 else next(iter(lists), frozenset())
-    places = selector.destinations or Destinations()
-    via = next(iter(rule.upstreams), "")
+    lists: list[Domains] = [file.domains for file in rule.to.domain_files if file.domains]
+    if rule.to.domains:
+        lists.insert(0, frozenset(rule.to.domains))
+    via = rule.upstreams[0] if rule.upstreams else ""
     whole = NameRule(
         capture.origin,
         rule.action,
-        places,
-        domains,
+        selector.destinations or Destinations(),
+        _union(lists),
         selector.transports,
         selector.ports,
         via,
@@ -137,8 +146,26 @@ def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
         fallbacks=rule.upstreams[1:],
     )
     yield whole
-    for text, patterns in sorted(by_ports.items()):
-        named = parse_port_range(text)
-        ranges = ((named.first, named.last),)
-        if allowed := subtract_ranges(ranges, subtract_ranges(ranges, selector.ports)) if selector.ports else ranges:
-            yield replace(whole, destinations=Destinations(), domains=frozenset(patterns), ports=allowed)
+    for port_text, patterns in sorted(_patterns_by_ports(lists).items()):
+        port_range = parse_port_range(port_text)
+        ports: Ranges = ((port_range.first, port_range.last),)
+        if selector.ports:
+            ports = common_ranges(ports, selector.ports)
+        if ports:
+            yield replace(whole, destinations=Destinations(), domains=frozenset(patterns), ports=ports)
+
+
+def _union(lists: Sequence[Domains]) -> Domains:
+    if len(lists) > 1:
+        return DomainUnion(tuple(lists))
+    return lists[0] if lists else frozenset()
+
+
+def _patterns_by_ports(lists: Sequence[Domains]) -> dict[str, set[str]]:
+    """Group the domains that name ports by the text after their colon."""
+    by_ports: dict[str, set[str]] = {}
+    for domains in lists:
+        for domain in with_ports(domains):
+            pattern, _, ports = domain.partition(":")
+            by_ports.setdefault(ports, set()).add(pattern)
+    return by_ports

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from meshnet.core.compiler.intent.host import EVERYWHERE, host_captures, own_proxy, spec_policy
 from meshnet.core.compiler.intent.own_proxy import DNS_ORIGIN, NAMES_ORIGIN, TCP_AND_UDP, OwnProxy
@@ -31,66 +32,92 @@ class Policy:
         self._interception = interception
         self._facts = facts
         served = [host for host in self.hosts.values() if host.uses_own_proxy]
-        specs = [spec_policy(host, facts) for host in self.hosts.values()] if served else []
-        specs += [_interception_policy(interception)] if served and interception else []
-        ports: set[int] = set()
+        if not served:
+            return
+        specs = [spec_policy(host, facts) for host in self.hosts.values()]
+        if interception:
+            specs.append(_interception_policy(interception))
+        used_ports: frozenset[int] = frozenset()
         for host in served:
             others = [spec for spec in specs if spec.host is not host]
-            proxy = self.proxies[host.name] = own_proxy(host, facts, others, ports)
-            ports = ports | {group.port for group in proxy.groups()}
+            proxy = own_proxy(host, facts, others, used_ports)
+            self.proxies[host.name] = proxy
+            used_ports |= {group.port for group in proxy.groups()}
 
     def upstreams(self, name: str) -> dict[str, tuple[HostSpec, Upstream]]:
         """Return the upstreams that one spec's proxy may use, each with its spec, by the ``via`` of its rules."""
         own = self.hosts[name]
-        groups = self.proxies[name].groups()
-        foreign = {
-            via
-            for group in groups
-            if group.uses_names
-            for rules in group.others
-            for rule in rules
-            for via in rule.upstreams
-        }
-        every = {
-            qualified(upstream.name, host.name): (host, upstream)
-            for host in self.hosts.values()
-            for upstream in host.upstreams
-        }
-        own_upstreams = {upstream.name: (own, upstream) for upstream in own.upstreams}
-        return own_upstreams | {key: every[key] for key in every if key in foreign}
+        upstreams = {upstream.name: (own, upstream) for upstream in own.upstreams}
+        foreign_vias = set(_vias_of_other_specs(self.proxies[name]))
+        for host in self.hosts.values():
+            for upstream in host.upstreams:
+                via = qualified(upstream.name, host.name)
+                if via in foreign_vias:
+                    upstreams[via] = (host, upstream)
+        return upstreams
 
     def capture_lists(self) -> list[CaptureList]:
         """Return the captures of the hosts in the order of their names, and then those of the ``Interception``."""
         lists = [host_captures(host, self._facts, self.proxies.get(name)) for name, host in self.hosts.items()]
-        lists += [self._interception] if self._interception else []
-        return [_with_names_exempt(captures, lists) for captures in lists] if self.proxies else lists
+        if self._interception:
+            lists.append(self._interception)
+        if not self.proxies:
+            return lists
+        return [_with_names_exempt(captures, lists) for captures in lists]
+
+
+def _vias_of_other_specs(proxy: OwnProxy) -> Iterator[str]:
+    """Yield the other specs' upstreams that a proxy needs, because it serves the names of their senders."""
+    for group in proxy.groups():
+        if group.uses_names:
+            for rule in chain.from_iterable(group.others):
+                yield from rule.upstreams
 
 
 def _with_names_exempt(spec: CaptureList, lists: Sequence[CaptureList]) -> CaptureList:
     """Let a spec's ``reject`` pass the synthetic addresses that another spec's proxy takes. It judges the real ones."""
-    origins = [capture.origin for capture in spec.captures]
-    start = max((index + 1 for index, origin in enumerate(origins) if origin in (DNS_ORIGIN, NAMES_ORIGIN)), default=0)
-    foreign = (capture for other in lists if other is not spec for capture in other.captures)
+    start = _end_of_name_captures(spec)
+    name_captures = spec.captures[:start]
+    rule_captures = spec.captures[start:]
+    acting = [capture for capture in rule_captures if capture.action != "direct"]
     exemptions: list[Capture] = []
-    for names in (capture.selector for capture in foreign if capture.origin == NAMES_ORIGIN and capture.is_own_proxy):
-        meeting = [
-            capture
-            for capture in spec.captures[start:]
-            if capture.action != "direct" and _may_meet(capture.selector, names)
-        ]
+    for names in _synthetic_traffic(other for other in lists if other is not spec):
+        meeting = [capture for capture in acting if _may_meet(capture.selector, names)]
         # Another program's proxy for the same addresses stays an overlap, which ``apply`` reports.
         if meeting and all(capture.action == "reject" or capture.is_own_proxy for capture in meeting):
             origin = NAMES_ORIGIN if spec.is_host else meeting[0].origin
             exemptions += (Capture(selector, "reject", origin) for selector in _never_redirected(names, lists))
             exemptions.append(Capture(names, "direct", origin))
-    return replace(spec, captures=(*spec.captures[:start], *dict.fromkeys(exemptions), *spec.captures[start:]))
+    return replace(spec, captures=(*name_captures, *dict.fromkeys(exemptions), *rule_captures))
+
+
+def _end_of_name_captures(spec: CaptureList) -> int:
+    """Return the index after the captures for DNS and synthetic addresses, which come first."""
+    end = 0
+    for index, capture in enumerate(spec.captures):
+        if capture.origin in (DNS_ORIGIN, NAMES_ORIGIN):
+            end = index + 1
+    return end
+
+
+def _synthetic_traffic(specs: Iterable[CaptureList]) -> Iterator[Selector]:
+    """Yield the connections to synthetic addresses that these specs send to their proxies."""
+    for spec in specs:
+        for capture in spec.captures:
+            if capture.origin == NAMES_ORIGIN and capture.is_own_proxy:
+                yield capture.selector
 
 
 def _may_meet(selector: Selector, names: Selector) -> bool:
+    """Return whether a selector may match a connection to the synthetic addresses in ``names``."""
     assert names.destinations is not None
+    if not common_senders(names, selector):
+        return False
+    destinations = selector.destinations or Destinations(EVERYWHERE)
+    if destinations.remote:
+        return True
     synthetic = names.destinations.listed
-    places = selector.destinations or Destinations(EVERYWHERE)
-    return bool(common_senders(names, selector) and (places.remote or synthetic - places.listed != synthetic))
+    return synthetic - destinations.listed != synthetic
 
 
 def _never_redirected(names: Selector, lists: Sequence[CaptureList]) -> Iterator[Selector]:
@@ -101,22 +128,23 @@ def _never_redirected(names: Selector, lists: Sequence[CaptureList]) -> Iterator
 
 
 def _interception_policy(spec: CaptureList) -> SpecPolicy:
+    """Return the captures of an ``Interception`` as rules that meshnet's proxy can evaluate."""
     rules: list[tuple[Key, NameRule]] = []
     selectors: dict[Key, Sequence[Selector]] = {}
     other_families = EVERYWHERE - Addresses.of(Cidr(family, 0, 0) for family in spec.families)
     for capture in spec.captures:
         selector = capture.selector
         exits = (selector.interfaces or ()) if selector.direction == "out" else ()
-        places = selector.destinations or Destinations(EVERYWHERE, spec.families)
-        if exits == ("lo",):
+        destinations = selector.destinations or Destinations(EVERYWHERE, spec.families)
+        if exits == ("lo",):  # the proxy knows this traffic by its destination, which is this host
             if capture.action != "direct" or selector.destinations:
                 continue
             exits = ()
-            places = Destinations(own=True)
+            destinations = Destinations(own=True)
         arrivals = selector.interfaces if selector.direction == "in" else None
         senders = replace(selector, interfaces=arrivals, transports=None, destinations=None, ports=None)
-        places = replace(places, listed=places.listed - other_families)
-        rule = NameRule(capture.origin, capture.action, places, frozenset(), selector.transports, selector.ports)
+        destinations = replace(destinations, listed=destinations.listed - other_families)
+        rule = NameRule(capture.origin, capture.action, destinations, frozenset(), selector.transports, selector.ports)
         rules.append((senders, replace(rule, interfaces=exits)))
         selectors[senders] = (senders,)
     return SpecPolicy(spec.name, None, rules, selectors)

@@ -23,8 +23,10 @@ KEY_LENGTH = 12
 def with_admissions(spec: SpecPolicy) -> SpecPolicy:
     """Return the policy with the key of each rule's sets. A key stays the same while domains and other rules change."""
     rules = list(spec.rules)
-    rejecting = [
-        (index, *entry) for index, entry in enumerate(rules) if entry[1].action == "reject" and entry[1].lists_addresses
+    rejections = [
+        (index, senders, rule)
+        for index, (senders, rule) in enumerate(spec.rules)
+        if rule.action == "reject" and rule.lists_addresses
     ]
     uses: Counter[str] = Counter()
     for index, (senders, rule) in enumerate(spec.rules):
@@ -33,22 +35,22 @@ def with_admissions(spec: SpecPolicy) -> SpecPolicy:
         traffic = repr((spec.name, senders, rule.transports, rule.ports, rule.interfaces))
         uses[traffic] += 1
         key = hashlib.sha256(f"{traffic} {uses[traffic]}".encode()).hexdigest()[:KEY_LENGTH]
-        later = (
-            rejection
-            for position, others, rejection in rejecting
-            if position > index and _share_senders(spec, senders, others)
-        )
-        overrides = tuple(rejection for rejection in later if _share_ports(rule, rejection))
-        rules[index] = (senders, replace(rule, admits=key, overrides=overrides))
+        overrides = []
+        for position, rejected_senders, rejection in rejections:
+            if position > index and _share_senders(spec, senders, rejected_senders) and _share_ports(rule, rejection):
+                overrides.append(rejection)
+        rules[index] = (senders, replace(rule, admits=key, overrides=tuple(overrides)))
     return spec._replace(rules=rules)
 
 
 def admitting_captures(rule: NameRule, written: Sequence[Capture]) -> Iterator[Capture]:
     """Yield the captures for the addresses in a rule's sets. ``written`` are those of the rule in the spec."""
-    transports = rule.transports or (("tcp", "udp") if rule.ports else None)
-    places = Destinations(admitted=rule.admits)
+    transports = rule.transports or None
+    if rule.ports and not transports:
+        transports = ("tcp", "udp")
+    destinations = Destinations(admitted=rule.admits)
     for capture in written:
-        selector = replace(capture.selector, transports=transports, destinations=places, ports=rule.ports)
+        selector = replace(capture.selector, transports=transports, destinations=destinations, ports=rule.ports)
         yield replace(capture, selector=selector)
 
 
@@ -62,10 +64,12 @@ def with_admitted(intent: Intent, read_sets: Callable[[], Mapping[str, Collectio
         return merge_ranges((number, number) for number in numbers)
 
     def filled(capture: Capture) -> Capture:
-        if not (key := capture.selector.destinations and capture.selector.destinations.admitted):
+        destinations = capture.selector.destinations
+        if destinations is None or not destinations.admitted:
             return capture
-        places = Destinations(Addresses(ranges(key, 4), ranges(key, 6)))
-        return replace(capture, selector=replace(capture.selector, destinations=places))
+        key = destinations.admitted
+        destinations = Destinations(Addresses(ranges(key, 4), ranges(key, 6)))
+        return replace(capture, selector=replace(capture.selector, destinations=destinations))
 
     lists = (replace(spec, captures=tuple(map(filled, spec.captures))) for spec in intent.captures)
     return replace(intent, captures=tuple(lists))
@@ -82,4 +86,6 @@ def _share_senders(spec: SpecPolicy, first: Key, second: Key) -> bool:
 def _share_ports(first: NameRule, second: NameRule) -> bool:
     if first.transports and second.transports and set(first.transports).isdisjoint(second.transports):
         return False
-    return not (first.ports and second.ports) or subtract_ranges(first.ports, second.ports) != first.ports
+    if not first.ports or not second.ports:
+        return True
+    return subtract_ranges(first.ports, second.ports) != first.ports

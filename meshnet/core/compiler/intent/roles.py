@@ -33,32 +33,38 @@ class StatedProxy:
 
 def stated_proxy(spec: AnySpec, intent: Intent) -> StatedProxy:
     if isinstance(spec, Spec):
-        sidecar, outbound = spec.sidecar, spec.outbound
-        identity = (sidecar.uids or (0,), sidecar.gids or (0,), sidecar.mark or 0, "")
-        return StatedProxy(*identity, outbound.original_source, outbound.original_port, spec.routing.return_path)
+        return StatedProxy(
+            uids=spec.sidecar.uids or (0,),
+            gids=spec.sidecar.gids or (0,),
+            mark=spec.sidecar.mark or 0,
+            original_source=spec.outbound.original_source,
+            original_port=spec.outbound.original_port,
+            is_front=spec.routing.return_path,
+        )
     own = [capture.selector for captures in intent.captures if captures.name == spec.name for capture in captures.proxy]
-    taken = [capture.selector for capture in acting_captures(intent)]
+    clients = [capture.selector for capture in acting_captures(intent)]
     return StatedProxy(
-        _ids((selector.users for selector in own), (selector.users for selector in taken)),
-        _ids((selector.groups for selector in own), (selector.groups for selector in taken)),
-        next(iter(spec.proxy.marks), 0),
-        next(iter(spec.proxy.cgroups), ""),
-        spec.proxy.original_source,
-        spec.proxy.original_port,
-        spec.routing.return_path,
+        uids=_ids((selector.users for selector in own), (selector.users for selector in clients)),
+        gids=_ids((selector.groups for selector in own), (selector.groups for selector in clients)),
+        mark=next(iter(spec.proxy.marks), 0),
+        cgroup=next(iter(spec.proxy.cgroups), ""),
+        original_source=spec.proxy.original_source,
+        original_port=spec.proxy.original_port,
+        is_front=spec.routing.return_path,
     )
 
 
-def _ids(stated: Iterable[Ranges | None], taken: Iterable[Ranges | None]) -> tuple[int, ...]:
+def _ids(of_proxy: Iterable[Ranges | None], of_clients: Iterable[Ranges | None]) -> tuple[int, ...]:
     """Return the ids that a spec gives its proxy, or else one that no rule singles out."""
-    spans = [span for ranges in taken for span in ranges or ()]
-    candidates = (SIDECAR_ID, *(last + 1 for _, last in spans if last < 0xFFFF), *(first - 1 for first, _ in spans))
-    free = (
-        candidate
-        for candidate in candidates
-        if candidate >= 0 and not any(first <= candidate <= last for first, last in spans)
-    )
-    return tuple(first for ranges in stated for first, _ in ranges or ()) or (next(free, SIDECAR_ID),)
+    if stated := tuple(first for ranges in of_proxy for first, _ in ranges or ()):
+        return stated
+    spans = [span for ranges in of_clients for span in ranges or ()]
+    just_above = [last + 1 for _, last in spans if last < 0xFFFF]
+    just_below = [first - 1 for first, _ in spans if first > 0]
+    for candidate in (SIDECAR_ID, *just_above, *just_below):
+        if not any(first <= candidate <= last for first, last in spans):
+            return (candidate,)
+    return (SIDECAR_ID,)
 
 
 def acting_captures(intent: Intent) -> Iterator[Capture]:

@@ -61,11 +61,14 @@ class SenderGroups:
         self.regions: list[Region] = []
         self.groups: dict[frozenset[Key], SenderGroup] = {}
         self.name_servers: dict[frozenset[Key], HostSpec | None] = {}
-        foreign = {key: some for spec in specs[1:] for key, some in spec.selectors.items() if key not in own.selectors}
+        foreign: dict[Key, Sequence[Selector]] = {}
+        for spec in specs[1:]:
+            foreign |= {key: selectors for key, selectors in spec.selectors.items() if key not in own.selectors}
         port_keys: dict[frozenset[Key], frozenset[Key]] = {}
         for region in self._own_regions(own):
             parts = self._split_all([region], foreign, MAX_SHARED_REGIONS, len(self.regions))
             self.regions += parts
+            # A key that selects the whole region tells none of its parts apart, so it must not change their ports.
             shared = parts[-1].senders - region.senders
             for part in reversed(parts):
                 port_keys.setdefault(part.senders, part.senders - shared)
@@ -74,8 +77,8 @@ class SenderGroups:
 
     def _add_group(self, specs: Sequence[SpecPolicy], senders: frozenset[Key], port: int) -> None:
         rules = [spec.rules_for(senders) for spec in specs]
-        servers = [(spec.host, some) for spec, some in zip(specs, rules, strict=True) if spec.host and uses_names(some)]
-        server = self.name_servers[senders] = min(servers, key=_rank)[0] if servers else None
+        server = _name_server(specs, rules)
+        self.name_servers[senders] = server
         selectors = tuple(region.selector for region in self.regions if region.senders == senders)
         is_local = selectors[0].direction == "out"
         is_elsewhere = server is not None and server is not self._spec
@@ -83,6 +86,7 @@ class SenderGroups:
         self.groups[senders] = SenderGroup(port, is_local, rules[0], others, selectors, is_elsewhere)
 
     def _own_regions(self, own: SpecPolicy) -> list[Region]:
+        """Return the regions that the spec's own rules tell apart."""
         selectors = dict(own.selectors)
         regions: list[Region] = []
         for key in dict.fromkeys(_senders_to_serve(self._spec)):
@@ -93,9 +97,10 @@ class SenderGroups:
     def _split_all(
         self, parts: list[Region], selectors: Mapping[Key, Sequence[Selector]], limit: int, used: int
     ) -> list[Region]:
-        for key, some in selectors.items():
+        """Split regions by each key. Raises SpecError if they and the ``used`` ones exceed ``limit``."""
+        for key, key_selectors in selectors.items():
             if used + len(parts) <= limit:
-                parts = [part for region in parts for part in _split(region, key, some)]
+                parts = [part for region in parts for part in _split(region, key, key_selectors)]
         if used + len(parts) > limit:
             subject = "`from`" if limit == MAX_REGIONS else "`from` in all specs"
             problem = f"rules: with action: proxy or domains, {subject} may tell at most {limit} senders apart"
@@ -103,13 +108,16 @@ class SenderGroups:
         return parts
 
     def _free_port(self, keys: frozenset[Key]) -> int:
+        """Return the first unused port, starting at the checksum of a group's keys."""
         ports = self._spec.proxy.ports or PROXY_PORTS
         count = ports.last - ports.first + 1
         taken = {group.port for group in self.groups.values()}
-        start = zlib.crc32(" ".join((self._spec.name, *sorted(map(repr, keys)))).encode())
+        identity = " ".join([self._spec.name, *sorted(map(repr, keys))])
+        start = zlib.crc32(identity.encode())
         for unwanted in (taken.union(self._avoid), taken):
             for step in range(count):
-                if (port := ports.first + (start + step) % count) not in unwanted:
+                port = ports.first + (start + step) % count
+                if port not in unwanted:
                     return port
         problem = f"{self._spec.name}: proxy.ports: each group of senders needs a port, and there are more than {count}"
         raise SpecError(problem, "use a longer range")
@@ -140,6 +148,18 @@ def _seen_from_outside(spec: SpecPolicy) -> SpecPolicy:
     while rules and rules[-1][1].action == "direct":
         rules.pop()
     return spec._replace(rules=rules, selectors={key: spec.selectors[key] for key, _ in rules if key != EVERYONE})
+
+
+def _name_server(specs: Sequence[SpecPolicy], rules_by_spec: Sequence[Rules]) -> HostSpec | None:
+    """Return the spec whose proxy answers a group's DNS, or None if the group's rules use no names."""
+    candidates = []
+    for spec, rules in zip(specs, rules_by_spec, strict=True):
+        if spec.host and uses_names(rules):
+            candidates.append((spec.host, rules))
+    if not candidates:
+        return None
+    server, _ = min(candidates, key=_rank)
+    return server
 
 
 def _rank(server: tuple[HostSpec, Rules]) -> tuple[bool, bool, str]:

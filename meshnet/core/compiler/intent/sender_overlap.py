@@ -25,8 +25,8 @@ def common_senders(first: Selector, second: Selector) -> Selector | None:
         _both(first.interfaces, second.interfaces, lambda left, right: _narrower(left, right, _has_interface)),
         _both(first.sources, second.sources, lambda left, right: left - (left - right)),
         _both(first.macs, second.macs, lambda left, right: tuple(mac for mac in left if mac in right)),
-        _both(first.users, second.users, _common_ranges),
-        _both(first.groups, second.groups, _common_ranges),
+        _both(first.users, second.users, common_ranges),
+        _both(first.groups, second.groups, common_ranges),
         _both(first.cgroups, second.cgroups, lambda left, right: _narrower(left, right, _has_cgroup)),
     )
     lists = (common.interfaces, common.macs, common.users, common.groups, common.cgroups)
@@ -34,12 +34,13 @@ def common_senders(first: Selector, second: Selector) -> Selector | None:
 
 
 def _both(left: T | None, right: T | None, intersect: Callable[[T, T], T]) -> T | None:
+    """Intersect two values of a selector's field, where None stands for everything."""
     if left is None:
         return right
     return left if right is None else intersect(left, right)
 
 
-def _common_ranges(left: Ranges, right: Ranges) -> Ranges:
+def common_ranges(left: Ranges, right: Ranges) -> Ranges:
     return subtract_ranges(left, subtract_ranges(left, right))
 
 
