@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from socket import IPPROTO_UDP
+from typing import TYPE_CHECKING
 
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.process.tasks import run_task
@@ -16,6 +17,9 @@ from meshnet.core.model.plan import ChangeSet, Observed, Plan, Traits
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.kernel_access import KernelAccess
 from meshnet.core.reconciler.reconcile import reconcile
+
+if TYPE_CHECKING:
+    from meshnet.core.kernel.netlink.conntrack import Entry
 
 
 class Transaction:
@@ -55,18 +59,7 @@ def apply(
     def change_rules() -> None:
         nonlocal has_started
         has_started = True
-        if any(step.tool == "nft" for step in changes.steps):
-            from meshnet.core.kernel.netfilter import nft
-
-            run_task(nft.begin_version_check)  # raises a clear error if nft is too old
-        if changes.steps and _prepare_seal(kernel, before.managed, plan):
-            kernel.run_steps(reconcile(plan, kernel.observe(plan)).steps)
-        elif changes.steps and _changes_zones(before.managed, plan):
-            _apply_and_move_connections(kernel, plan, before)
-        else:
-            kernel.run_steps(changes.steps)
-        if changes.steps:
-            delete_stale_entries(kernel, before.managed, plan)
+        _make_changes(kernel, plan, before, changes)
 
     try:
         transaction.run(plan, change_rules)
@@ -78,10 +71,36 @@ def apply(
     return changes
 
 
+def _make_changes(kernel: KernelAccess, plan: Plan, before: Observed, changes: ChangeSet) -> None:
+    """Run the steps, and bring conntrack in line with the new rules."""
+    if changes.empty:
+        return
+    if any(step.tool == "nft" for step in changes.steps):
+        from meshnet.core.kernel.netfilter import nft
+
+        run_task(nft.begin_version_check)  # raises a clear error if nft is too old
+    are_steps_outdated = _prepare_seal(kernel, before.managed, plan)
+    if are_steps_outdated:
+        _converge(kernel, plan)
+    elif _changes_zones(before.managed, plan):
+        _apply_and_move_connections(kernel, plan, before)
+    else:
+        kernel.run_steps(changes.steps)
+    delete_stale_entries(kernel, before.managed, plan)
+
+
+def _converge(kernel: KernelAccess, plan: Plan) -> None:
+    """Read the namespace again, and run the steps from there to the plan."""
+    observed = kernel.observe(plan)
+    kernel.run_steps(reconcile(plan, observed).steps)
+
+
 def _traits(plan: Plan) -> Traits:
     """Return what a plan's rules do. A new pod has a compiled plan and an empty one, and needn't load the parsers."""
-    if plan.traits or not plan.backends:
-        return plan.traits or Traits()
+    if plan.traits is not None:
+        return plan.traits
+    if not plan.backends:
+        return Traits()
     from meshnet.core.reconciler.conntrack.affected import read_traits
 
     return read_traits(plan)
@@ -105,6 +124,7 @@ def _changes_zones(old: Plan, new: Plan) -> bool:
 
 
 def _apply_and_move_connections(kernel: KernelAccess, plan: Plan, observed: Observed) -> None:
+    """Apply a plan that gives the proxy's connections other conntrack zones. See ``conntrack/zones.py``."""
     from meshnet.core.reconciler.conntrack.zones import holding_plan, move_connections
 
     kernel.run_steps(reconcile(holding_plan(plan), observed).steps)
@@ -112,7 +132,7 @@ def _apply_and_move_connections(kernel: KernelAccess, plan: Plan, observed: Obse
         kernel.notices.append(
             Notice(f"conntrack could not keep {lost} of the proxy's open connections, which will break")
         )
-    kernel.run_steps(reconcile(plan, kernel.observe(plan)).steps)
+    _converge(kernel, plan)
 
 
 def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
@@ -128,8 +148,9 @@ def _compute_changes(kernel: KernelAccess, plan: Plan, observed: Observed, *, re
     old_backends = [name for name in observed.managed.backends if name not in plan.backends]
     notices = [f"switching backends removes meshnet's rules from {name}" for name in old_backends]
     if count := count_broken_connections(observed.managed, plan, kernel.connections):
+        noun = "connection" if count == 1 else "connections"
         notices.append(
-            f"{count} open connection{'s' if count > 1 else ''} will break because the new rules don't route replies "
+            f"{count} open {noun} will break because the new rules don't route replies "
             "back to the proxy. To let connections finish first, run `meshnet remove --drain` before applying"
         )
     return replace(changes, notices=(*changes.notices, *map(Notice, notices)))
@@ -171,9 +192,11 @@ def _delete_stale_udp_entries(kernel: KernelAccess, before: Plan, after: Plan) -
     old_ports = udp_redirect_ports(before)
     new_ports = udp_redirect_ports(after)
     abandoned = abandoned_udp_marks(before, after)
-    if stale := [
-        entry for entry in entries if is_stale_udp_entry(entry, old_ports, new_ports) or abandoned.matches_mark(entry)
-    ]:
+
+    def is_stale(entry: Entry) -> bool:
+        return is_stale_udp_entry(entry, old_ports, new_ports) or abandoned.matches_mark(entry)
+
+    if stale := list(filter(is_stale, entries)):
         kernel.delete_connections(stale)
 
 
@@ -209,4 +232,6 @@ def _roll_back(kernel: KernelAccess, previous_state: Observed, cause: BaseExcept
         error.outcome = " and could not be rolled back"  # appended to the message
         raise error from cause
     if isinstance(cause, MeshnetError):
-        cause.outcome = "; all changes were rolled back" + (f", but {' and '.join(losses)} were lost" if losses else "")
+        cause.outcome = "; all changes were rolled back"
+        if losses:
+            cause.outcome += f", but {' and '.join(losses)} were lost"

@@ -18,7 +18,11 @@ def read_counters(kernel: KernelAccess, *, as_observed: bool = False) -> Counter
 
     ``as_observed`` takes the counts from the last time that the rules were observed, which saves reading them again.
     """
-    dumps, nft_tables = (as_observed and kernel.last_observed) or (kernel.dump_iptables(), kernel.read_nft()[0])
+    if as_observed and kernel.last_observed:
+        dumps, nft_tables = kernel.last_observed
+    else:
+        dumps = kernel.dump_iptables()
+        nft_tables, _ = kernel.read_nft()
     counts: list[tuple[RuleKey, int]] = [
         ((family, table.name, rule.chain, rule.text), rule.packets)
         for (_, family), text in dumps.items()
@@ -38,7 +42,8 @@ def sum_by_rule_id(counts: Counters) -> dict[str, int]:
     """Return the total packet count for each rule ID."""
     sums: dict[str, int] = {}
     for (*_, rule_text), packets in counts.items():
-        sums[_rule_id(rule_text)] = sums.get(_rule_id(rule_text), 0) + packets
+        rule_id = _rule_id(rule_text)
+        sums[rule_id] = sums.get(rule_id, 0) + packets
     return sums
 
 

@@ -86,10 +86,13 @@ class KernelAccess:
             _, family = key
             return self.adapters[key].begin_save(family, counters=True)
 
-        cached = self._cached_dumps
+        dumps = self._cached_dumps
         self._cached_dumps = {}  # later calls must read the rules again
-        missing = [key for key in self.adapters if key not in cached]
-        return cached | dict(zip(missing, run_all(begin_save, missing), strict=True)) if missing else cached
+        missing = [key for key in self.adapters if key not in dumps]
+        if missing:
+            texts = run_all(begin_save, missing)
+            dumps.update(zip(missing, texts, strict=True))
+        return dumps
 
     def read_nft(self) -> tuple[tuple[ObservedTable, ...], frozenset[str]]:
         """Return meshnet's nftables tables with their packet counts, and the names of all other inet tables."""
@@ -280,7 +283,10 @@ def _log_step(step: Step) -> None:
 
 
 def _has_no_connections() -> bool:
-    """A dump walks the table of all namespaces, even for a new pod that has no entries."""
+    """Return whether conntrack is known to be empty, which is quicker than listing it.
+
+    A dump walks the table of all namespaces, even for a new pod that has no entries.
+    """
     try:
         with open("/proc/sys/net/netfilter/nf_conntrack_count", "rb") as file:
             return file.read().strip() == b"0"
@@ -309,8 +315,12 @@ def parallel_groups(steps: Iterable[Step]) -> list[list[Step]]:
     """
     groups: list[list[Step]] = []
     for step in steps:
-        if groups and groups[-1][0].tool == step.tool and all(other.family != step.family for other in groups[-1]):
+        if groups and all(_can_overlap(step, other) for other in groups[-1]):
             groups[-1].append(step)
         else:
             groups.append([step])
     return groups
+
+
+def _can_overlap(first: Step, second: Step) -> bool:
+    return first.tool == second.tool and first.family != second.family

@@ -98,10 +98,7 @@ def _managed_part(
     chain_lengths: dict[str, int] = {}
     for rule in table.rules:
         if rule.chain in rules_by_chain:
-            is_malformed = rule.is_multiline or not rule.text.isprintable()
-            rules_by_chain[rule.chain].append(
-                f"{UNRECOGNISED_MARKER} {printable(rule.text, MAX_DISPLAY_LENGTH)})" if is_malformed else rule.text
-            )
+            rules_by_chain[rule.chain].append(_text_or_placeholder(rule))
             continue
         position = chain_lengths.get(rule.chain, 0) + 1
         chain_lengths[rule.chain] = position
@@ -113,6 +110,13 @@ def _managed_part(
                 lookalikes.append(rule)
     chains = tuple(ChainText(name, tuple(texts)) for name, texts in rules_by_chain.items())
     return TableText(family, table.name, chains, tuple(entries), backend), lookalikes  # type: ignore[arg-type]
+
+
+def _text_or_placeholder(rule: SavedRule) -> str:
+    """Return the text of a rule in meshnet's chains, unless it has characters that meshnet never writes."""
+    if rule.is_multiline or not rule.text.isprintable():
+        return f"{UNRECOGNISED_MARKER} {printable(rule.text, MAX_DISPLAY_LENGTH)})"
+    return rule.text
 
 
 def _safe_rule_text(rule: SavedRule, family: Family) -> str:
@@ -127,22 +131,26 @@ def _earlier_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRul
         last_position = max(entry_positions, default=0)  # positions start at 1
         # Up to meshnet's last entry, every position holds either an entry or a foreign rule.
         earlier_foreign_count = last_position - len(entry_positions)
-        if earlier_foreign_count > 0:
-            for position, rule in terminating_rules(table, hook):
-                if position < last_position and position not in entry_positions:
-                    text = printable(rule.text, MAX_DISPLAY_LENGTH)
-                    yield EarlierRule(managed.backend, managed.family, table.name, hook, position, text)
+        if not earlier_foreign_count:
+            continue
+        for position, rule in terminating_rules(table, hook):
+            if position < last_position and position not in entry_positions:
+                text = printable(rule.text, MAX_DISPLAY_LENGTH)
+                yield EarlierRule(managed.backend, managed.family, table.name, hook, position, text)
 
 
 def _overridden_rules(managed: TableText, table: SavedTable) -> Iterator[EarlierRule]:
     """Yield the NOTRACK rules after the jump to the proxy's zone, and the NAT after meshnet's last NAT rule."""
     finders = {PROXY_ZONE_CHAIN: untracking_rules, LAST_NAT_CHAIN: terminating_rules}
     for entry in managed.entries:
-        if find_rules := finders.get(entry.rule.rpartition(" ")[2]):
-            for position, rule in find_rules(table, entry.hook):
-                if position > entry.position:
-                    text = printable(rule.text, MAX_DISPLAY_LENGTH)
-                    yield EarlierRule(managed.backend, managed.family, table.name, entry.hook, position, text)
+        _, _, target = entry.rule.rpartition(" ")
+        find_rules = finders.get(target)
+        if find_rules is None:
+            continue
+        for position, rule in find_rules(table, entry.hook):
+            if position > entry.position:
+                text = printable(rule.text, MAX_DISPLAY_LENGTH)
+                yield EarlierRule(managed.backend, managed.family, table.name, entry.hook, position, text)
 
 
 def _has_only_meshnet_content(managed: TableText, table: SavedTable) -> bool:

@@ -25,10 +25,10 @@ def merge_iptables(new: TableText, old: TableText, plan: Plan) -> TableText | No
         rules = (normalise_iptables_rule(rule, old.family) for rule in chain.rules)
         return ChainText(names[chain.name], tuple(map(rename, filter(None, rules))))
 
-    entries = (
-        EntryText(entry.hook, rename(entry.rule), 1 + sum(other.hook == entry.hook for other in new.entries))
-        for entry in old.entries
-    )
+    entries = []
+    for entry in old.entries:
+        new_entry_count = sum(other.hook == entry.hook for other in new.entries)
+        entries.append(EntryText(entry.hook, rename(entry.rule), position=new_entry_count + 1))
     return replace(new, chains=(*new.chains, *map(copy, old.chains)), entries=(*new.entries, *entries))
 
 

@@ -51,9 +51,11 @@ def parse_listing(name: str, text: str) -> ListedTable:
         tables = parse_tables(text)
     except RulesError:
         tables = ()
-    listing = next((listed for listed in tables if (listed.family, listed.table.name) == ("inet", name)), None)
+    for listing in tables:
+        if listing.family == "inet" and listing.table.name == name:
+            return listing
     placeholder = NftTable(name, sets=(), chains=(), extras=(UNREADABLE,))
-    return listing or ListedTable("inet", placeholder, RuleLocations({}, {}))
+    return ListedTable("inet", placeholder, RuleLocations({}, {}))
 
 
 def normalise_table(listing: ListedTable) -> ObservedTable:

@@ -31,27 +31,37 @@ def reconcile_tables(
     stale = [table for name, table in current.items() if name not in differences]
     differences |= {table.name: _diff_table(table.name, new=None, old=table) for table in stale}
     changed = [table for table in planned_tables if differences[table.name] or rewrite]
-    # A switch from REDIRECT to TPROXY first writes a transitional table that contains both kinds of rule.
-    transitional = [merged for table in changed if (merged := _transitional_table(table, current.get(table.name)))]
-    scripts: list[str] = []
-    for batch in (transitional, changed):
-        if not batch:
-            continue
-        scripts.append(render_missing_sets(batch, current.values()))
-        scripts.append(render_transaction(batch, (_with_missing_sets(old, batch) for old in current.values())))
-        current |= {table.name: table for table in batch}
-    steps = [Step("nft", "inet", text, "nftables") for text in scripts if text]
+    steps = _write_steps(changed, current)
     steps += _delete_steps(table.name for table in stale if not table.has_foreign_content)
     final_steps = _delete_steps(table.name for table in stale if table.has_foreign_content)
     return steps, final_steps, [line for lines in differences.values() for line in lines]
 
 
+def _write_steps(tables: list[NftTable], current: dict[str, NftTable]) -> list[Step]:
+    """Return the steps that write tables, by way of a transitional table where one is needed."""
+    transitional = []
+    for table in tables:
+        if merged := _transitional_table(table, current.get(table.name)):
+            transitional.append(merged)
+    scripts: list[str] = []
+    for batch in (transitional, tables):
+        if not batch:
+            continue
+        scripts.append(render_missing_sets(batch, current.values()))
+        with_sets = [_with_missing_sets(old, batch) for old in current.values()]
+        scripts.append(render_transaction(batch, with_sets))
+        current = current | {table.name: table for table in batch}
+    return [Step("nft", "inet", text, "nftables") for text in scripts if text]
+
+
 def _with_missing_sets(old: NftTable, planned: Iterable[NftTable]) -> NftTable:
-    names = {nft_set.name for nft_set in old.sets}
-    added = (
-        nft_set for table in planned if table.name == old.name for nft_set in table.sets if nft_set.name not in names
-    )
-    return replace(old, sets=(*old.sets, *added))
+    """Return a table as it is once the script of ``render_missing_sets`` has run."""
+    old_names = {nft_set.name for nft_set in old.sets}
+    sets = list(old.sets)
+    for table in planned:
+        if table.name == old.name:
+            sets += [nft_set for nft_set in table.sets if nft_set.name not in old_names]
+    return replace(old, sets=tuple(sets))
 
 
 def _delete_steps(names: Iterable[str]) -> list[Step]:
@@ -68,10 +78,15 @@ def _transitional_table(new: NftTable, old: NftTable | None) -> NftTable | None:
     """
     if old is None or old.has_foreign_content or old.names_deleted_cgroup:
         return None
-    old_nat, new_nat = ([chain for chain in table.chains if chain.name.startswith("nat_")] for table in (old, new))
-    if old_nat == new_nat or all(chain.name != "mangle_prerouting" for chain in new.chains):
-        return None
-    return _merge(new, old) if _redirects(old, old_nat) else None
+    old_nat = _nat_chains(old)
+    may_use_tproxy = any(chain.name == "mangle_prerouting" for chain in new.chains)
+    if may_use_tproxy and old_nat != _nat_chains(new) and _redirects(old, old_nat):
+        return _merge(new, old)
+    return None
+
+
+def _nat_chains(table: NftTable) -> list[NftChain]:
+    return [chain for chain in table.chains if chain.name.startswith("nat_")]
 
 
 def _redirects(table: NftTable, chains: list[NftChain]) -> bool:
@@ -86,7 +101,7 @@ def _redirects(table: NftTable, chains: list[NftChain]) -> bool:
 
 def _merge(new: NftTable, old: NftTable) -> NftTable:
     """Return the new table plus the old one's nat rules and sets. Base chains keep their names, and so their hooks."""
-    nat_chains = [chain for chain in old.chains if chain.name.startswith("nat_")]
+    nat_chains = _nat_chains(old)
     renamed = {chain.name for chain in nat_chains if not chain.base_declaration}
     tokens = {token for chain in nat_chains for rule in chain.rules for token in rule.split(" ")}
     old_sets = [nft_set for nft_set in old.sets if f"@{nft_set.name}" in tokens and nft_set not in new.sets]
@@ -99,13 +114,14 @@ def _merge(new: NftTable, old: NftTable) -> NftTable:
 
     chains = {chain.name: chain for chain in new.chains}
     for chain in nat_chains:
-        target = chains.get(rename(chain.name), replace(chain, name=rename(chain.name), rules=()))
-        chains[target.name] = replace(target, rules=(*target.rules, *map(rename, chain.rules)))
-    return replace(
-        new,
-        chains=tuple(chains[name] for name in sorted(chains)),
-        sets=(*new.sets, *(replace(nft_set, name=rename(f"@{nft_set.name}")[1:]) for nft_set in old_sets)),
-    )
+        name = rename(chain.name)
+        target = chains.get(name, replace(chain, name=name, rules=()))
+        chains[name] = replace(target, rules=(*target.rules, *map(rename, chain.rules)))
+    sets = list(new.sets)
+    for nft_set in old_sets:
+        reference = rename(f"@{nft_set.name}")
+        sets.append(replace(nft_set, name=reference.removeprefix("@")))
+    return replace(new, chains=tuple(chains[name] for name in sorted(chains)), sets=tuple(sets))
 
 
 def _diff_table(name: str, new: NftTable | None, old: NftTable | None) -> list[str]:
@@ -136,11 +152,10 @@ def _diff_chain(name: str, new: NftChain | None, old: NftChain | None) -> list[s
     """Return the diff lines between two versions of a chain. None means that the chain doesn't exist."""
     lines = []
     if new is None or old is None or new.base_declaration != old.base_declaration:
-        lines = [
-            f"{sign} chain {name} {chain.base_declaration}".rstrip()
-            for sign, chain in (("-", old), ("+", new))
-            if chain
-        ]
+        if old:
+            lines.append(f"- chain {name} {old.base_declaration}".rstrip())
+        if new:
+            lines.append(f"+ chain {name} {new.base_declaration}".rstrip())
     # Reuse the iptables diff, then reword each "-A CHAIN ..." as "rule CHAIN ...".
     iptables_style_lines = chain_differences(name, new.rules if new else (), old.rules if old else ())
     return lines + [line.replace("-A ", "rule ", 1) for line in iptables_style_lines]

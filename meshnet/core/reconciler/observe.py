@@ -15,7 +15,7 @@ from meshnet.core.kernel.netlink.rtnetlink import RoutingState, has_kernel_tag
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.names import KERNEL_PROTOCOL, PASSTHROUGH6, ROUTE_PROTOCOL, ROUTE_TABLE
 from meshnet.core.model.plan import Observed, RoutingEntry
-from meshnet.core.model.routing import OWN_TABLES, LocalAddress, Route, is_table_marker
+from meshnet.core.model.routing import OWN_TABLES, LocalAddress, PolicyRule, Route, is_table_marker
 from meshnet.core.model.value import replace
 
 if TYPE_CHECKING:
@@ -45,24 +45,34 @@ def observe(
         tables = {key: parse(text) for key, text in dumps.items()}
         observed = find_managed_rules(tables, trusted_rules, adopting)
     routing_entries: list[RoutingEntry] = []
+    loopback_addresses: set[str] = set()
     for family, family_routing in routing.items():
         managed = managed_routing(family_routing, planned)
         routing_entries += managed
-        if adopting and _may_have_istio_routing(retagged := _with_own_protocol(family_routing, set(managed))):
-            from meshnet.core.reconciler.leftovers import find_istio_routing
+        loopback_addresses.update(family_routing.loopback)
+        if adopting:
+            routing_entries += _istio_routing(family, family_routing, managed, tables)
+    managed_plan = replace(observed.managed, routing=tuple(routing_entries))
+    return replace(observed, managed=managed_plan, loopback_addresses=frozenset(loopback_addresses))
 
-            family_tables = tuple(
-                table for (_, dump_family), parsed in tables.items() if dump_family == family for table in parsed
-            )
-            routing_entries += find_istio_routing(family, retagged, family_tables)
-    loopback_addresses = frozenset(
-        address for family_routing in routing.values() for address in family_routing.loopback
-    )
-    return replace(
-        observed,
-        managed=replace(observed.managed, routing=tuple(routing_entries)),
-        loopback_addresses=loopback_addresses,
-    )
+
+def _istio_routing(
+    family: Family,
+    routing: RoutingState,
+    managed: list[RoutingEntry],
+    tables: dict[tuple[str, Family], tuple[SavedTable, ...]],
+) -> Iterable[RoutingEntry]:
+    """Return the routing entries that istio-iptables left in one family."""
+    routing = _with_own_protocol(routing, set(managed))
+    if not _may_have_istio_routing(routing):
+        return ()
+    from meshnet.core.reconciler.leftovers import find_istio_routing
+
+    family_tables: list[SavedTable] = []
+    for (_, dump_family), parsed in tables.items():
+        if dump_family == family:
+            family_tables += parsed
+    return find_istio_routing(family, routing, tuple(family_tables))
 
 
 def _may_have_istio_routing(routing: RoutingState) -> bool:
@@ -94,20 +104,23 @@ def managed_routing(routing: RoutingState, planned: Iterable[RoutingEntry] = ())
     """Return the routes, loopback addresses and policy rules that meshnet owns."""
     markers = (entry for entry in (*routing.routes, *planned) if isinstance(entry, Route) and is_table_marker(entry))
     tables = {*OWN_TABLES, *(marker.table for marker in markers)}
-    routes = [
-        route
-        for route in routing.routes
-        if route.protocol == ROUTE_PROTOCOL
-        or (route.protocol == KERNEL_PROTOCOL and route.table in tables and not route.message)
-    ]
-    # Cilium also has rules with the kernel's protocol at these priorities, but for other tables.
-    rules = [
-        rule
-        for rule in routing.rules
-        if rule.protocol == ROUTE_PROTOCOL or (has_kernel_tag(rule) and rule.table in tables)
-    ]
+    routes = [route for route in routing.routes if _is_own_route(route, tables)]
+    rules = [rule for rule in routing.rules if _is_own_policy_rule(rule, tables)]
     marker_routes = [route for route in routes if route.kind == "local" and route.destination.is_single]
     # Deduplicate: an address briefly has two marker routes while meshnet switches to another routing table.
     marked_cidrs = dict.fromkeys(route.destination for route in marker_routes)
     addresses = [LocalAddress(cidr) for cidr in marked_cidrs if str(cidr) in routing.loopback]
     return [*routes, *addresses, *rules]
+
+
+def _is_own_route(route: Route, own_tables: Container[int]) -> bool:
+    if route.protocol == ROUTE_PROTOCOL:
+        return True
+    return route.protocol == KERNEL_PROTOCOL and route.table in own_tables and not route.message
+
+
+def _is_own_policy_rule(rule: PolicyRule, own_tables: Container[int]) -> bool:
+    if rule.protocol == ROUTE_PROTOCOL:
+        return True
+    # Cilium also has rules with the kernel's protocol at these priorities, but for other tables.
+    return has_kernel_tag(rule) and rule.table in own_tables

@@ -9,19 +9,19 @@ The steps are ordered so that no packet escapes interception in between:
 4. Delete the routes, sets and tables that are no longer needed.
 
 route_localnet exposes localhost to the network, so it is only on while the rule that blocks such access is in place.
-If the process is killed between two steps, the old rules, the new rules or both are active.
+If the process is killed between two steps, the old rules, the new rules or both are active. The next ``apply``
+then completes the change.
 
 A routing entry is a route, address or policy rule. A table's ``entries`` are its entry points: meshnet's rules in the
 built-in iptables chains. "Foreign" means created by another program.
-
-The order matters because iptables changes one table at a time, and meshnet may be killed in between. The next ``apply``
-then completes the change.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from functools import partial
+from typing import Literal
 
 from meshnet.core.model.cidr import Cidr, Family
 from meshnet.core.model.hooks import Hook, TableName
@@ -61,7 +61,8 @@ TPROXY_FIRST: tuple[TableName, ...] = ("mangle", "raw", "nat")
 REDIRECT_FIRST: tuple[TableName, ...] = ("nat", "mangle", "raw")
 """In both orders, mangle comes before raw, because its rules protect open connections while their zones change."""
 
-TablesByKey = dict[tuple[Family, TableName], TableText]
+Tables = dict[TableName, TableText]
+"""The tables of one backend and family."""
 
 
 def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> ChangeSet:
@@ -70,54 +71,67 @@ def reconcile(plan: Plan, observed: Observed, *, rewrite: bool = False) -> Chang
     With ``rewrite``, write the plan's tables even if they are already up to date. Raises ToolError if another program
     already uses a planned nftables table name.
     """
-    current = observed.managed
     add_routing, delete_routing, routing_differences = _reconcile_routing(plan, observed)
-    fill_sets, destroy_sets, differences = _reconcile_sets(plan, current) if plan.sets or current.sets else ([], [], [])
-    rule_steps: list[Step] = []
-    irreversible_steps: list[Step] = []
-    backends = dict.fromkeys((*plan.backends, *current.backends))  # write new rules before removing old ones
-    for backend in backends:
-        if backend == "nftables":
-            from meshnet.core.reconciler.nft_reconcile import reconcile_tables
-
-            steps, irreversible_steps, rule_differences = reconcile_tables(plan.nft, observed, rewrite)
-        else:
-            steps, rule_differences = _reconcile_iptables(
-                backend, plan, observed, rewrite, show_variant=len(backends) > 1
-            )
-        rule_steps += steps
-        differences += rule_differences
-    if plan.route_localnet and not observed.route_localnet:
-        rule_steps.append(_localnet_step(enable=True))
-        differences.append(f"+ sysctl {ROUTE_LOCALNET}=1")
-    elif current.route_localnet and not plan.route_localnet:
-        rule_steps.insert(0, _localnet_step(enable=False))
-        differences.append(f"- sysctl {ROUTE_LOCALNET}=1")
     demux_steps, demux_differences = _reconcile_early_demux(plan, observed)
-    steps = [
+    fill_sets, destroy_sets, set_differences = _reconcile_sets(plan, observed.managed)
+    disable_localnet, enable_localnet, localnet_differences = _reconcile_localnet(plan, observed)
+    rule_steps, irreversible_steps, rule_differences = _reconcile_rules(plan, observed, rewrite)
+    steps = (
         *add_routing,
         *demux_steps,
         *fill_sets,
+        *disable_localnet,
         *rule_steps,
+        *enable_localnet,
         *delete_routing,
         *destroy_sets,
         *_table_cleanup_steps(plan, observed),
         *irreversible_steps,
-    ]
-    return ChangeSet(tuple(steps), (*differences, *demux_differences, *routing_differences), observed.notices)
+    )
+    differences = (*set_differences, *rule_differences, *localnet_differences, *demux_differences, *routing_differences)
+    return ChangeSet(steps, differences, observed.notices)
 
 
-def _localnet_step(*, enable: bool) -> Step:
-    return Step("sysctl", family=4, names=(ROUTE_LOCALNET,), enables=enable)
+def _reconcile_rules(plan: Plan, observed: Observed, rewrite: bool) -> tuple[list[Step], list[Step], list[str]]:
+    """Compare the rules of all backends, and return (steps, steps that a rollback can't undo, diff lines)."""
+    steps: list[Step] = []
+    irreversible_steps: list[Step] = []
+    differences: list[str] = []
+    backends = dict.fromkeys((*plan.backends, *observed.managed.backends))  # write new rules before removing old ones
+    is_switch = len(backends) > 1
+    for backend in backends:
+        if backend == "nftables":
+            from meshnet.core.reconciler.nft_reconcile import reconcile_tables
+
+            backend_steps, irreversible_steps, lines = reconcile_tables(plan.nft, observed, rewrite)
+        else:
+            backend_steps, lines = _reconcile_iptables(backend, plan, observed, rewrite, show_variant=is_switch)
+        steps += backend_steps
+        differences += lines
+    return steps, irreversible_steps, differences
+
+
+def _reconcile_localnet(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
+    """Compare route_localnet, and return (steps that disable it, steps that enable it, diff lines)."""
+    if plan.route_localnet and not observed.route_localnet:
+        return [], [_sysctl_step(ROUTE_LOCALNET, enable=True)], [f"+ sysctl {ROUTE_LOCALNET}=1"]
+    if observed.managed.route_localnet and not plan.route_localnet:
+        return [_sysctl_step(ROUTE_LOCALNET, enable=False)], [], [f"- sysctl {ROUTE_LOCALNET}=1"]
+    return [], [], []
+
+
+def _sysctl_step(name: str, *, enable: bool) -> Step:
+    return Step("sysctl", family=4, names=(name,), enables=enable)
 
 
 def _reconcile_early_demux(plan: Plan, observed: Observed) -> tuple[list[Step], list[str]]:
     """Return the step and the diff line that turn the sysctl off while its marker route exists, and on afterwards."""
-    is_planned, is_marked = (any(map(is_early_demux_marker, state.routing)) for state in (plan, observed.managed))
+    is_planned = any(map(is_early_demux_marker, plan.routing))
+    is_marked = any(map(is_early_demux_marker, observed.managed.routing))
     if is_planned and observed.early_demux:
-        return [Step("sysctl", 4, names=(EARLY_DEMUX,), enables=False)], [f"+ sysctl {EARLY_DEMUX}=0"]
+        return [_sysctl_step(EARLY_DEMUX, enable=False)], [f"+ sysctl {EARLY_DEMUX}=0"]
     if is_marked and not is_planned and not observed.early_demux:
-        return [Step("sysctl", 4, names=(EARLY_DEMUX,), enables=True)], [f"- sysctl {EARLY_DEMUX}=0"]
+        return [_sysctl_step(EARLY_DEMUX, enable=True)], [f"- sysctl {EARLY_DEMUX}=0"]
     return [], []
 
 
@@ -129,17 +143,14 @@ def steps_for_empty_namespace(plan: Plan) -> tuple[Step, ...]:
 def _reconcile_routing(plan: Plan, observed: Observed) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and observed routing, and return (add steps, delete steps, diff lines)."""
     # Every installed entry counts as surplus until it is found in the plan.
-    surplus_counts = dict.fromkeys(observed.managed.routing, 0)
-    for entry in observed.managed.routing:
-        surplus_counts[entry] += 1
+    surplus_counts = Counter(observed.managed.routing)
     missing = []
     for entry in sorted(plan.routing, key=_routing_order):
         if surplus_counts.get(entry):
             surplus_counts[entry] -= 1  # keep one copy; any duplicates are deleted below
         elif entry not in surplus_counts and not _is_set_by_another_program(entry, observed, managed=surplus_counts):
             missing.append(entry)
-    surplus = [entry for entry, count in surplus_counts.items() for _ in range(count)]
-    surplus.sort(key=_routing_order, reverse=True)
+    surplus = sorted(surplus_counts.elements(), key=_routing_order, reverse=True)
     # The diff always shows an entry as an `ip ... add` command, even on "-" lines.
     differences = [f"+ {RoutingChange('add', entry)}" for entry in missing]
     differences += [f"- {RoutingChange('add', entry)}" for entry in surplus]
@@ -163,7 +174,9 @@ def _routing_order(entry: RoutingEntry) -> int:
 
     They are added in this order and deleted in reverse, so a policy rule never points to an empty table.
     """
-    return -1 if is_table_marker(entry) else ("route", "addr", "rule").index(entry.ip_object)
+    if is_table_marker(entry):
+        return -1  # without it, the next run could not tell that the table's routes are meshnet's
+    return ("route", "addr", "rule").index(entry.ip_object)
 
 
 def _is_set_by_another_program(entry: RoutingEntry, observed: Observed, managed: Container[RoutingEntry]) -> bool:
@@ -192,6 +205,8 @@ def _route_key(item: RoutingEntry) -> tuple[Cidr, int, int] | None:
 
 def _reconcile_sets(plan: Plan, current: Plan) -> tuple[list[Step], list[Step], list[str]]:
     """Compare planned and current ipsets, and return (create or update steps, destroy steps, diff lines)."""
+    if not plan.sets and not current.sets:
+        return [], [], []
     from meshnet.core.render.ipset import render_create, render_repair
 
     unused = {ipset.name: ipset for ipset in current.sets}
@@ -223,78 +238,98 @@ def _reconcile_iptables(
     With ``rewrite``, unchanged tables are written too. With ``show_variant``, the diff shows "iptables-nft" or
     "iptables-legacy" instead of "iptables".
     """
-    planned = {(table.family, table.table): table for table in plan.tables if table.backend == backend}
-    current = {(table.family, table.table): table for table in observed.managed.tables if table.backend == backend}
     variant = ""
     if show_variant:
         variant = "-nft" if backend == "iptables-nft" else "-legacy"
     steps: list[Step] = []
     differences: list[str] = []
     for family, tool in IPTABLES_BY_FAMILY.items():
-        text = ""
-        order, merged_tables = _switch_order(family, planned, current, plan)
-        for name in order:
-            if (family, name) not in planned and (family, name) not in current:
-                continue
+        planned = _tables_of(plan, backend, family)
+        current = _tables_of(observed.managed, backend, family)
+        transitional = _transitional_tables(planned, current, plan)
+        transactions: list[str] = []
+        for name in _write_order(planned, current):
             empty = TableText(family, name, chains=(), entries=(), backend=backend)
-            new = planned.get((family, name), empty)
-            old = current.get((family, name), empty)
+            new = planned.get(name, empty)
+            old = current.get(name, empty)
             moves = _moves_to_the_end(new, observed.overridden_rules)
             lines = [*table_differences(new, old, observed.earlier_rules), *moves.values()]
-            if lines or (rewrite and (family, name) in planned):
-                if merged := merged_tables.get(name):
-                    text = _restore_input(merged, old) + text
-                    old = merged
-                text += _restore_input(new, old, moves)
-                differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
-        steps += [Step("restore", family, text, backend)] if text else []
+            is_forced = rewrite and name in planned
+            if not lines and not is_forced:
+                continue
+            if name in transitional:
+                transactions.insert(0, _restore_input(transitional[name], old))
+                old = transitional[name]
+            transactions.append(_restore_input(new, old, moves))
+            differences += [label_diff_line(line, f"{tool}{variant} -t {name}") for line in lines]
+        if transactions:
+            steps.append(Step("restore", family, "".join(transactions), backend))
     return steps, differences
 
 
-def _switch_order(
-    family: Family, planned: TablesByKey, current: TablesByKey, plan: Plan
-) -> tuple[tuple[TableName, ...], dict[TableName, TableText | None]]:
-    """Return the order of a family's tables, and the tables with both old and new rules to write before them all."""
-    order = _table_order(planned.get((family, "nat")), plan_has_filter=(family, "filter") in planned)
-    inbound_move, outbound_move = (
-        _move(family, planned, current, chains) for chains in (INBOUND_CHAINS, TPROXY_CHAINS)
-    )
-    if outbound_move:
-        tables = TPROXY_FIRST if 1 in (inbound_move, outbound_move) else REDIRECT_FIRST
-        order = ("filter", *tables) if order[0] == "filter" else (*tables, "filter")
-    # If one direction moves to mangle and the other to nat, neither table can go first without a gap.
-    merged: list[TableName] = ["nat"] if inbound_move * outbound_move < 0 else []
-    if (family, "filter") in current and _move(family, planned, current, SEAL_CHAINS):
-        # The filter table rejects by a label with the seal, and by the connection mark without it.
-        order = (*(name for name in order if name != "filter"), "filter")
-        merged = [*merged, "filter"]
-    return order, {name: _merged((family, name), planned, current, plan) for name in merged}
+def _tables_of(plan: Plan, backend: str, family: Family) -> Tables:
+    return {table.table: table for table in plan.tables if table.backend == backend and table.family == family}
 
 
-def _table_order(planned_nat: TableText | None = None, *, plan_has_filter: bool = False) -> tuple[TableName, ...]:
-    """Return the order in which to write the iptables tables, so that no packet escapes during the change."""
-    # Write the table that will intercept inbound traffic first, before the old interception rules are removed.
-    nat_intercepts = planned_nat is not None and _intercepts_inbound(planned_nat)
-    tables = REDIRECT_FIRST if nat_intercepts else TPROXY_FIRST
+def _write_order(planned: Tables, current: Tables) -> list[TableName]:
+    """Return the order in which to write the tables, so that no packet escapes during the change."""
+    order = list(REDIRECT_FIRST if _writes_nat_first(planned, current) else TPROXY_FIRST)
     # The filter rules reject forbidden connections, so they must be the first to be added and the last to be removed.
-    return ("filter", *tables) if plan_has_filter else (*tables, "filter")
+    if "filter" in planned and not _changes_rejection(planned, current):
+        order.insert(0, "filter")
+    else:
+        order.append("filter")
+    return [name for name in order if name in planned or name in current]
 
 
-def _move(family: Family, planned: TablesByKey, current: TablesByKey, chains: tuple[str, ...]) -> int:
-    """Return 1 if the mangle table gains these chains, -1 if it loses them, and otherwise 0."""
-    new, old = (
-        (family, "mangle") in tables and any(chain.name in chains for chain in tables[family, "mangle"].chains)
-        for tables in (planned, current)
-    )
-    return new - old
+def _writes_nat_first(planned: Tables, current: Tables) -> bool:
+    """Return whether nat comes before mangle. The table that takes over must be ready before the other one stops."""
+    outbound = _mangle_change(planned, current, TPROXY_CHAINS)
+    if outbound == "added":
+        return False
+    if outbound == "removed":
+        return _mangle_change(planned, current, INBOUND_CHAINS) != "added"
+    return "nat" in planned and _intercepts_inbound(planned["nat"])
 
 
-def _merged(key: tuple[Family, TableName], planned: TablesByKey, current: TablesByKey, plan: Plan) -> TableText | None:
+def _changes_rejection(planned: Tables, current: Tables) -> bool:
+    """Return whether the filter table switches between rejecting by a label, with the seal, and by a mark."""
+    return "filter" in current and _mangle_change(planned, current, SEAL_CHAINS) != "same"
+
+
+def _transitional_tables(planned: Tables, current: Tables, plan: Plan) -> Tables:
+    """Return the tables that must have both their old and their new rules while the other tables change."""
+    names: list[TableName] = []
+    inbound = _mangle_change(planned, current, INBOUND_CHAINS)
+    outbound = _mangle_change(planned, current, TPROXY_CHAINS)
+    # If one direction moves to mangle and the other to nat, neither table can go first without a gap.
+    if {inbound, outbound} == {"added", "removed"}:
+        names.append("nat")
+    if _changes_rejection(planned, current):
+        names.append("filter")
+    if not names:
+        return {}
     from meshnet.core.reconciler.mode_switch import merge_iptables
 
-    new = planned.get(key)
-    old = current.get(key)
-    return merge_iptables(new, old, plan) if new and old else None
+    tables: Tables = {}
+    for name in names:
+        if name not in planned or name not in current:
+            continue
+        if merged := merge_iptables(planned[name], current[name], plan):
+            tables[name] = merged
+    return tables
+
+
+def _mangle_change(planned: Tables, current: Tables, chains: tuple[str, ...]) -> Literal["added", "removed", "same"]:
+    """Return what the change does to these chains of the mangle table."""
+    is_planned = _has_mangle_chain(planned, chains)
+    if is_planned == _has_mangle_chain(current, chains):
+        return "same"
+    return "added" if is_planned else "removed"
+
+
+def _has_mangle_chain(tables: Tables, chains: tuple[str, ...]) -> bool:
+    return "mangle" in tables and any(chain.name in chains for chain in tables["mangle"].chains)
 
 
 def _intercepts_inbound(table: TableText) -> bool:
@@ -318,7 +353,7 @@ def _table_cleanup_steps(plan: Plan, observed: Observed) -> list[Step]:
         deletable &= current
     steps = []
     for family in FAMILIES:
-        if names := tuple(name for name in _table_order() if (family, name) in deletable):
+        if names := tuple(name for name in (*TPROXY_FIRST, "filter") if (family, name) in deletable):
             steps.append(Step("drop", family, backend="iptables-nft", names=names))
     return steps
 
@@ -333,8 +368,10 @@ def table_differences(new: TableText, old: TableText, earlier_rules: Sequence[Ea
     old_chains = {chain.name: chain.rules for chain in old.chains}
     differences: list[str] = []
     for name in sorted({*new_chains, *old_chains}):
-        if name not in new_chains or name not in old_chains:
-            differences.append(f"{'+' if name in new_chains else '-'} -N {name}")
+        if name not in old_chains:
+            differences.append(f"+ -N {name}")
+        elif name not in new_chains:
+            differences.append(f"- -N {name}")
         differences += chain_differences(name, new_chains.get(name, ()), old_chains.get(name, ()), same_rule)
     for hook, new_entries, old_entries in _entries_by_hook(new, old):
         new_rules = [entry.rule for entry in new_entries]
@@ -348,8 +385,7 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
 
     The foreign rule could keep packets from reaching meshnet's entries, so the entries must be moved back up.
     """
-    table_key = (new.backend, new.family, new.table)
-    foreign_rules = [rule for rule in earlier_rules if (rule.backend, rule.family, rule.table) == table_key]
+    foreign_rules = _rules_in_table(earlier_rules, new)
     if not foreign_rules:
         return
     for hook, new_entries, old_entries in _entries_by_hook(new, old):
@@ -365,13 +401,17 @@ def _diff_displaced_entries(new: TableText, old: TableText, earlier_rules: Seque
 
 def _moves_to_the_end(new: TableText, overridden_rules: Sequence[EarlierRule]) -> dict[str, str]:
     """Map each built-in chain whose appended entry must move behind a foreign rule to a diff line."""
-    return {
-        entry.hook: f"+ -A {entry.hook} {entry.rule} # now before: {foreign.rule}"
-        for foreign in overridden_rules
-        if (foreign.backend, foreign.family, foreign.table) == (new.backend, new.family, new.table)
-        for entry in new.entries
-        if (entry.hook, entry.position) == (foreign.hook, APPENDED)
-    }
+    moves: dict[str, str] = {}
+    for foreign in _rules_in_table(overridden_rules, new):
+        for entry in new.entries:
+            if entry.hook == foreign.hook and entry.position == APPENDED:
+                moves[entry.hook] = f"+ -A {entry.hook} {entry.rule} # now before: {foreign.rule}"
+    return moves
+
+
+def _rules_in_table(rules: Sequence[EarlierRule], table: TableText) -> list[EarlierRule]:
+    table_key = (table.backend, table.family, table.table)
+    return [rule for rule in rules if (rule.backend, rule.family, rule.table) == table_key]
 
 
 def _entries_by_hook(new: TableText, old: TableText) -> Iterator[tuple[Hook, list[EntryText], list[EntryText]]]:
@@ -392,10 +432,7 @@ def _restore_input(new: TableText, old: TableText, reordered_hooks: Container[st
     to_add: list[EntryText] = []
     to_delete: list[EntryText] = []
     for hook, new_entries, old_entries in _entries_by_hook(new, old):
-        are_in_place = len(new_entries) == len(old_entries) and all(
-            _is_in_place(*pair, new.family) for pair in zip(new_entries, old_entries, strict=True)
-        )
-        if hook in reordered_hooks or not are_in_place:
+        if hook in reordered_hooks or not _are_in_place(new_entries, old_entries, new.family):
             to_add += new_entries
             to_delete += old_entries
     # Insert in ascending order, so that a later insertion doesn't shift an earlier one.
@@ -412,10 +449,16 @@ def _restore_input(new: TableText, old: TableText, reordered_hooks: Container[st
     return "\n".join([*lines, "COMMIT", ""])
 
 
-def _is_in_place(new: EntryText, old: EntryText, family: Family) -> bool:
-    """Return whether the existing entry ``old`` has the rule and the position that ``new`` requires."""
-    allows_any_position = new.position == APPENDED
-    return (allows_any_position or new.position == old.position) and _same_rule(new.rule, old.rule, family)
+def _are_in_place(new_entries: list[EntryText], old_entries: list[EntryText], family: Family) -> bool:
+    """Return whether a built-in chain already has the new entries' rules, at the positions that they require."""
+    if len(new_entries) != len(old_entries):
+        return False
+    for new, old in zip(new_entries, old_entries, strict=True):
+        if new.position not in (APPENDED, old.position):
+            return False
+        if not _same_rule(new.rule, old.rule, family):
+            return False
+    return True
 
 
 def _same_rule(left: str, right: str, family: Family) -> bool:

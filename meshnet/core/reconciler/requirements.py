@@ -68,13 +68,21 @@ def with_remembered(facts: Facts, remembered: Facts) -> Facts:
         uids = dict((*facts.uids, *remembered.uids))
         gids = dict((*facts.gids, *remembered.gids))
         facts = replace(facts, uids=tuple(uids.items()), gids=tuple(gids.items()))
-    # These count only if the engine is silent.
-    if earlier := {container.name: container for container in remembered.containers}:
-        senders = (
-            container.keeping(earlier[container.name]) if container.name in earlier else container
-            for container in facts.containers
-        )
-        facts = replace(facts, containers=tuple(senders))
+    if remembered.containers:
+        facts = _with_remembered_containers(facts, remembered)
     if remembered.resolvers:
         facts = replace(facts, resolvers=remembered.resolvers)
-    return replace(facts, node=remembered.node) if remembered.node else facts
+    if remembered.node:
+        facts = replace(facts, node=remembered.node)
+    return facts
+
+
+def _with_remembered_containers(facts: Facts, remembered: Facts) -> Facts:
+    """Return ``facts`` with the earlier addresses of the containers whose engine doesn't answer."""
+    earlier = {container.name: container for container in remembered.containers}
+    containers = []
+    for container in facts.containers:
+        if container.name in earlier:
+            container = container.keeping(earlier[container.name])
+        containers.append(container)
+    return replace(facts, containers=tuple(containers))

@@ -6,11 +6,12 @@ Text from a pod is untrusted, so meshnet only restores rules that it could have 
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 from meshnet.core.kernel import cgroups
 from meshnet.core.kernel.netfilter.nft import is_safe_table_name
 from meshnet.core.model.names import is_safe_cgroup
-from meshnet.core.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, NftChain, NftTable, is_safe_name
+from meshnet.core.model.nft import ADOPTED_MARKER, UNRECOGNISED_MARKER, NftTable, is_safe_name
 from meshnet.core.model.plan import ChainText, Plan, TableText
 from meshnet.core.model.text import printable
 from meshnet.core.model.value import replace
@@ -27,18 +28,26 @@ def rollback_plan(previous: Plan, current: Plan) -> tuple[Plan, list[str]]:
     Other programs may have added rules to meshnet's tables. Those rules are lost if the table was already overwritten.
     """
     previous = without_missing_cgroups(previous, unchanged=current)
-    overwritten = [table for table in previous.nft if table.has_foreign_content and table not in current.nft]
-    nft_tables = (restorable_nft(table) if table in overwritten else table for table in previous.nft)
-    losses = [f"other programs' rules in table inet {printable(table.name)}" for table in overwritten]
+    losses = []
+    nft_tables = []
+    for nft_table in previous.nft:
+        if not nft_table.has_foreign_content or nft_table in current.nft:
+            nft_tables.append(nft_table)
+            continue
+        losses.append(f"other programs' rules in table inet {printable(nft_table.name)}")
+        if own_part := restorable_nft(nft_table):
+            nft_tables.append(own_part)
     iptables_tables = []
     for table in previous.tables:
         restored = table if table in current.tables else restorable_iptables(table)
-        if sum(len(chain.rules) for chain in restored.chains) < sum(len(chain.rules) for chain in table.chains):
+        if _rule_count(restored) < _rule_count(table):
             losses.append(f"other programs' rules in meshnet's IPv{table.family} {table.table} chains")
         iptables_tables.append(restored)
-    restored_nft_tables = tuple(table for table in nft_tables if table is not None)
-    plan = replace(previous, tables=tuple(iptables_tables), nft=restored_nft_tables)
-    return plan, losses
+    return replace(previous, tables=tuple(iptables_tables), nft=tuple(nft_tables)), losses
+
+
+def _rule_count(table: TableText) -> int:
+    return sum(len(chain.rules) for chain in table.chains)
 
 
 def without_missing_cgroups(plan: Plan, unchanged: Plan) -> Plan:
@@ -47,32 +56,37 @@ def without_missing_cgroups(plan: Plan, unchanged: Plan) -> Plan:
     Tables that are also in ``unchanged`` need no loading. A rule for a deleted cgroup goes, and nftables lists that
     by its number. The iptables rule of 0.2.0 skips processes outside all of the cgroups, so there only the match goes.
     """
-
-    def keep_if_present(match: re.Match[str]) -> str:
-        return match[0] if _exists(match[1].replace("\\\\", "\\")) else ""
-
-    def prune_iptables(chain: ChainText) -> ChainText:
-        found = ((rule, re.search(IN_IPTABLES_CGROUP, rule)) for rule in chain.rules)
-        rules = (rule for rule, match in found if not match or _exists(match[1]))
-        return replace(chain, rules=tuple(re.sub(IPTABLES_CGROUP, keep_if_present, rule) for rule in rules))
-
-    def prune_nft(chain: NftChain) -> NftChain:
-        found = ((rule, re.search(NFT_CGROUP, rule)) for rule in chain.rules)
-        return replace(chain, rules=tuple(rule for rule, match in found if not match or _exists(match[1] or "")))
-
     if not any("cgroup" in rule for rule in plan.rules()):
         return plan
-    return replace(
-        plan,
-        tables=tuple(
-            table if table in unchanged.tables else replace(table, chains=tuple(map(prune_iptables, table.chains)))
-            for table in plan.tables
-        ),
-        nft=tuple(
-            table if table in unchanged.nft else replace(table, chains=tuple(map(prune_nft, table.chains)))
-            for table in plan.nft
-        ),
-    )
+    tables = tuple(table if table in unchanged.tables else _prune_iptables(table) for table in plan.tables)
+    nft_tables = tuple(table if table in unchanged.nft else _prune_nft(table) for table in plan.nft)
+    return replace(plan, tables=tables, nft=nft_tables)
+
+
+def _prune_iptables(table: TableText) -> TableText:
+    def keep_if_present(match: re.Match[str]) -> str:
+        path = match[1].replace("\\\\", "\\")
+        return match[0] if _exists(path) else ""
+
+    chains = []
+    for chain in table.chains:
+        rules = [rule for rule in chain.rules if not _selects_missing_cgroup(rule, IN_IPTABLES_CGROUP)]
+        rules = [re.sub(IPTABLES_CGROUP, keep_if_present, rule) for rule in rules]
+        chains.append(replace(chain, rules=tuple(rules)))
+    return replace(table, chains=tuple(chains))
+
+
+def _prune_nft(table: NftTable) -> NftTable:
+    chains = []
+    for chain in table.chains:
+        rules = tuple(rule for rule in chain.rules if not _selects_missing_cgroup(rule, NFT_CGROUP))
+        chains.append(replace(chain, rules=rules))
+    return replace(table, chains=tuple(chains))
+
+
+def _selects_missing_cgroup(rule: str, pattern: str) -> bool:
+    match = re.search(pattern, rule)
+    return match is not None and not _exists(match[1] or "")
 
 
 def _exists(cgroup: str) -> bool:
@@ -104,7 +118,7 @@ def restorable_nft(table: NftTable) -> NftTable | None:
     def is_restorable(rule: str) -> bool:
         """Return whether a rule was fully parsed and refers only to meshnet's chains and sets."""
         tokens = rule.partition(' comment "')[0].split(" ")
-        targets = {tokens[index + 1] for index, token in enumerate(tokens[:-1]) if token in ("jump", "goto")}
+        targets = {chain for verdict, chain in pairwise(tokens) if verdict in ("jump", "goto")}
         referenced_sets = {token for token in tokens if token.startswith("@")}
         return UNRECOGNISED_MARKER not in rule and targets <= safe_chains and referenced_sets <= safe_sets
 

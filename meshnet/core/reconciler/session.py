@@ -285,12 +285,13 @@ class Session:
     def facts_of(self, specs: Specs) -> Facts:
         """Return ``facts``, after adding those that only some specs need, such as the node's IP addresses."""
         specs = requirements.as_tuple(specs)
-        if requirements.has_hosts(specs) or any(spec.needs_host_facts for spec in requirements.interceptions(specs)):
+        interceptions = requirements.interceptions(specs)
+        if requirements.has_hosts(specs) or any(spec.needs_host_facts for spec in interceptions):
             from meshnet.core.kernel.host_facts import with_host_facts
 
             self.facts = with_host_facts(self.facts, *specs)
         facts = requirements.with_remembered(self.facts, self.remembered)
-        if any(spec.inbound.excludes_node for spec in requirements.interceptions(specs)) and not facts.node:
+        if any(spec.inbound.excludes_node for spec in interceptions) and not facts.node:
             self._add_node_addresses()
         return requirements.with_remembered(self.facts, self.remembered)
 
@@ -341,12 +342,7 @@ class Session:
         self._in_ambient_mode = any(
             f":{names.AMBIENT_POD_CHAIN} " in dump.text for state in family_states for dump in state.variants
         )
-        self._supported_states = [
-            # IPv6 is only supported if ip6tables is installed.
-            state
-            for state in family_states
-            if state.family == 4 or any(dump.installed for dump in state.variants)
-        ]
+        self._supported_states = list(filter(_is_supported, family_states))
         if self._requested_backend == "auto":
             tables = detect.managed_tables()
             choice = detect.choose_backend(self._supported_states, tables, nft_installed=detect.has_nft())
@@ -363,14 +359,14 @@ class Session:
         if self._requested_backend != "auto" or self.backend == "nftables":
             problems = detect.describe_unreadable(family_states)
             self.note(*(f"{problem}; old meshnet rules may still be active there" for problem in problems))
-        self.families: tuple[Family, ...] = (
-            (4, 6) if self.backend == "nftables" else tuple(state.family for state in self._supported_states)
-        )
+        self.families: tuple[Family, ...] = (4, 6)
+        if backend != "nftables":
+            self.families = tuple(state.family for state in self._supported_states)
         self.kernel: KernelAccess = create_kernel_access(backend, self.families, family_states)
         self.kernel.adopting = self._adopting
 
     def _gather_facts(self) -> None:
-        """Called while waiting for iptables-save, to save time."""
+        """Set ``facts``. This runs while iptables-save does, to save time."""
         self.facts = gather_facts(self.namespace_ref)
         if self._on_facts is not None:
             self._on_facts(self.facts)
@@ -412,21 +408,25 @@ class Session:
             )
         key = (specs, facts, self.backend)
         if self._last_plan is None or self._last_plan[0] != key:
-            self._last_plan = key, self._render(specs, facts) if specs else Plan()
+            plan = self._plan_with_routing(specs, facts) if specs else Plan()
+            self._last_plan = (key, plan)
         return self._last_plan[1]
 
-    def _render(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
-        plan = self._compile(specs, facts)
+    def _plan_with_routing(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+        """Compile specs, and keep systemd-networkd from deleting their routes."""
+        plan = self._compile_for_backend(specs, facts)
         if plan.routing and runs_systemd():
-            use_next_hops = any(spec.routing.reply_via or spec.routing.reply_interfaces for spec in specs)
-            use_next_hops = use_next_hops and needs_next_hops()
+            routes_replies = any(spec.routing.reply_via or spec.routing.reply_interfaces for spec in specs)
+            use_next_hops = routes_replies and needs_next_hops()
             plan = replace(plan, routing=protect_from_networkd(plan.routing, use_next_hops=use_next_hops))
         has_routes = not all(map(is_early_demux_marker, plan.routing))
-        if requirements.has_hosts(specs) and has_routes and 6 in facts.rule_families and 6 not in facts.families:
+        is_ipv6_disabled = 6 in facts.rule_families and 6 not in facts.families
+        if requirements.has_hosts(specs) and has_routes and is_ipv6_disabled:
             self.note(NO_IPV6_ROUTES)
         return plan
 
-    def _compile(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+    def _compile_for_backend(self, specs: tuple[AnySpec, ...], facts: Facts) -> Plan:
+        """Compile and render specs, with the workarounds for gVisor, a missing ipset and early demux."""
         from meshnet.core.compiler.pipeline import compile_specs
         from meshnet.core.render.iptables import has_long_lists
         from meshnet.core.render.plan import render
@@ -454,7 +454,8 @@ class Session:
         return plan
 
     def _receipt(self, changes: ChangeSet) -> Receipt:
-        return Receipt(self.backend, self._collect_notices(changes), tuple(notice.text for notice in self.notices))
+        self._collect_notices(changes)
+        return Receipt(self.backend, changes, tuple(notice.text for notice in self.notices))
 
     def _collect_notices(self, changes: ChangeSet) -> ChangeSet:
         """Copy the notices of ``changes`` and ``self.kernel`` to the session, and return ``changes`` unmodified."""
@@ -463,3 +464,8 @@ class Session:
 
     def _collect(self, notices: list[Notice]) -> None:
         self.notices = list(dict.fromkeys(self.notices + notices))
+
+
+def _is_supported(state: detect.FamilyState) -> bool:
+    """Return whether an iptables backend can write a family's rules. IPv6 needs ip6tables."""
+    return state.family == 4 or any(dump.installed for dump in state.variants)

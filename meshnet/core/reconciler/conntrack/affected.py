@@ -19,7 +19,8 @@ from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import FORWARD_MARK, FORWARDING_CHAINS, MARK_MASK, rule_comment
 from meshnet.core.model.nft import NftTable
 from meshnet.core.model.plan import Plan, TableText, Traits
-from meshnet.core.model.ports import parse_decimal
+from meshnet.core.model.ports import MAX_PORT, parse_decimal
+from meshnet.core.model.ranges import Ranges
 from meshnet.core.model.rule_id import NO_LISTENER_SUFFIX, RuleId
 from meshnet.core.model.value import replace, value
 from meshnet.core.reconciler.restorable import restorable_iptables, restorable_nft, without_missing_cgroups
@@ -86,12 +87,16 @@ def count_broken_connections(old_plan: Plan, new_plan: Plan, list_connections: C
     A connection breaks if its replies are routed by a mark that the new plan no longer handles. Connections redirected
     with NAT keep working.
     """
-    old, new = (
-        ConnectionMatcher(frozenset(), _restored_marks(plan), _routed_labels(plan)) for plan in (old_plan, new_plan)
-    )
+    old = _routed_connections(old_plan)
+    new = _routed_connections(new_plan)
     if old.marks <= new.marks and old.labels <= new.labels:  # the new plan still handles every old mark
         return 0
     return sum(entry.open and old.matches_mark(entry) and not new.matches_mark(entry) for entry in list_connections())
+
+
+def _routed_connections(plan: Plan) -> ConnectionMatcher:
+    """Return a matcher for the connections whose packets the plan routes by a mark or a label."""
+    return ConnectionMatcher(frozenset(), _restored_marks(plan), _routed_labels(plan))
 
 
 def stranded_tcp_entries(
@@ -102,7 +107,9 @@ def stranded_tcp_entries(
     NAT never looks at a connection twice, so it misses a SYN that is sent again or that reuses the ports.
     """
     served = _tcp_tproxy_marks(old_plan)
-    abandoned = served - _tcp_tproxy_marks(new_plan) if served else set()
+    if not served:
+        return []
+    abandoned = served - _tcp_tproxy_marks(new_plan)
     if not abandoned:
         return []
     has_nat = any(isinstance(rule.target, Translate) for rule in parsed_rules(new_plan, "nat"))
@@ -127,28 +134,37 @@ def stranded_tcp_entries(
 def _tcp_tproxy_marks(plan: Plan) -> set[tuple[int, int] | None]:
     """Return each (connection mark, mask) that TPROXY serves for TCP. None stands for a rule that tests no mark."""
     marks: set[tuple[int, int] | None] = set()
-    for rule in parsed_rules(plan, "mangle"):
-        if isinstance(rule.target, Tproxy) and Protocol((IPPROTO_TCP,)) in rule.matches:
-            tests = [match for match in rule.matches if isinstance(match, HasConnectionMark)]
-            untested = [] if _required_labels(rule) else [None]
-            marks.update([(number, match.mask) for match in tests for number in match.numbers] or untested)
+    for rule in _tproxy_rules(plan, IPPROTO_TCP):
+        if tested := _tested_marks(rule):
+            marks.update(tested)
+        elif not _required_labels(rule):
+            marks.add(None)
     return marks
+
+
+def _tproxy_rules(plan: Plan, protocol: int) -> Iterator[Rule]:
+    for rule in parsed_rules(plan, "mangle"):
+        if isinstance(rule.target, Tproxy) and Protocol((protocol,)) in rule.matches:
+            yield rule
+
+
+def _tested_marks(rule: Rule) -> list[tuple[int, int]]:
+    """Return each (connection mark, mask) that a rule tests."""
+    tests = [match for match in rule.matches if isinstance(match, HasConnectionMark)]
+    return [(number, test.mask) for test in tests for number in test.numbers]
 
 
 def _abandoned_ports(old_plan: Plan, new_plan: Plan, protocol: int) -> ConnectionMatcher:
     """Return the labels of the ports to which TPROXY no longer delivers a protocol."""
-    old, new = (
-        {
-            _required_labels(rule)
-            for rule in parsed_rules(plan, "mangle")
-            if isinstance(rule.target, Tproxy) and Protocol((protocol,)) in rule.matches
-        }
-        for plan in (old_plan, new_plan)
-    )
-    return ConnectionMatcher(frozenset(), frozenset(), frozenset(old - new - {0}))
+    old = {_required_labels(rule) for rule in _tproxy_rules(old_plan, protocol)}
+    new = {_required_labels(rule) for rule in _tproxy_rules(new_plan, protocol)}
+    abandoned = old - new
+    abandoned.discard(0)  # no labels at all, which every connection would match
+    return ConnectionMatcher(frozenset(), frozenset(), frozenset(abandoned))
 
 
 def _required_labels(rule: Rule) -> int:
+    """Return the bits of the conntrack labels that a rule requires, or 0."""
     numbers = (match.number for match in rule.matches if isinstance(match, HasLabel) and not match.negated)
     return labels.label_bits(*numbers)
 
@@ -164,19 +180,20 @@ def abandoned_udp_marks(old_plan: Plan, new_plan: Plan) -> ConnectionMatcher:
 
     A rejected flow is among them, because it keeps its label even when no rule rejects it any more.
     """
-    old, new = (
-        {
-            (number, match.mask, rule.target.port)
-            for rule in parsed_rules(plan, "mangle")
-            if isinstance(rule.target, Tproxy) and rule.id.is_within(UDP_DELIVERY_RULES)
-            for match in rule.matches
-            if isinstance(match, HasConnectionMark)
-            for number in match.numbers
-        }
-        for plan in (old_plan, new_plan)
-    )
-    stale = _abandoned_ports(old_plan, new_plan, IPPROTO_UDP).labels | {labels.label_bits(labels.REJECTED)}
-    return ConnectionMatcher(frozenset(), frozenset((mark, mask) for mark, mask, _ in old - new), stale)
+    abandoned = _udp_deliveries(old_plan) - _udp_deliveries(new_plan)
+    marks = frozenset(mark for mark, _ in abandoned)
+    port_labels = _abandoned_ports(old_plan, new_plan, IPPROTO_UDP).labels
+    return ConnectionMatcher(frozenset(), marks, port_labels | {labels.label_bits(labels.REJECTED)})
+
+
+def _udp_deliveries(plan: Plan) -> set[tuple[tuple[int, int], int]]:
+    """Return each (connection mark, mask) that TPROXY delivers datagrams by, with the proxy's port."""
+    deliveries = set()
+    for rule in parsed_rules(plan, "mangle"):
+        if isinstance(rule.target, Tproxy) and rule.id.is_within(UDP_DELIVERY_RULES):
+            for mark in _tested_marks(rule):
+                deliveries.add((mark, rule.target.port))
+    return deliveries
 
 
 def stale_forwarded_flows(old_plan: Plan, new_plan: Plan, entries: list[Entry]) -> list[Entry]:
@@ -185,8 +202,7 @@ def stale_forwarded_flows(old_plan: Plan, new_plan: Plan, entries: list[Entry]) 
     new = _forwarding_rules(new_plan)
     if {(rule.matches, rule.target) for rule in old} == {(rule.matches, rule.target) for rule in new}:
         return []
-    port_lists = ([match.ranges for match in rule.matches if isinstance(match, Port)] for rule in new)
-    ports = [span for lists in port_lists for span in next(iter(lists), ((1, 65535),))]
+    ports = [span for rule in new for span in _selected_ports(rule)]
 
     def is_waiting(entry: Entry) -> bool:
         return not entry.status & SEEN_REPLY and any(first <= entry.port <= last for first, last in ports)
@@ -195,6 +211,13 @@ def stale_forwarded_flows(old_plan: Plan, new_plan: Plan, entries: list[Entry]) 
         return entry.has_label(labels.FORWARDED) or entry.mark & MARK_MASK == FORWARD_MARK
 
     return [entry for entry in entries if is_forwarded(entry) or is_waiting(entry)]
+
+
+def _selected_ports(rule: Rule) -> Ranges:
+    for match in rule.matches:
+        if isinstance(match, Port):
+            return match.ranges
+    return ((1, MAX_PORT),)
 
 
 def _forwarding_rules(plan: Plan) -> list[Rule]:
@@ -262,6 +285,7 @@ def _drained_nft(table: NftTable) -> NftTable:
 
 
 def _diverts_or_rejects(rule: Rule) -> bool:
+    """Return whether a rule selects new connections for TPROXY or rejects them, so that a drain deletes it."""
     if isinstance(rule.target, Tproxy) or rule.id.suffix == NO_LISTENER_SUFFIX:
         # With a connection mark or a label, TPROXY serves the connections that were selected earlier.
         return not any(isinstance(match, HasConnectionMark | HasLabel) for match in rule.matches)
@@ -308,7 +332,7 @@ def _redirect_ports(rule: Rule) -> range:
             low, _, high = rule.id.step.partition("-")
             start = parse_decimal(low)
             end = parse_decimal(high or low)
-            if start is not None and end is not None and end <= 65535:
+            if start is not None and end is not None and end <= MAX_PORT:
                 return range(start, end + 1)
     return range(0)
 
@@ -327,5 +351,6 @@ def _restored_marks(plan: Plan) -> frozenset[tuple[int, int]]:
 
 def _routed_labels(plan: Plan) -> frozenset[int]:
     """Return each combination of labels for which meshnet's rules set a packet mark."""
-    own_rules = (rule for rule in parsed_rules(plan, "mangle") if rule.id)
-    return frozenset(filter(None, (_required_labels(rule) for rule in own_rules if isinstance(rule.target, SetMark))))
+    marking_rules = (rule for rule in parsed_rules(plan, "mangle") if rule.id and isinstance(rule.target, SetMark))
+    combinations = frozenset(_required_labels(rule) for rule in marking_rules)
+    return combinations - {0}

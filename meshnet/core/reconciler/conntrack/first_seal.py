@@ -62,7 +62,8 @@ def _local_connections() -> Iterator[tuple[Family, Ends]]:
         is_outgoing = sock.port not in served
         may_be_proxied = sock.transparent or (is_outgoing and (own in peers or sock.state != "established"))
         if is_remote_tcp and not may_be_proxied:
-            yield sock.family, (own, peer) if is_outgoing else (peer, own)
+            client_and_server = (own, peer) if is_outgoing else (peer, own)
+            yield sock.family, client_and_server
 
 
 def _judges_forwarded_packets(plan: Plan) -> bool:
@@ -71,9 +72,12 @@ def _judges_forwarded_packets(plan: Plan) -> bool:
 
 def _has_forwarded() -> bool:
     """Return whether the namespace has ever forwarded a packet."""
-    names, numbers, *_ = (line.split() for line in _statistics("snmp").splitlines())
-    words = _statistics("snmp6").split()
-    counters = dict(zip(names, numbers, strict=True)) | dict(zip(words[::2], words[1::2], strict=True))
+    # IPv4 has a line of names and a line of numbers. IPv6 has one name and its number on each line.
+    names, numbers, *_ = _statistics("snmp").splitlines()
+    counters = dict(zip(names.split(), numbers.split(), strict=True))
+    for line in _statistics("snmp6").splitlines():
+        name, number = line.split()
+        counters[name] = number
     return any(counters.get(name, "0") != "0" for name in ("ForwDatagrams", "Ip6OutForwDatagrams"))
 
 

@@ -67,18 +67,31 @@ def changes_zones(old: Plan, new: Plan) -> bool:
 
 def _outline(plan: Plan) -> set[tuple[str, str]]:
     """Return the zone rules' ids with their interfaces, which are the same in every backend."""
-    return {
-        (rule.comment, name)
-        for rule in _zone_rules(plan)
-        for name in ("", *(name for match in rule.matches if isinstance(match, Interface) for name in match.names))
-    }
+    outline = set()
+    for rule in _zone_rules(plan):
+        outline.add((rule.comment, ""))
+        for match in rule.matches:
+            if isinstance(match, Interface):
+                outline.update((rule.comment, name) for name in match.names)
+    return outline
 
 
 def holding_plan(plan: Plan) -> Plan:
     """Return the plan with the temporary rules at the top of its mangle chains."""
-    rules = [
-        SpecRule(RuleId(f"{HOLD_RULE}.tcp"), (TCP, NOT_INITIAL_SYN, in_state("INVALID", "NEW")), Drop(), origin="")
-    ]
+    holding_rules = _holding_rules(plan)
+
+    def hold(table: Table) -> Table:
+        chains = (replace(chain, rules=holding_rules.get(chain.name, ()) + chain.rules) for chain in table.chains)
+        return replace(table, chains=tuple(chains))
+
+    tables = tuple(hold(table) if table.table == "mangle" else table for table in plan.tables)
+    return replace(plan, tables=tables, nft=tuple(map(hold, plan.nft)))
+
+
+def _holding_rules(plan: Plan) -> dict[str, tuple[str, ...]]:
+    """Return the temporary rules in the syntax of the plan's backend, by chain."""
+    without_entry = (TCP, NOT_INITIAL_SYN, in_state("INVALID", "NEW"))
+    rules = [SpecRule(RuleId(f"{HOLD_RULE}.tcp"), without_entry, Drop(), origin="")]
     chains = [SpecChain("mangle", OUTPUT_CHAIN, tuple(rules))]
     if any(isinstance(rule.target, Track) and rule.target.reply_zone for rule in _zone_rules(plan)):
         # A server's datagram would start a flow of its own, and be forwarded to the client from then on.
@@ -86,16 +99,9 @@ def holding_plan(plan: Plan) -> Plan:
         rules.append(SpecRule(RuleId(f"{HOLD_RULE}.udp"), reply, Drop(), origin=""))
     chains.append(SpecChain("mangle", PREROUTING_CHAIN, tuple(rules)))
     rendered = render(Program("", (4,), tuple(chains)), "nftables" if plan.nft else "")
-    first = {chain.name: chain.rules for table in rendered.tables for chain in table.chains}
-    first |= {chain.name: chain.rules for table in rendered.nft for chain in table.chains}
-
-    def hold(table: Table) -> Table:
-        return replace(
-            table, chains=tuple(replace(chain, rules=first.get(chain.name, ()) + chain.rules) for chain in table.chains)
-        )
-
-    tables = tuple(hold(table) if table.table == "mangle" else table for table in plan.tables)
-    return replace(plan, tables=tables, nft=tuple(map(hold, plan.nft)))
+    if plan.nft:
+        return {chain.name: chain.rules for table in rendered.nft for chain in table.chains}
+    return {chain.name: chain.rules for table in rendered.tables for chain in table.chains}
 
 
 def move_connections(plan: Plan) -> int:
@@ -119,36 +125,49 @@ def move_connections(plan: Plan) -> int:
         gets_udp_zone = zones == NO_ZONES and has_udp_zone and flow.protocol in UDP.numbers
         return (ZONE_SIDECAR, 0) if gets_udp_zone else zones
 
-    label = RETURN_PATH if any(rule.target == SetLabel(RETURN_PATH) for rule in parsed_rules(plan, "mangle")) else None
-    return sum(move_entries(family, mark, zones_for, label) for mark in _upstream_marks(plan) for family in FAMILIES)
+    uses_label = any(rule.target == SetLabel(RETURN_PATH) for rule in parsed_rules(plan, "mangle"))
+    label = RETURN_PATH if uses_label else None
+    lost = 0
+    for mark in _upstream_marks(plan):
+        for family in FAMILIES:
+            lost += move_entries(family, mark, zones_for, label)
+    return lost
 
 
 def move_own_proxy_flows(old: Plan, new: Plan) -> None:
     """Let the UDP flows of meshnet's proxy keep their ports. They have a zone only while it serves local senders."""
-    had_zone, has_zone = (
-        any(
-            rule.id.is_within(PROXY_ZONE_RULES) and rule.id.label == OWN_PROXY_LABEL
-            for rule in parsed_rules(plan, "raw")
-        )
-        for plan in (old, new)
-    )
-    if had_zone == has_zone or not (old.backends and new.backends):
+    if not (old.backends and new.backends):
         return
-    with open_namespace() as namespace:
-        sockets: list[ListeningSocket | Connection] = [*read_listeners(namespace).values()]
-        sockets += read_connections(namespace, ()).values()
-    ports = {(sock.family, sock.port) for sock in sockets if sock.transport == "udp" and sock.uid == PROXY_ID}
-    before, after = (NO_ZONES, (ZONE_SIDECAR, 0)) if has_zone else ((ZONE_SIDECAR, 0), NO_ZONES)
+    old_zones = _own_proxy_zones(old)
+    new_zones = _own_proxy_zones(new)
+    if old_zones == new_zones:
+        return
+    ports = _own_proxy_udp_ports()
 
     def zones_for(flow: Flow) -> Zones:
-        is_candidate = (
-            flow.protocol in UDP.numbers and flow.zones == before and (flow.family, flow.source_port) in ports
-        )
-        route = route_to(flow.family, flow.source) if is_candidate else None
-        return after if route is not None and route.kind == "local" else flow.zones
+        has_proxy_port = flow.protocol in UDP.numbers and (flow.family, flow.source_port) in ports
+        if not has_proxy_port or flow.zones != old_zones:
+            return flow.zones
+        route = route_to(flow.family, flow.source)
+        is_from_this_host = route is not None and route.kind == "local"
+        return new_zones if is_from_this_host else flow.zones
 
     for family in {family for family, _ in ports}:
         move_entries(family, ANY_MARK, zones_for)
+
+
+def _own_proxy_zones(plan: Plan) -> Zones:
+    for rule in parsed_rules(plan, "raw"):
+        if rule.id.is_within(PROXY_ZONE_RULES) and rule.id.label == OWN_PROXY_LABEL:
+            return (ZONE_SIDECAR, 0)
+    return NO_ZONES
+
+
+def _own_proxy_udp_ports() -> set[tuple[Family, int]]:
+    with open_namespace() as namespace:
+        sockets: list[ListeningSocket | Connection] = [*read_listeners(namespace).values()]
+        sockets += read_connections(namespace, ()).values()
+    return {(sock.family, sock.port) for sock in sockets if sock.transport == "udp" and sock.uid == PROXY_ID}
 
 
 def _first_zones(rules: list[Rule], protocol: int, interface: str) -> Zones:
@@ -156,8 +175,12 @@ def _first_zones(rules: list[Rule], protocol: int, interface: str) -> Zones:
     targets = [rule.target for rule in rules if all(_matches(match, protocol, interface) for match in rule.matches)]
     if not any(isinstance(target, Jump) for target in targets):
         return NO_ZONES
-    decision = next((target for target in targets if isinstance(target, Track | Return)), None)
-    return (decision.original_zone or 0, decision.reply_zone or 0) if isinstance(decision, Track) else NO_ZONES
+    for target in targets:
+        if isinstance(target, Track):
+            return (target.original_zone or 0, target.reply_zone or 0)
+        if isinstance(target, Return):
+            break
+    return NO_ZONES
 
 
 def _matches(match: Match, protocol: int, interface: str) -> bool:

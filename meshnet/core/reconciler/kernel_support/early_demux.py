@@ -10,7 +10,7 @@ import select
 import socket
 import struct
 
-from meshnet.core.kernel import early_demux, netns
+from meshnet.core.kernel import debug, early_demux, netns
 from meshnet.core.kernel.netlink.routes import apply_changes, enable_loopback
 from meshnet.core.model.cidr import parse_cidr
 from meshnet.core.model.errors import MeshnetError
@@ -69,7 +69,8 @@ def kernel_has_fix(kernel: KernelAccess, backend: str) -> bool | None:
             with netns.create_anonymous() as namespace, namespace.entered():
                 _translate_all_datagrams(KernelAccess(kernel.adapters), backend)
                 _has_fix = _send_clashing_datagrams()
-        except (MeshnetError, OSError):
+        except (MeshnetError, OSError) as error:
+            debug.log_discarded(error)
             return None
     return _has_fix
 

@@ -7,6 +7,7 @@ from functools import cached_property
 
 from meshnet.core.kernel.netfilter.detect import BACKEND, Backend, FamilyState, has_nft
 from meshnet.core.model.errors import BusyError, MissingToolError, ToolError, UnsupportedError
+from meshnet.core.model.hooks import TableName
 from meshnet.core.model.plan import ChangeSet
 from meshnet.core.model.rule_id import RuleId
 from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
@@ -19,7 +20,7 @@ from meshnet.core.reconciler.kernel_support.refusals import explained, find_refu
 from meshnet.core.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.core.render.plan import render
 from meshnet.core.rules.extensions.verdicts import Jump, Return
-from meshnet.core.rules.program import Program, SpecChain
+from meshnet.core.rules.program import Program, SpecChain, SpecRule
 
 ALTERNATIVES: tuple[Backend, ...] = ("nftables", "iptables-nft", "iptables-legacy")
 
@@ -42,8 +43,12 @@ class Failure:
     @cached_property
     def alternative(self) -> Backend | None:
         """Another backend that has all that the program needs, if the first one lacks something."""
-        others = (backend for backend in ALTERNATIVES if self._refusals and backend != self._backend)
-        return next(filter(self._works, others), None)
+        if not self._refusals:
+            return None
+        for backend in ALTERNATIVES:
+            if backend != self._backend and self._works(backend):
+                return backend
+        return None
 
     def refuses_log_rules(self) -> bool:
         return refuses_rules(self._kernel, self._program, self._backend, lambda rule_id: bool(rule_id.log_group))
@@ -83,18 +88,17 @@ def refuses_rules(kernel: KernelAccess, program: Program, backend: str, is_tried
 
     The tools' errors don't tell a missing module from a passing fault, which must not cost a namespace these rules.
     """
-    rules = [
-        (chain.table, replace(rule, target=Return()) if isinstance(rule.target, Jump) else rule)
-        for chain in program.chains
-        for rule in chain.rules
-        if is_tried(rule.id)
-    ]
+    rules: dict[TableName, list[SpecRule]] = {}
+    for chain in program.chains:
+        for rule in chain.rules:
+            if not is_tried(rule.id):
+                continue
+            if isinstance(rule.target, Jump):  # its chain is no part of the trial
+                rule = replace(rule, target=Return())
+            rules.setdefault(chain.table, []).append(rule)
     if not rules:
         return False
-    chains = tuple(
-        SpecChain(name, TRIAL_CHAIN, tuple(rule for table, rule in rules if table == name))
-        for name in dict.fromkeys(table for table, _ in rules)
-    )
+    chains = tuple(SpecChain(table, TRIAL_CHAIN, tuple(table_rules)) for table, table_rules in rules.items())
     trial = render(Program(program.name, program.families, chains, nft_table=TRIAL_TABLE), backend, sets=False)
     before = kernel.observe()
     try:

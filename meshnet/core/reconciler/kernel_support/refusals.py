@@ -48,7 +48,9 @@ class Refusal:
     versions: tuple[str, ...]
 
     def __str__(self) -> str:
-        lacking = (*self.versions, *([modules.describe(self.modules)] if self.modules else []))
+        lacking = list(self.versions)
+        if self.modules:
+            lacking.append(modules.describe(self.modules))
         return f"the {self.backend} backend needs {' and '.join(lacking)} for {self.feature.name}"
 
 
@@ -94,13 +96,21 @@ def features_in(program: Program, backend: str) -> dict[RuleFeature, list[tuple[
     """Return the features that a program uses, each with rules that use nothing else."""
     uses: dict[RuleFeature, dict[tuple[TableName, SpecRule], None]] = {}
     rules = [(chain.table, rule) for chain in program.chains for rule in chain.rules]
-    for table, rule in (*rules, *((entry.table, entry.rule) for entry in program.entries)):
+    rules += [(entry.table, entry.rule) for entry in program.entries]
+    for table, rule in rules:
+        if not any(map(rule.applies_to, program.families)):
+            continue
         for part, alone in _isolated_parts(table, rule):
-            is_long = backend != "nftables" and len(getattr(part, "ranges", ())) >= MIN_SET_ENTRIES
-            feature = LONG_LISTS if is_long and ipsets.is_installed() else FEATURE_BY_PART.get(part_name(part))
-            if feature and any(map(rule.applies_to, program.families)):
+            if feature := _feature_of(part, backend):
                 uses.setdefault(feature, {})[table, alone] = None
-    return {feature: list(found)[:MAX_TRIAL_RULES] for feature, found in uses.items()}
+    return {feature: list(trial_rules)[:MAX_TRIAL_RULES] for feature, trial_rules in uses.items()}
+
+
+def _feature_of(part: Match | Target, backend: str) -> RuleFeature | None:
+    is_long = len(getattr(part, "ranges", ())) >= MIN_SET_ENTRIES
+    if is_long and backend != "nftables" and ipsets.is_installed():
+        return LONG_LISTS
+    return FEATURE_BY_PART.get(part_name(part))
 
 
 def part_name(part: Match | Target) -> str:
@@ -121,6 +131,8 @@ def _isolated_parts(table: TableName, rule: SpecRule) -> Iterator[tuple[Match | 
 
 
 class _Trials:
+    """Loads single features in the current namespace. The caller restores its rules afterwards."""
+
     def __init__(self, kernel: KernelAccess, program: Program, backend: str) -> None:
         self._kernel = kernel
         self._families = program.families
@@ -131,8 +143,12 @@ class _Trials:
     def suspect(self, feature: RuleFeature) -> Refusal | None:
         """Return what the table says that this machine lacks for a feature. A module may just not be loaded yet."""
         needs = feature.needs(self._backend)
-        names = f"{needs.modules} {needs.ipv6_modules if 6 in self._families else ''}".split()
-        versions = [f"Linux {format_version(needs.linux)} or later"] if linux_version() < needs.linux else []
+        names = needs.modules.split()
+        if 6 in self._families:
+            names += needs.ipv6_modules.split()
+        versions = []
+        if linux_version() < needs.linux:
+            versions.append(f"Linux {format_version(needs.linux)} or later")
         if self._nft_version and self._nft_version < needs.tool:
             versions.append(f"nft {format_version(needs.tool)} or later")
         missing = tuple(modules.culprits(names))
