@@ -69,7 +69,7 @@ def test_the_plugin_loads_the_spec_of_an_annotation(root_bench, recorded):
 @recordings("units")
 @pytest.mark.parametrize(("name", "spec"), [("pod", "spec.yaml"), ("backend", "backend.yaml")])
 def test_a_unit_starts_reloads_and_stops(root_bench, recorded, name, spec):
-    unit = recorded[name].replace("PYTHON", "python").replace("FOLDER", str(root_bench.folder))
+    unit = re.sub("PYTHON3?", "python", recorded[name]).replace("FOLDER", str(root_bench.folder))
     commands = dict(re.findall(r"(?m)^Exec(\w+)=-?(.*)", unit))
     pod = root_bench.pod
     with root_bench.background(commands["Start"], pod, PYTHONUNBUFFERED="1") as process:
@@ -86,7 +86,7 @@ def test_a_unit_starts_reloads_and_stops(root_bench, recorded, name, spec):
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
 def test_the_unit_for_a_folder_starts_and_reloads(root_bench, release):
     unit = json.loads((HERE / f"releases/{release}/units.json").read_text())["folder"]
-    commands = dict(re.findall(r"(?m)^Exec(\w+)=PYTHON(.*)", unit.replace("FOLDER", str(root_bench.folder))))
+    commands = dict(re.findall(r"(?m)^Exec(\w+)=PYTHON3?(.*)", unit.replace("FOLDER", str(root_bench.folder))))
     (root_bench.folder / "specs").mkdir()
     (root_bench.folder / "user.yaml").rename(root_bench.folder / "specs/user.yaml")
     with root_bench.background(f"python {commands['Start']}", root_bench.pod) as process:
