@@ -54,10 +54,12 @@ class Exchange:
             client = await self.reader.read_real_client(self.connection)
             await self.reader.reject_forged_header(self.connection)
             await send_task
-        try:
-            return client, self.accepted.recv(10_000)
-        except BlockingIOError:
-            return client, b""
+            if not self.closed:
+                self.peer_socket.shutdown(socket.SHUT_WR)
+            rest = b""
+            while data := await asyncio.get_running_loop().sock_recv(self.accepted, 10_000):
+                rest += data
+        return client, rest
 
     async def _send(self) -> None:
         for piece in self.pieces:
