@@ -161,7 +161,7 @@ def _union(lists: Sequence[Domains]) -> Domains:
     return lists[0] if lists else frozenset()
 
 
-def _patterns_by_ports(lists: Sequence[Domains]) -> dict[str, set[str]]:
+def _patterns_by_ports(lists: Iterable[Iterable[str]]) -> dict[str, set[str]]:
     """Group the domains that name ports by the text after their colon."""
     by_ports: dict[str, set[str]] = {}
     for domains in lists:
