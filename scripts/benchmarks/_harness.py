@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE, RELEASE_COMMIT = "0.5.0", "0dd962c4"
+RELEASE, RELEASE_COMMIT = "0.6.0", "848a5cf6"
 PARTS = ("meshnet", "scripts/bin")
 
 

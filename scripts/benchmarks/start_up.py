@@ -1,4 +1,4 @@
-"""meshnet-init, the CNI plugin, `explain` and `meshnet run`, in turns with release 0.5.0."""
+"""meshnet-init, the CNI plugin, `explain` and `meshnet run`, in turns with the last release."""
 
 import json
 import os
