@@ -13,6 +13,7 @@ from typing import Any, Literal
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
+from meshnet.diagnosis.mutual_tls import MutualTls, parse_plain_services, parse_ports
 
 MAX_LISTENERS = 1000
 MAX_UPSTREAMS = 100
@@ -53,6 +54,7 @@ class EnvoyListener:
     program: str = "envoy"  # or another proxy whose configuration gives the same kind of evidence
     transport: Transport = "tcp"
     mode: ListenerMode = "any"
+    mutual_tls: MutualTls | None = None
 
     @property
     def is_for_captures(self) -> bool:
@@ -95,15 +97,25 @@ def _listener_configs(document: Any) -> Iterator[dict[str, Any]]:
 def _parse_listeners(document: Any) -> Iterator[EnvoyListener]:
     """Yield a listener for each IP address. Internal listeners and those on Unix sockets have none."""
     clusters = {config.get("name"): _parse_cluster(config) for config in _cluster_configs(document)}
+    plain_services = parse_plain_services(_cluster_configs(document), _pod_namespace(document))
     # Istio has an unbound listener for each Service, which must not push the bound ones past the limit.
     for config in sorted(_listener_configs(document), key=lambda config: config.get("bind_to_port") is False):
         names = dict.fromkeys(name for name in _find(config, "cluster") if isinstance(name, str))
         listener = _parse_listener(config, [clusters[name] for name in names if name in clusters])
+        if listener.original_destination and (ports := parse_ports(config)):
+            listener = replace(listener, mutual_tls=MutualTls(ports, plain_services))
         for entry in (config, *config.get("additional_addresses", ())):
             if address := entry.get("address", {}).get("socket_address"):
                 transport: Transport = "udp" if address.get("protocol") == "UDP" else "tcp"
                 text = printable(str(address.get("address", "")))
                 yield replace(listener, address=text, port=_port(address), transport=transport)
+
+
+def _pod_namespace(document: Any) -> str:
+    """Return the Kubernetes namespace that Istio's agent has written into the bootstrap, or ""."""
+    bootstraps = (section["bootstrap"] for section in document.get("configs", ()) if "bootstrap" in section)
+    node = next(bootstraps, document).get("node", {})
+    return str(node.get("metadata", {}).get("NAMESPACE", ""))
 
 
 def _cluster_configs(document: Any) -> Iterator[dict[str, Any]]:

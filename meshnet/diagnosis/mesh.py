@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from meshnet.core.model.names import KERNEL_PROTOCOL, ROUTE_PROTOCOL
 from meshnet.core.model.observed.network import NetworkConfig
+from meshnet.core.model.observed.sockets import Process
 from meshnet.core.model.routing import MAIN_TABLE
 from meshnet.core.model.rule_id import RuleId
 from meshnet.diagnosis.subject import LoadedRules
 
+ISTIO_SIDECAR = "Istio sidecar"
+ISTIO_AGENT = "pilot-agent"
+ISTIO_KEEP_ADDRESS = "annotate the pod with sidecar.istio.io/interceptionMode: TPROXY"
+
 MESHES = (
     ("ISTIO_PRERT", "Istio ambient"),
     ("istio-ambient-", "Istio ambient"),
-    ("ISTIO_", "Istio sidecar"),
+    ("ISTIO_", ISTIO_SIDECAR),
     ("istio-proxy-", "Istio sidecar with nftables"),
     ("PROXY_INIT_", "Linkerd"),
     ("KUMA_MESH_", "Kuma"),
@@ -31,7 +37,7 @@ HOST_PASSES = ("return-path", "reply-link", "backend", "cgroups", "users")
 HOST_STEPS = (("gateway", "own"), ("capture", "enter"))
 """The passes and single steps whose rules suggest a host and not a pod."""
 
-MESH_AGENTS = ("pilot-agent", "kuma-dp", "consul-dataplan", "coredns")
+MESH_AGENTS = (ISTIO_AGENT, "kuma-dp", "consul-dataplan", "coredns")
 """Programs that run next to a mesh's proxy, as its user. The kernel truncates names to 15 characters."""
 
 PROXY_NAMES = ("envoy", "linkerd2-proxy", "linkerd-proxy", "ztunnel", "pilot-agent", "kuma-dp", "consul-dataplan")
@@ -48,6 +54,17 @@ class Mesh:
 
     name: str
     on_host: bool = False  # meshnet's rules for a front proxy, a backend, a gateway or a service
+    has_istio_agent: bool = False
+
+    @property
+    def display_name(self) -> str:
+        """The mesh that the pod is a member of. meshnet may only have written the rules for Istio's sidecar."""
+        is_for_istio = self.name == "meshnet" and self.has_istio_agent and not self.on_host
+        return ISTIO_SIDECAR if is_for_istio else self.name
+
+    @property
+    def is_istio_sidecar(self) -> bool:
+        return self.display_name.startswith(ISTIO_SIDECAR)
 
     @property
     def is_ambient(self) -> bool:
@@ -58,14 +75,15 @@ class Mesh:
         return self.name != "Cilium" and not self.on_host
 
 
-def detect_mesh(loaded_rules: LoadedRules) -> Mesh | None:
+def detect_mesh(loaded_rules: LoadedRules, processes: Iterable[Process] = ()) -> Mesh | None:
     """Return the mesh that a pod belongs to, or None."""
     tables = [table for rules in loaded_rules.rules for table in rules.tables]
     names = {chain.name for table in tables for chain in table.chains}
     names |= {table.name.partition(" ")[2] for table in tables}  # nftables tables are named like "inet meshnet"
+    has_istio_agent = any(process.name == ISTIO_AGENT for process in processes)
     for prefix, mesh_name in MESHES:
         if any(name.startswith(prefix) for name in names):
-            return Mesh(mesh_name, mesh_name == "meshnet" and _is_for_host(loaded_rules))
+            return Mesh(mesh_name, mesh_name == "meshnet" and _is_for_host(loaded_rules), has_istio_agent)
     return None
 
 

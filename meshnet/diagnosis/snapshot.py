@@ -18,6 +18,7 @@ from meshnet.core.model.observed.traffic import Attempt
 from meshnet.diagnosis.cgroups import Cgroups
 from meshnet.diagnosis.containers import ContainerHost
 from meshnet.diagnosis.envoy import EnvoyListener
+from meshnet.diagnosis.mutual_tls import MutualTls
 from meshnet.diagnosis.subject import LoadedRules
 
 
@@ -78,6 +79,11 @@ class Snapshot:
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:
         return None if any(gap.kind == "sockets" for gap in self.unseen) else self.sockets
+
+    @property
+    def mutual_tls(self) -> MutualTls:
+        """The settings of the sidecar's inbound listener. They are empty if it has none, or couldn't be read."""
+        return next((entry.mutual_tls for entry in self.envoy_listeners if entry.mutual_tls), MutualTls())
 
     @property
     def network(self) -> NetworkConfig:

@@ -14,6 +14,7 @@ from meshnet.core.rules.extensions.protocol import TRANSPORTS
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.trace import Hop, Trace
 from meshnet.diagnosis.conversations.capture_rules import changes_destination, changes_source
+from meshnet.diagnosis.mesh import ISTIO_KEEP_ADDRESS, Mesh
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.simulate.stack.routing import Routing, is_loopback
 
@@ -164,7 +165,9 @@ def published_address(flow: Flow, rules: LoadedRules) -> int | None:
     return None
 
 
-def find_connection_change(flow: Flow, connection: ConversationTrace, rules: LoadedRules) -> SourceChange | None:
+def find_connection_change(
+    flow: Flow, connection: ConversationTrace, rules: LoadedRules, mesh: Mesh | None = None
+) -> SourceChange | None:
     """Return where a whole connection loses the client's address: in a NAT rule, or in the sidecar."""
     upstream = [step.trace for step in connection.steps if step.by_sidecar]
     first = connection.steps[0].trace
@@ -174,10 +177,11 @@ def find_connection_change(flow: Flow, connection: ConversationTrace, rules: Loa
         return change
     if connection.app_sees is None or not upstream:
         return None
+    is_istio = mesh is not None and mesh.is_istio_sidecar
     if rules.spec is not None:
         fix = "set inbound.mode: tproxy and inbound.originalSource: true"
-    elif any("istio" in hop.chain.lower() for hop in first.hops):
-        fix = "annotate the pod with sidecar.istio.io/interceptionMode: TPROXY"
+    elif is_istio or any("istio" in hop.chain.lower() for hop in first.hops):
+        fix = ISTIO_KEEP_ADDRESS
     else:
         fix = "let the proxy bind the client's address, or pass it on with the PROXY protocol or X-Forwarded-For"
     captures = (hop for hop in first.hops if isinstance(hop.target, Tproxy) or changes_destination(hop))

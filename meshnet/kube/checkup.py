@@ -9,7 +9,7 @@ from itertools import islice
 from meshnet.core.model.cidr import format_address
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.diagnosis.doctor.report import SEVERITIES, CheckedPath, Diagnosis, Finding
-from meshnet.diagnosis.mesh import detect_mesh
+from meshnet.diagnosis.mesh import ADMIN_PORTS, detect_mesh
 from meshnet.diagnosis.observe.saved.fields import (
     ADDRESS_TEXT,
     FAMILY,
@@ -22,6 +22,7 @@ from meshnet.diagnosis.observe.saved.fields import (
     optional,
     record,
 )
+from meshnet.diagnosis.observe.saved.schema import PLAIN_SERVICES
 from meshnet.diagnosis.snapshot import Snapshot, Unseen
 
 MAX_ENTRIES = 20
@@ -78,6 +79,7 @@ class Checkup:
 
     ``app_sees`` has ``CLIENT`` or an address for each way in. It ``is_assumed`` if the proxy was idle.
     ``failure`` says why there is no result. ``proxy_ports`` are all that the proxy listens on.
+    ``excluded_tls_ports`` bypass a proxy that expects mutual TLS on them. ``plain_services`` is as in ``MutualTls``.
     """
 
     addresses: tuple[str, ...] = ()
@@ -91,6 +93,8 @@ class Checkup:
     proxy_ports: tuple[int, ...] = ()
     stalls: tuple[Stall, ...] = ()
     unreachable: tuple[Unreachable, ...] = ()
+    excluded_tls_ports: tuple[int, ...] = ()
+    plain_services: tuple[tuple[str, int], ...] = ()
 
 
 PROBLEM = record(
@@ -119,11 +123,13 @@ CHECKUP = record(
     proxy_ports=many(U16, MAX_ENTRIES),
     stalls=many(record(Stall, transport=MESSAGE, port=U16, process=MESSAGE, pid=U32, is_stopped=FLAG), MAX_ENTRIES),
     unreachable=many(UNREACHABLE, MAX_ENTRIES),
+    excluded_tls_ports=many(U16, MAX_ENTRIES),
+    plain_services=PLAIN_SERVICES,
 )
 
 
 def summarise(snapshot: Snapshot, diagnosis: Diagnosis) -> Checkup:
-    mesh = detect_mesh(snapshot.loaded_rules)
+    mesh = detect_mesh(snapshot.loaded_rules, snapshot.processes)
     inbound = [path for path in diagnosis.checked if path.direction == "inbound"]
     # Beside a proxy, the direct paths lead to its own health and metrics ports.
     if any(path.proxy_port or path.result == "fails" for path in inbound):
@@ -133,9 +139,10 @@ def summarise(snapshot: Snapshot, diagnosis: Diagnosis) -> Checkup:
     sources = (CLIENT if path.app_sees == path.source else str(path.app_sees) for path in arrivals)
     links = (link for link in snapshot.network.links if link.name != "lo")
     addresses = [format_address(address.family, address.number) for link in links for address in link.addresses]
+    excluded_tls_ports = _excluded_tls_ports(snapshot, diagnosis)
     return Checkup(
         addresses=tuple(address for address in addresses if not address.startswith("fe80:"))[:MAX_ENTRIES],
-        mesh=mesh.name if mesh else "",
+        mesh=mesh.display_name if mesh else "",
         is_redirected=any(path.proxy_port for path in diagnosis.checked),
         app_sees=tuple(dict.fromkeys(sources))[:MAX_ENTRIES],
         is_assumed=any(path.assumed for path in arrivals),
@@ -143,7 +150,24 @@ def summarise(snapshot: Snapshot, diagnosis: Diagnosis) -> Checkup:
         unseen=diagnosis.unseen[:MAX_ENTRIES],
         proxy_ports=tuple(sorted({sock.port for sock in proxy_sockets(snapshot, diagnosis)}))[:MAX_ENTRIES],
         unreachable=tuple(islice(_unreachable(snapshot, diagnosis), MAX_ENTRIES)),
+        excluded_tls_ports=excluded_tls_ports,
+        plain_services=snapshot.mutual_tls.plain_services if excluded_tls_ports else (),
     )
+
+
+def _excluded_tls_ports(snapshot: Snapshot, diagnosis: Diagnosis) -> tuple[int, ...]:
+    direct = set()
+    proxied = set()
+    for path in diagnosis.checked:
+        if (path.direction, path.transport, path.result) != ("inbound", "tcp", "works"):
+            continue
+        port = int(path.destination.rpartition(":")[2])
+        if path.proxy_port:
+            proxied.add(port)
+        else:
+            direct.add(port)
+    excluded = sorted(direct - proxied - set(ADMIN_PORTS))
+    return tuple(port for port in excluded if snapshot.mutual_tls.for_port(port).accepts_mutual_tls)[:MAX_ENTRIES]
 
 
 def _unreachable(snapshot: Snapshot, diagnosis: Diagnosis) -> Iterator[Unreachable]:

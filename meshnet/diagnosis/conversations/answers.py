@@ -23,10 +23,11 @@ from meshnet.diagnosis.conversations.capture_rules import (
     proxy_target,
     target_ports,
 )
-from meshnet.diagnosis.conversations.proxy_model import is_privileged, listener_mode, proxy_models
+from meshnet.diagnosis.conversations.proxy_model import envoy_listener, is_privileged, listener_mode, proxy_models
 from meshnet.diagnosis.conversations.questions import Question
 from meshnet.diagnosis.conversations.system import APPLICATION_ID, System
 from meshnet.diagnosis.known_proxies import traits_of
+from meshnet.diagnosis.mutual_tls import PortTls
 from meshnet.simulate.choices import outcomes
 from meshnet.simulate.conversation import simulate_connection
 
@@ -161,6 +162,16 @@ def answer(system: System, question: Question) -> Answer:
         return decided
     branches: list[Answer] = [outcome.result for outcome in outcomes(lambda: _answer(system, question))]
     return branches[0] if len({branch.result for branch in branches}) == 1 else decided  # such as a Service's endpoints
+
+
+def expected_tls(system: System, entry: Answer) -> PortTls:
+    """Return what the proxy expects from a client whose packets reach an application through it."""
+    if entry.result != "works" or entry.proxy is None or entry.question.listener is None:
+        return PortTls()
+    listener = envoy_listener(system, entry.proxy)
+    if listener is None or listener.mutual_tls is None:
+        return PortTls()
+    return listener.mutual_tls.for_port(entry.flow.port)
 
 
 def _answer(system: System, question: Question) -> Answer:

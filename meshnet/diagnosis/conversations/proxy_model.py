@@ -280,10 +280,14 @@ def _to_application(
 ) -> list[ProxyModel]:
     flow = question.flow
     envoy = envoy_listener(system, socket)
-    for entry in _local_connections(system, socket, flow.port):
+    keeping_source = _keeping_source(system, socket, identity)
+    local = _local_connections(system, socket, flow.port)
+    for entry in _without_own_calls(system, envoy, local, keeps_source=bool(keeping_source)):
         to_loopback = system.routing.is_loopback(entry.peer_address)
         if entry.peer_port == flow.port or not to_loopback:
             upstream = (entry.peer_address, flow.port) if to_loopback else None
+            if envoy and entry.peer_port != flow.port:
+                upstream = next((to for to in _fixed_upstreams(system, envoy) if to[1] == flow.port), None)
             return [replace(_as_observed(system, identity, entry), connect_to=upstream)]
     loopback = (LOCALHOST[system.family], flow.port)
     key = (socket.transport, socket.port)
@@ -292,7 +296,7 @@ def _to_application(
     if stored and stored.connects_to_loopback(flow.port) and not envoy:
         model = replace(identity, uses_client_address=stored.original_source, evidence=Evidence.SPEC)
         return [replace(model, connect_to=loopback, mark=stored.mark, default_mark=stored.mark)]
-    models = _keeping_source(system, socket, identity) or _from_own_address(system, question, socket, identity)
+    models = keeping_source or _from_own_address(system, question, socket, identity)
     if envoy and (upstreams := _configured_destinations(system, envoy, flow.port)):
         configured = [replace(model, evidence=Evidence.CONFIGURATION) for model in models]
         return [replace(model, connect_to=to) for model in configured for to in upstreams[:4]]
@@ -322,6 +326,32 @@ def _local_connections(system: System, socket: ListeningSocket, port: int) -> li
             not _is_bound(system, connection),
         ),
     )
+
+
+def _without_own_calls(
+    system: System, envoy: EnvoyListener | None, local: list[Connection], *, keeps_source: bool
+) -> list[Connection]:
+    """Return those of the proxy's connections to this host that show what it does for other hosts' clients.
+
+    A pod's call to its own Service adds two that don't: one from the proxy's outbound side to its inbound side, and one
+    from there to the application, for a client that has the pod's address.
+    """
+    accepted = {
+        (entry.peer_address, entry.peer_port, entry.process)
+        for entry in system.snapshot.connections
+        if not entry.outgoing
+    }
+    to_application = [entry for entry in local if (entry.address, entry.port, entry.process) not in accepted]
+    # In a redirect loop the proxy also connects to itself, but nothing reaches the application.
+    has_own_call = 0 < len(to_application) < len(local)
+    if keeps_source and (envoy or has_own_call):
+        return [entry for entry in local if system.is_external(entry.address)]
+    if envoy and any(parse_own_family(system, text) for text in envoy.source_addresses):
+        upstreams = _fixed_upstreams(system, envoy)
+        return [
+            entry for entry in local if _is_bound(system, entry) or (entry.peer_address, entry.peer_port) in upstreams
+        ]
+    return local
 
 
 def _keeping_source(system: System, socket: ListeningSocket, identity: ProxyModel) -> list[ProxyModel]:

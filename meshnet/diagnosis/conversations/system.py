@@ -399,7 +399,7 @@ class System:
 
 def live_systems(snapshot: Snapshot, settings: PodSettings) -> list[System]:
     rules = snapshot.loaded_rules
-    mesh = detect_mesh(snapshot.loaded_rules)
+    mesh = detect_mesh(rules, snapshot.processes)
     return [System(snapshot, rules.ruleset(family), snapshot.network, settings, mesh) for family in FAMILIES]
 
 

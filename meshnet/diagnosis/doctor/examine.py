@@ -22,6 +22,7 @@ from meshnet.diagnosis.doctor.checks.lost_rules import with_lost_rules
 from meshnet.diagnosis.doctor.checks.marks import check_marks
 from meshnet.diagnosis.doctor.checks.passed_rules import check_passed_rules
 from meshnet.diagnosis.doctor.checks.seal import check_seal
+from meshnet.diagnosis.doctor.checks.server_first import check_server_first
 from meshnet.diagnosis.doctor.checks.stale_cgroup import check_cgroups
 from meshnet.diagnosis.doctor.checks.two_backends import check_backends
 from meshnet.diagnosis.doctor.checks.unreachable_rule import check_unreachable_rules
@@ -118,6 +119,7 @@ def _family_findings(verdict: FindingCollector, other: FindingCollector) -> list
         if answer.question.is_symptom and answer.flow.direction == "in":
             tunnels += check_client(system, answer.flow)
             notes += check_source_nat(system, answer)
+    notes += check_server_first(verdict.answers, system)
     stale = of_kind(cgroups, Finding)
     symptoms = ("not-redirected", "half-rules", "earlier-rule", "one-family") if stale else ()
     own = [finding for finding in verdict.findings(other) if finding.kind not in symptoms]
@@ -204,7 +206,7 @@ def _describe_setup(verdicts: Sequence[FindingCollector]) -> str:
     processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]
     if system.mesh is None and not modes:
         return f"no redirection, {_name_proxy(system, processes)}" if processes else ""
-    origin = system.mesh.name if system.mesh else "rules of unknown origin"
+    origin = system.mesh.display_name if system.mesh else "rules of unknown origin"
     return ", ".join((origin, " and ".join(modes) or "no redirection", _name_proxy(system, processes)))
 
 

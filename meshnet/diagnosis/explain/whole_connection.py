@@ -9,7 +9,7 @@ from meshnet.core.model import value
 from meshnet.core.model.cidr import format_address
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.routing import MAIN_TABLE
-from meshnet.diagnosis.conversations.answers import Answer, answer
+from meshnet.diagnosis.conversations.answers import Answer, answer, expected_tls
 from meshnet.diagnosis.conversations.assumed_network import assume_systems, localnet_values
 from meshnet.diagnosis.conversations.proxy_model import describe_proxy
 from meshnet.diagnosis.conversations.questions import ask_about
@@ -44,7 +44,8 @@ def explain_conversation(source: LoadedRules | Snapshot, packet: Packet, setting
         return first
     settings = _with_proxy_identity(settings, packet)
     if sockets and isinstance(source, Snapshot):
-        live = System(source, rules.ruleset(packet.family), source.network, settings, detect_mesh(rules))
+        mesh = detect_mesh(rules, source.processes)
+        live = System(source, rules.ruleset(packet.family), source.network, settings, mesh)
         return _worst([live], first)
     worst = {
         localnet: _worst(assume_systems(rules, settings, packet.family, localnet, packet), first)
@@ -113,7 +114,7 @@ def _source_change(system: System, outcome: Answer, first: Explanation) -> Sourc
     if way is None:
         return first.source_change
     if outcome.server_sees is None:
-        return find_connection_change(flow, outcome.conversation, rules)
+        return find_connection_change(flow, outcome.conversation, rules, system.mesh)
     if outcome.server_sees == flow.source:
         return None
     if way.uses_client_address:
@@ -132,6 +133,8 @@ def _source_change(system: System, outcome: Answer, first: Explanation) -> Sourc
 def _notes(system: System, outcome: Answer) -> Iterator[str]:
     if outcome.way:
         yield describe_proxy(system, outcome.way)
+    if condition := expected_tls(system, outcome).condition:
+        yield condition
     yield from (assumption for step in outcome.conversation.steps for assumption in step.trace.assumptions)
     question = outcome.question
     if system.is_live and outcome.way and question.is_for_host and not question.listener:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from meshnet.core.model.errors import PermissionMissing, UsageError
+from meshnet.diagnosis.mesh import ISTIO_SIDECAR
 from meshnet.kube import wire
 from meshnet.kube.checkup import Checkup, Problem
 from meshnet.kube.objects import Object, mapping_at, text_at
@@ -82,7 +83,10 @@ class Survey:
             self.report.add_gap(result.node, result.problem, result.remedy)
 
     def _add_pod(self, pod: Pod, checkup: Checkup) -> None:
-        self.report.add(pod.name, replace(checkup, mesh=checkup.mesh or pod.membership.mesh), node=pod.node)
+        mesh = checkup.mesh or pod.membership.mesh
+        if mesh == "meshnet" and pod.membership.mesh:  # meshnet also writes the rules for other meshes' sidecars
+            mesh = ISTIO_SIDECAR if pod.membership.mesh == "Istio" else pod.membership.mesh
+        self.report.add(pod.name, replace(checkup, mesh=mesh), node=pod.node)
 
 
 def _subject(pod: Pod) -> str:

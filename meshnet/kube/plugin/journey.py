@@ -14,7 +14,7 @@ from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.diagnosis.doctor.examine import diagnose_snapshot
 from meshnet.diagnosis.doctor.report import Diagnosis
 from meshnet.diagnosis.explain.explanation import Explanation, PacketOutcome, explain
-from meshnet.diagnosis.mesh import detect_mesh
+from meshnet.diagnosis.mesh import ISTIO_KEEP_ADDRESS, detect_mesh
 from meshnet.diagnosis.observe.namespace import to_snapshot
 from meshnet.diagnosis.observe.saved.file import parse_snapshot
 from meshnet.diagnosis.packet import Packet, address_to_int
@@ -28,6 +28,7 @@ from meshnet.kube.plugin.endpoints import family_of
 from meshnet.kube.plugin.nodes import NodeResult
 from meshnet.kube.plugin.pods import Pod
 from meshnet.kube.plugin.service import Entrance, Service
+from meshnet.kube.plugin.service_ports import excluded_port_problem
 from meshnet.simulate.stack.routing import Routing
 
 Result = Literal["works", "fails", "unknown"]
@@ -36,10 +37,14 @@ Subject = tuple[str, str]  # a node, and a pod's UID or wire.NODE
 MAX_NODE_HOPS = 4
 PROXY_FIXES = {
     "meshnet": "set inbound.originalSource: true in the spec, and inject again",
-    "Istio": "annotate the pod with sidecar.istio.io/interceptionMode: TPROXY",
+    "Istio": ISTIO_KEEP_ADDRESS,
 }
 SAME_PORT_MESHES = ("meshnet", "Linkerd")  # the others can be told to pass a connection to another port
 MAX_PORTS_SHOWN = 8
+STRICT_PORT = (
+    "the proxy requires mutual TLS on port {port}, and closes plain connections: call it through a sidecar or a "
+    "gateway that sends mutual TLS, or set the port to PERMISSIVE in the pod's PeerAuthentication"
+)
 OTHER_PROXY_FIX = "let the proxy bind the client's address, or pass it on with the PROXY protocol or X-Forwarded-For"
 
 
@@ -58,7 +63,10 @@ class JourneyStep:
 
 @dataclass(frozen=True, slots=True)
 class Journey:
-    """The way of a ``share`` of an entrance's connections. Unless it works, the last hop's action says why."""
+    """The way of a ``share`` of an entrance's connections. Unless it works, the last hop's action says why.
+
+    ``condition`` is what the client must do for it to work.
+    """
 
     entrance: Entrance
     share: float = 1.0
@@ -67,6 +75,7 @@ class Journey:
     result: Result = "unknown"
     app_sees: str | None = None
     assumed: bool = False
+    condition: str = ""
 
     @property
     def source(self) -> str:
@@ -151,6 +160,8 @@ class Cluster:
                 is_same_subnet = (own.number ^ address_to_int(address)) >> host_bits == 0
                 if own.family == family_of(address) and is_same_subnet and neighbour not in self._service.backends:
                     yield Client("a new pod", neighbour, pod.node)
+                    if pod.advertises_mutual_tls:
+                        yield Client("a new pod with a sidecar", neighbour, pod.node, "Istio")
 
     def _on_node(self, journey: Journey, node: str, address: str, port: int) -> Iterator[Journey]:
         snapshot = self._node_snapshot(node)
@@ -249,7 +260,8 @@ class Cluster:
                 "unknown" if explanation.result == "undecided" else "fails", pod.name, explanation.summary
             )
         if explanation.result == "direct":
-            return self._at_listener(journey, subject, address, port)
+            undecrypted = self._undecrypted(journey, pod, snapshot, port)
+            return undecrypted or self._at_listener(journey, subject, address, port)
         stalls = self._stalls[subject]
         # An idle proxy shows a stall only on its health port.
         if stall := next((stall for stall in stalls if stall.port in self._proxy_ports(subject)), None):
@@ -257,9 +269,27 @@ class Cluster:
         if _listeners(snapshot, journey, port):
             return self._stalled(journey, stalls, port) or self._through_proxy(journey, pod, snapshot, explanation)
         cause = self._describe_closed_port(journey, subject, port)
-        if _mesh_name(snapshot) in SAME_PORT_MESHES:
+        if _mesh_name(snapshot, pod) in SAME_PORT_MESHES:
             return journey.end("fails", pod.name, cause)
         return journey.end("unknown", pod.name, f"{cause}; the proxy may choose another port")
+
+    def _may_send_mutual_tls(self, entrance: Entrance, snapshot: Snapshot) -> bool:
+        """Return whether the client is in Istio's mesh, and no DestinationRule turns mutual TLS off for the port."""
+        name = self._service.name.partition("/")[2]
+        is_turned_off = (name, entrance.service_port) in snapshot.mutual_tls.plain_services
+        return entrance.client.mesh.startswith("Istio") and entrance.transport == "tcp" and not is_turned_off
+
+    def _undecrypted(self, journey: Journey, pod: Pod, snapshot: Snapshot, port: int) -> Journey | None:
+        """End a journey that bypasses the pod's proxy, if the client's sidecar has encrypted the connection."""
+        is_between_sidecars = journey.entrance.client.mesh == "Istio" and pod.advertises_mutual_tls
+        if not (is_between_sidecars and self._may_send_mutual_tls(journey.entrance, snapshot)):
+            return None
+        if doubt := _tls_doubt(snapshot, pod):
+            return journey.end("unknown", pod.name, doubt)
+        if not snapshot.mutual_tls.for_port(port).accepts_mutual_tls:
+            return None
+        problem = excluded_port_problem(self._service.name, port)
+        return journey.end("fails", pod.name, f"{problem.summary}: {problem.fix}")
 
     def _at_listener(self, journey: Journey, subject: Subject, address: str, port: int) -> Journey:
         snapshot = self._snapshot(subject)
@@ -315,9 +345,16 @@ class Cluster:
         if path is None or path.app_sees is None:
             doubt = "where the proxy connects to is unknown"
             return journey.end("unknown", pod.name, f"redirected to port {explanation.port}, and {doubt}")
+        if flow.transport == "tcp" and not self._may_send_mutual_tls(journey.entrance, snapshot):
+            tls = snapshot.mutual_tls.for_port(flow.port)
+            if doubt := _tls_doubt(snapshot, pod):
+                return journey.end("unknown", pod.name, doubt)
+            if tls.is_strict:
+                return journey.end("fails", pod.name, STRICT_PORT.format(port=flow.port))
+            journey = replace(journey, condition=tls.condition)
         hop = JourneyStep(pod.name, f"redirects it to the proxy on port {path.proxy_port}", journey.source)
         if path.app_sees != path.source:
-            fix = PROXY_FIXES.get(_mesh_name(snapshot), OTHER_PROXY_FIX)
+            fix = PROXY_FIXES.get(_mesh_name(snapshot, pod), OTHER_PROXY_FIX)
             rules = (hop for hop in explanation.hops if hop.verdict.startswith(("REDIRECT", "TPROXY", "DNAT")))
             rule = next((f"{hop.table} {hop.chain}:{hop.number}  {hop.rule}" for hop in rules), "")
             hop = replace(hop, new_source=path.app_sees, reason="the proxy opens a new connection", rule=rule, fix=fix)
@@ -344,9 +381,20 @@ def format_endpoint(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
-def _mesh_name(snapshot: Snapshot) -> str:
-    mesh = detect_mesh(snapshot.loaded_rules)
-    return mesh.name.split()[0] if mesh and not mesh.is_ambient else ""
+def _mesh_name(snapshot: Snapshot, pod: Pod) -> str:
+    """Return the mesh that configures the pod's sidecar, whoever wrote the rules."""
+    mesh = detect_mesh(snapshot.loaded_rules, snapshot.processes)
+    if mesh is None or mesh.is_ambient:
+        return ""
+    return pod.membership.mesh or mesh.display_name.split()[0]
+
+
+def _tls_doubt(snapshot: Snapshot, pod: Pod) -> str:
+    """Return why it is unknown whether an Istio pod uses mutual TLS, or ""."""
+    gaps = [gap.summary for gap in snapshot.unseen if gap.kind == "envoy"]
+    if gaps and pod.advertises_mutual_tls:
+        return f"the result depends on the port's mutual TLS mode: {gaps[0]}"
+    return ""
 
 
 def _link_to(snapshot: Snapshot, address: str) -> Link | None:

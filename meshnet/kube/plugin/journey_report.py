@@ -37,6 +37,8 @@ def to_text(service: Service, journeys: Sequence[Journey], *, verbose: bool) -> 
         hops = [hop for hop in journey.hops if hop.new_source]
         if journey.result != "works":
             hops.append(journey.hops[-1])
+        elif journey.condition:
+            hops.append(JourneyStep(journey.hops[-1].place, journey.condition, journey.source))
         numbers = [str(remarks.setdefault(_general(hop), len(remarks) + 1)) for hop in hops]
         rows.setdefault((*_describe(journey.entrance), _outcome(journey), ", ".join(numbers)), []).append(journey)
     cells = [(*key[:3], _endpoints(members), *key[3:]) for key, members in rows.items()]

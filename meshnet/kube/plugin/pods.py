@@ -45,6 +45,11 @@ class Pod(NamedTuple):
     labels: Object
     named_ports: tuple[tuple[str, tuple[str, object]], ...]
 
+    @property
+    def advertises_mutual_tls(self) -> bool:
+        """Whether it has the label that makes Istio's other sidecars call it with mutual TLS."""
+        return self.labels.get("security.istio.io/tlsMode") == "istio"
+
 
 def to_pod(pod: Object, namespaces: dict[str, Object]) -> Pod:
     namespace = text_at(pod, "metadata", "namespace")

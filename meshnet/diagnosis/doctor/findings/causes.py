@@ -24,7 +24,7 @@ from meshnet.diagnosis.doctor.fixes import commands, owner_terms, propose
 from meshnet.diagnosis.doctor.fixes.commands import Edit
 from meshnet.diagnosis.doctor.report import Severity
 from meshnet.diagnosis.known_proxies import traits_of
-from meshnet.diagnosis.mesh import ADMIN_PORTS, INBOUND_PORT_FOR, PROXY_NAMES
+from meshnet.diagnosis.mesh import ADMIN_PORTS, INBOUND_PORT_FOR, ISTIO_KEEP_ADDRESS, PROXY_NAMES
 from meshnet.simulate.stack.route_table import table_name
 from meshnet.simulate.stack.routing import is_loopback
 
@@ -415,6 +415,8 @@ def _lost_reply(system: System, failure: Answer, details: tuple[str, ...]) -> Ca
         details += ("the proxy connects from its client's address, so replies must be routed back to it",)
         if system.mesh is None and question.upstream:
             details += ("`meshnet apply` sets that up for a spec with `routing: {returnPath: true}`",)
+        if cause := _istio_without_return_path(system, failure, details):
+            return cause
         if cause := _unknown_to_return_path(system, failure, details):
             return cause
     if failure.last.stop is Stop.NO_ROUTE and not failure.onward:
@@ -424,6 +426,20 @@ def _lost_reply(system: System, failure: Answer, details: tuple[str, ...]) -> Ca
     summary = f"{question.direction} connections{which} fail because a reply is lost"
     hop = capturing_hop(failure.last)
     return Cause("lost-reply", summary, details, "exempt replies from this rule" if hop else SEE_PATH, hop)
+
+
+def _istio_without_return_path(system: System, failure: Answer, details: tuple[str, ...]) -> Cause | None:
+    """Find an Istio pod in REDIRECT mode whose proxy keeps the client's address, as an EnvoyFilter makes it do."""
+    is_istio = system.mesh is not None and system.mesh.is_istio_sidecar
+    is_tproxied = isinstance(proxy_target(failure.question.rule, system.family), Tproxy)
+    if not is_istio or is_tproxied or system.restored_marks:
+        return None
+    summary = "inbound connections fail, because the pod's rules have no return path for the replies"
+    advice = (
+        f"{ISTIO_KEEP_ADDRESS}, and recreate it. To stay in REDIRECT mode with meshnet's rules, put MESHNET_PROFILE: "
+        'meshnet and MESHNET_ORIGINAL_SOURCE: "true" under proxyMetadata in the annotation proxy.istio.io/config'
+    )
+    return Cause("lost-reply", summary, details, advice, needs_decision=True)
 
 
 def _unknown_to_return_path(system: System, failure: Answer, details: tuple[str, ...]) -> Cause | None:

@@ -9,7 +9,7 @@ from functools import cached_property
 from meshnet.core.model.cidr import format_address
 from meshnet.core.rules.extensions.mac import FromMac
 from meshnet.core.rules.stops import Stop
-from meshnet.diagnosis.conversations.answers import Answer, answer
+from meshnet.diagnosis.conversations.answers import Answer, answer, expected_tls
 from meshnet.diagnosis.conversations.capture_rules import of_kind, position
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener
 from meshnet.diagnosis.conversations.symptoms import evidence_questions
@@ -149,17 +149,18 @@ class FindingCollector:
 
 
 def _remark(system: System, entry: Answer, cause: Cause | None) -> str:
+    condition = expected_tls(system, entry).condition
     if entry.question.is_symptom:
         names_devices = any(of_kind(rule.matches, FromMac) for rule in system.host_rules)
         if names_devices and entry.flow.direction == "in" and not entry.question.source_mac:
             return f"{AS_ASKED}; the client's MAC address is unknown, and assumed to be in no rule"
-        return AS_ASKED
+        return f"{AS_ASKED}; {condition}" if condition else AS_ASKED
     if entry.result == "fails" and (cause is None or cause.severity == "note"):
         return f"taken as deliberate: {cause.summary if cause else f'the packet {entry.last.reason}'}"
     if entry.result == "works" and entry.question.reply_table:
         mac = entry.question.source_mac
         return "not checked: that the front proxy has this address" + (f" and the MAC address {mac}" if mac else "")
-    return ""
+    return condition
 
 
 def _describe_path(system: System, entry: Answer) -> CheckedPath:

@@ -124,7 +124,9 @@ def _missing_captures(system: System, answers: Sequence[Answer], other_family: S
     if missing:
         which = f"{' and '.join(sorted(missing))} " if directions else ""
         summary = f"{which}IPv{family} traffic isn't redirected, but IPv{10 - family} traffic is"
-        setting = " (Istio: ISTIO_DUAL_STACK=true)" if system.mesh and system.mesh.name.startswith("Istio") else ""
+        setting = (
+            " (Istio: ISTIO_DUAL_STACK=true)" if system.mesh and system.mesh.display_name.startswith("Istio") else ""
+        )
         advice = f"add the same rules for IPv{family}{setting}, or remove the IPv{family} address"
         details = (f"the namespace has an IPv{family} address", *BYPASSES)
         yield Cause("one-family", summary, details, advice, severity="error" if is_pod else "warning")

@@ -13,7 +13,7 @@ from meshnet.diagnosis.observe.saved.schema import OBSERVATION
 from meshnet.diagnosis.subject import check_size
 from meshnet.host.user_files import MAX_FILE_BYTES
 
-VERSION = 8
+VERSION = 9
 OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules", "lookup_bypasses")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
@@ -79,7 +79,7 @@ def _upgrade(document: dict[str, object], version: int) -> None:
     match document:
         case {"programs": {"proxy_listeners": list(listeners)} as programs} if isinstance(programs, dict):
             programs.setdefault("traffic", [])
-            _fill_in(listeners, transport="tcp", mode="any")
+            _fill_in(listeners, transport="tcp", mode="any", mutual_tls=None)
     match document:
         case {"recording": {"sightings": list(sightings), "places": list(places), "milliseconds": end} as recording}:
             _fill_in(sightings, microseconds=0, contents=[])

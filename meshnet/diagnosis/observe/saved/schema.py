@@ -23,6 +23,7 @@ from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Pro
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.model.observed.traffic import Attempt
 from meshnet.core.model.routing import PolicyRule, Route
+from meshnet.diagnosis import mutual_tls
 from meshnet.diagnosis.cgroups import Cgroup, Cgroups
 from meshnet.diagnosis.containers import Container, ContainerHost, Device, PublishedPort, Relay
 from meshnet.diagnosis.envoy import MAX_UPSTREAMS, EnvoyListener
@@ -189,6 +190,9 @@ CONNECTION = record(
     outgoing=FLAG,
     process=optional(PROCESS),
 )
+PORT_TLS = record(mutual_tls.PortTls, port=U16, accepts_mutual_tls=FLAG, accepts_plain=FLAG, waits_for_client=FLAG)
+PLAIN_SERVICES = many(pair(MESSAGE, U16), mutual_tls.MAX_PORTS)
+MUTUAL_TLS = record(mutual_tls.MutualTls, ports=many(PORT_TLS, mutual_tls.MAX_PORTS), plain_services=PLAIN_SERVICES)
 ENVOY_LISTENER = record(
     EnvoyListener,
     program=WORD,
@@ -204,6 +208,7 @@ ENVOY_LISTENER = record(
     passthrough=FLAG,
     transport=TRANSPORT,
     mode=choice("any", "explicit", "redirect", "tproxy", "one-way"),
+    mutual_tls=optional(MUTUAL_TLS),
 )
 ATTEMPT = record(
     Attempt,
