@@ -12,6 +12,7 @@ HTTP_STATUSES: tuple[ContentKind, ...] = ("http-status", "http-chunked", "http-s
 SOCKS_COMMANDS: tuple[ContentKind, ...] = ("socks4", "socks5")
 RETRANSMISSION_MILLISECONDS = 150
 MAX_TICKET_BYTES = 2000
+SOCKS_CONNECT = 1
 CONTINUE_CODES = (100, 102, 103)
 
 
@@ -91,15 +92,20 @@ class Dialogue:
         self.header = requests.pop(0) if requests and requests[0].kind == "proxy-header" else None
         self.tunnel: Message | None = None
         self.tunnel_replies: list[Message] = []
-        if requests and requests[0].kind == "http-connect":
+        # After a 407, a client may ask again on the same connection. The last attempt counts.
+        while requests and requests[0].kind == "http-connect":
             self.tunnel = requests.pop(0)
             self.tunnel_replies = _take_through(answers, HTTP_STATUSES)
-        elif requests and requests[0].kind in ("socks-hello", "socks4"):
+            if self.tunnel_replies and self.tunnel_replies[-1].kind in HTTP_STATUSES:
+                del self.tunnel_replies[:-1]  # the body of the previous refusal
+        if requests and not self.tunnel and _opens_socks(requests[0], answers):
             self.tunnel = _take_through(requests, SOCKS_COMMANDS)[0]
             self.tunnel_replies = _take_through(answers, SOCKS_COMMANDS)
         if self.tunnel and requests and requests[0].kind == "proxy-header":
             self.header = requests.pop(0)
-        self.requests = requests
+        self.requests = list(map(_outside_socks, requests))
+        if self.protocol in ("", "data", "dns"):
+            answers = list(map(_outside_socks, answers))
         self.answers = [
             answer for answer in answers if answer.kind not in HTTP_STATUSES or answer.code not in CONTINUE_CODES
         ]
@@ -164,6 +170,17 @@ def was_retransmitted(packets: Sequence[Sighting]) -> bool:
     first_times: dict[int, float] = {}
     delays = (packet.time - first_times.setdefault(packet.identity, packet.time) for packet in packets)
     return any(delay >= RETRANSMISSION_MILLISECONDS for delay in delays)
+
+
+def _opens_socks(request: Message, answers: Sequence[Message]) -> bool:
+    """A few bytes of any binary protocol can look like SOCKS, so a binary answer must look like it too."""
+    is_greeting = request.kind == "socks-hello" or (request.kind, request.code) == ("socks4", SOCKS_CONNECT)
+    return is_greeting and not (answers and answers[0].kind == "data")
+
+
+def _outside_socks(message: Message) -> Message:
+    """Return a message that no SOCKS greeting has led to as plain data, even if it looks like SOCKS."""
+    return Message(Content("data"), message.packet) if message.protocol == "socks" else message
 
 
 def _take_through(messages: list[Message], kinds: Sequence[ContentKind]) -> list[Message]:

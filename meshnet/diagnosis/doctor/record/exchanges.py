@@ -156,7 +156,8 @@ class Packets:
         numbers = {(first.identity + 1 + size) & SEQUENCE_MASK for size in (0, first.size) if first.can_open}
         replies = [packet for number in numbers for packet in self._by_acknowledged.get(number, ())]
         ends |= dict.fromkeys((reply.sender, reply.receiver) for reply in replies)
-        packets = (packet for near, far in ends for packet in self._by_ends.get(("tcp", near, far), ()))
+        packets = [packet for near, far in ends for packet in self._by_ends.get(("tcp", near, far), ())]
+        packets = _without_twin(packets, requests)
         later = sorted((packet for packet in packets if packet.time >= first.time), key=lambda packet: packet.time)
         if any(reply.flags & SYN for reply in replies):
             replies = [reply for reply in replies if reply.flags & SYN]
@@ -225,6 +226,23 @@ def with_wire_times(sightings: Sequence[Sighting]) -> list[Sighting]:
         return replace(packet, milliseconds=twin.milliseconds, microseconds=twin.microseconds)
 
     return [packet if packet.is_on_wire else retime(packet) for packet in sightings]
+
+
+def _without_twin(packets: list[Sighting], requests: Sequence[Sighting]) -> list[Sighting]:
+    """Leave out another leg with the same addresses and ports, as from a proxy that keeps its client's port.
+
+    Only the interface and the direction tell the two apart.
+    """
+
+    def crossing(packet: Sighting) -> object:
+        near_end = packet.receiver if packet.point == "in" else packet.sender
+        return packet.place, packet.link, None if packet.link == "lo" else near_end
+
+    if not requests[0].can_open:
+        return packets
+    others = {crossing(packet) for packet in packets if packet.can_open and packet.is_on_wire}
+    others -= {crossing(packet) for packet in requests if packet.is_on_wire}
+    return [packet for packet in packets if not packet.is_on_wire or crossing(packet) not in others]
 
 
 def _is_copy(packet: Sighting, other: Sighting) -> bool:

@@ -82,12 +82,16 @@ def _prelude(packet: Sighting, data: bytes) -> Content | None:
             if header := proxy_header.parse_header(data, packet.transport):
                 return Content("proxy-header", header.client[2] if header.client else 0, header.length)
         return Content("proxy-header", length=len(data))
-    if packet.transport == "udp" or data[:1] > b"\5":
-        return None
+    if packet.transport == "udp" or data[:1] > b"\5" or _is_framed_dns(data, packet.size):
+        return None  # the length before a DNS message can look like SOCKS
     if match := SOCKS5.match(data):
         return Content("socks5", data[1], match.end() + (match[1][0] + 2 if match[1] else 0))
     steps = ((kind, pattern.match(data)) for kind, pattern in SOCKS_STEPS.items())
     return next((Content(kind, data[1], step.end()) for kind, step in steps if step), None)
+
+
+def _is_framed_dns(data: bytes, size: int) -> bool:
+    return int.from_bytes(data[:2]) == size - 2 and DNS.match(data[2:]) is not None
 
 
 def _stream(data: bytes, size: int) -> Iterator[Content]:
@@ -98,7 +102,7 @@ def _stream(data: bytes, size: int) -> Iterator[Content]:
         yield from _response(int(status[1]), data)
     elif TLS_RECORD.match(data):
         yield _tls(data, size)
-    elif int.from_bytes(data[:2]) == size - 2 and (message := _dns(data[2:])):
+    elif _is_framed_dns(data, size) and (message := _dns(data[2:])):
         yield message
     else:
         yield _opaque("ssh" if data.startswith(b"SSH-") else "data", CHUNK_SIZE.sub(b"", data))
