@@ -72,6 +72,11 @@ class SimulatedNamespace:
             kernel.connections = self.connections
             kernel.client_lists.clear()
 
+    def pass_queues(self) -> None:
+        """Assume from now on that the programs behind queues accept every packet."""
+        for kernel in self._kernels:
+            kernel.passes_queues = True
+
     def routing(self, family: Family) -> Routing:
         return self._routing[family]
 

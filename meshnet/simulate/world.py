@@ -24,6 +24,7 @@ from meshnet.simulate.stack.sockets import Sockets
 
 UNSURE = Unsure()
 ALL_PORTS = (1, 65535)
+QUEUE_ACCEPTS = "the program behind the queue accepts the packet unchanged"
 
 REQUIRED_FIELDS = frozenset(("protocol", "source", "destination", "in_interface", "out_interface", "mark"))
 """Fields that every packet has. A missing interface is compared as an empty name (ip_packet_match)."""
@@ -68,6 +69,8 @@ class SimulatedKernel:
     is_exhaustive = False
     follows_logging = False
     """Whether to evaluate rate limits and similar matches even if they only decide what is logged."""
+    passes_queues = False
+    """Whether a queued packet counts as accepted, with a note in its trace."""
 
     def __init__(
         self, network: NetworkConfig, family: Family, routing: Routing, sockets: Sockets, connections: Connections
@@ -209,6 +212,13 @@ class SimulatedKernel:
         translated_tuple = nat.invert_tuple(packet.connection.reply) if packet.connection else packet.five_tuple()
         *_, destination_port = translated_tuple
         return ACCEPTED, f"REDIRECT to port {destination_port}"
+
+    def queue(self, packet: Packet) -> tuple[str, str]:
+        """Return (verdict, description for the trace). An accepted packet goes on at the next base chain."""
+        if self.passes_queues or choices.assume_idle(QUEUE_ACCEPTS):
+            packet.assume(f"assuming that {QUEUE_ACCEPTS}")
+            return ACCEPTED, "queued, and assumed to be accepted"
+        return UNDECIDED, "undecided: the program behind the queue decides"
 
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
         """Return the socket that TPROXY selects, or None.

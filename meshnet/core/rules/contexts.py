@@ -82,5 +82,8 @@ class Simulator(Protocol):
     def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
         """Apply a NAT target and return ``(verdict, description for the trace)``."""
 
+    def queue(self, packet: Packet) -> tuple[str, str]:
+        """Hand the packet to a program, and return ``(verdict, description for the trace)``."""
+
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
         """Return the socket that TPROXY would deliver the packet to, if any (nf_tproxy_core.c)."""

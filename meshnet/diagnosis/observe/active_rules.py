@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from meshnet.core.kernel.netfilter import detect, nft, nft_outline
+from meshnet.core.kernel import debug
+from meshnet.core.kernel.netfilter import detect, nft, nft_outline, nft_raw_sets
 from meshnet.core.kernel.netfilter.detect import FamilyState, VariantState
 from meshnet.core.kernel.netfilter.nft_outline import TableOutline
 from meshnet.core.kernel.netfilter.tracing import TABLE_NAME as TRACE_TABLE
@@ -27,7 +28,7 @@ from meshnet.core.rules.nftables.nft_ruleset import rule_numbers
 from meshnet.core.rules.nftables.parse import ListedTable
 from meshnet.core.rules.ruleset import RuleSet, Table, merge_by_family
 from meshnet.core.rules.unread import Unread, unread_table
-from meshnet.diagnosis.observe.nft_tables import find_listing, listed_rules, unread_rules
+from meshnet.diagnosis.observe.nft_tables import find_listing, listed_rules, unread_rules, with_true_elements
 from meshnet.simulate.chains import validate_rules
 
 NFT_FAMILY = {4: "ip", 6: "ip6"}
@@ -98,6 +99,10 @@ def read_rule_dumps(namespace: Namespace) -> RuleDumps:
                 text += nft.list_family(family)
             except (MissingToolError, ToolError) as error:
                 problem = error.message
+        if text:
+            with debug.suppress(OSError, ToolError):  # a table may vanish meanwhile
+                for raw_set in nft_raw_sets.read_raw_sets():
+                    text = with_true_elements(text, raw_set)
         return RuleDumps(states, text, tuple(outlines), problem, read_interfaces())
 
 

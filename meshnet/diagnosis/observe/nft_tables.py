@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from meshnet.core.kernel.netfilter.nft_outline import ChainOutline, TableOutline
+from meshnet.core.kernel.netfilter.nft_raw_sets import RawSet
 from meshnet.core.kernel.netlink.interfaces import Interface
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import RulesError
@@ -31,6 +33,7 @@ OUTSIDE_IP = 1 << 33
 
 STRING_OR_REMARK = re.compile(r'("[^"\n]*"|# (?:handle|count) \d+$)|#', re.MULTILINE)
 OTHER_REMARK = re.compile(r"#(?! (?:handle|count) \d+$)", re.MULTILINE)
+STRING_OR_SET = re.compile(r'"[^"\n]*"|(\{[^{}\n]*\})')
 LINK_LAYER_FIELD = re.compile(r"\b([io]if|ct\b|fib\b|mark\b)")
 
 
@@ -43,6 +46,24 @@ class OnInterfaces(Match):
         return simulator.custom_test(
             (self.field, *self.names), test=lambda packet: getattr(packet, self.field) in self.names
         )
+
+
+def with_true_elements(text: str, raw: RawSet) -> str:
+    """Return ``nft -a list ruleset`` with the elements of one set replaced."""
+    header = re.escape(f"table {raw.family} {raw.table} {{ # handle ")
+    table = re.search(rf"(?ms)^{header}.*?^\}}$", text)
+    if table is None:
+        return text
+    if raw.position is None:
+        declaration = re.compile(rf"(?m)^\tset \S+ \{{ # handle {raw.handle}\n[^{{}}]*elements = (\{{[^{{}}]*\}})")
+        match = declaration.search(text, *table.span())
+    else:
+        rule = re.compile(rf"(?m)^\t\t.* # handle {raw.handle}$").search(text, *table.span())
+        parts = STRING_OR_SET.finditer(text, *rule.span()) if rule else ()
+        match = next(islice((part for part in parts if part[1]), raw.position, None), None)
+    if match is None:
+        return text
+    return f"{text[: match.start(1)]}{{ {', '.join(raw.elements)} }}{text[match.end(1) :]}"
 
 
 def find_listing(outline: TableOutline, text: str) -> ListedTable:

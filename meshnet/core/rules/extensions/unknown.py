@@ -33,8 +33,14 @@ class UnknownTarget(Target):
     ends_chain = True
     affects_later_tables = True
 
+    @property
+    def is_queue(self) -> bool:
+        """Whether it hands the packet to a program, which gives the verdict."""
+        return self.tokens[0] in ("queue", "NFQUEUE", "QUEUE")
+
     def build_action(self, simulator: Simulator) -> Action:
-        del simulator
+        if self.is_queue:
+            return simulator.queue
         result = UNDECIDED, f"undecided: cannot simulate the {self.tokens[0]} target"
         return lambda _: result
 

@@ -172,9 +172,9 @@ class _Parser:
         tokens = self.tokens
         word = tokens.next()
         if word in VERDICTS or word in JUMPS:
-            words = tokens.items[tokens.position - 1 :]
-            tokens.position = len(tokens.items)
-            return [_parse_verdict(words)]
+            verdict = _parse_verdict([word, tokens.next()] if word in JUMPS else [word])
+            self._skip_unreached()
+            return [verdict]
         if word == "counter" and tokens.peek() != "name":
             for _ in range(4 if tokens.peek() == "packets" else 0):
                 tokens.next()
@@ -189,6 +189,13 @@ class _Parser:
         if word in SET_VERBS:
             return parse_set_update(word, tokens, self._sets, self._family)
         return None
+
+    def _skip_unreached(self) -> None:
+        """Skip the statements after a verdict. nft refuses them, but the kernel accepts them over netlink."""
+        tokens = self.tokens
+        if tokens.remaining and tokens.peek() not in (*FINAL_WORDS, "meta", "ct", "queue"):
+            raise UnknownSyntax  # it may be an option of the verdict
+        tokens.position = len(tokens.items)
 
     def _masked(self) -> Items:
         return parse_masked_lookup(self.tokens, self._sets)
@@ -219,8 +226,8 @@ class _Parser:
         target = parser(tokens)
         if isinstance(target, Tproxy):
             return [replace(target, accepts=False)]
-        if target.ends_chain and tokens.remaining:
-            return None
+        if target.ends_chain:
+            self._skip_unreached()
         return [TCP, target] if target == Reject(RESET) or isinstance(target, ClampMss) else [target]
 
     def _mapped_statement(self) -> Items:
@@ -254,8 +261,8 @@ class _Parser:
         lookup = operand.lookup(parse_data)
         while tokens.peek() in (*flags, ","):
             tokens.next()
-        if is_endpoint and head[0] != "tproxy" and tokens.remaining:
-            raise UnknownSyntax
+        if is_endpoint and head[0] != "tproxy":
+            self._skip_unreached()
         return [*operand.requirements, lookup]
 
     def _comparison(self) -> Items | None:
