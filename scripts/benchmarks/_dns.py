@@ -19,9 +19,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from benchmarks._harness import cpu_seconds
-from benchmarks._load import (
-    set_realtime_priority,
-)
 
 from meshnet.core.kernel.netns import Namespace
 from meshnet.lab.testbed import servers
@@ -92,13 +89,11 @@ def _router(program: Sequence[str]) -> Iterator[tuple[Namespace, str, list[int]]
         network.connect("wan0", (internet, {4: RESOLVER}), (router, {4: WAN}))
         network.route(client, via={4: LAN})
         network.route(router, via={4: RESOLVER})
-        resolver = stack.enter_context(_dnsmasq(internet, RESOLVER_OPTIONS))
+        stack.enter_context(_dnsmasq(internet, RESOLVER_OPTIONS))
         if not program:
             address, pids = LAN, [stack.enter_context(_dnsmasq(router, PEER_OPTIONS))]
         else:
             address, pids = RESOLVER, stack.enter_context(_up(router, program))
-        for pid in (resolver, *pids):
-            set_realtime_priority(pid)
         yield client, address, pids
 
 

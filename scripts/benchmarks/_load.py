@@ -18,7 +18,7 @@ def build_load_generator(directory: Path, name: str = "load") -> str:
     return str(directory / name)
 
 
-def run_load(client: Namespace, *argv: object, prepare: Callable[[], None]) -> list[float]:
+def run_load(client: Namespace, *argv: object, prepare: Callable[[], None] | None = None) -> list[float]:
     """Run a load generator, and return its figures: the rate, and for connections then their median microseconds.
 
     ``prepare`` runs in the new process, to choose its CPU and priority.

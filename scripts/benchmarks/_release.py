@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import statistics
 import subprocess
 import tempfile
@@ -13,7 +12,7 @@ from pathlib import Path
 
 from benchmarks import _dns, _upstream
 from benchmarks._harness import RELEASE, cpu_seconds, install_checkout, install_release
-from benchmarks._load import ECHO_PORT, SINK_PORT, run_load, set_realtime_priority
+from benchmarks._load import ECHO_PORT, SINK_PORT, run_load
 
 from meshnet.lab.testbed.network import Network
 from meshnet.lab.testbed.process import start
@@ -50,10 +49,8 @@ def _connection_costs(load_binary: str, sites: dict[str, _upstream.Site], turns:
     costs: dict[str, list[float]] = {name: [] for name in sites}
     for turn in range(turns):
         for name, site in list(sites.items())[:: 1 if turn % 2 else -1]:
-            for pid in (site.server_pid, *site.pids):
-                set_realtime_priority(pid)
             before, argv = sum(map(cpu_seconds, site.pids)), (load_binary, "connect", site.address, ECHO_PORT, SECONDS)
-            rate, *_ = run_load(site.client, *argv, prepare=lambda: set_realtime_priority(os.getpid()))
+            rate, *_ = run_load(site.client, *argv)
             costs[name].append((sum(map(cpu_seconds, site.pids)) - before) / (rate * SECONDS) * 1e6)
     return costs
 

@@ -1,9 +1,10 @@
-"""A router that sends its LAN through a SOCKS server, with meshnet's own proxy, redsocks or v2ray."""
+"""A router that sends its LAN through a SOCKS server, with meshnet's own proxy, redsocks, v2ray or sing-box."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import socket
 import statistics
 import tempfile
@@ -27,7 +28,8 @@ from meshnet.lab.testbed.process import start
 from meshnet.proxy.runtime.launch import module_command
 from meshnet.proxy.wire import dns_message
 
-KINDS = {"up": "meshnet", "redsocks": "redsocks", "v2ray": "v2ray"}
+KINDS = {"up": "meshnet", "redsocks": "redsocks", "v2ray": "v2ray", "sing-box": "sing-box"}
+OPEN_CONNECTIONS = 400
 CLIENT, LAN, WAN, SOCKS, SERVER = "10.111.0.2", "10.111.0.1", "10.112.0.2", "10.112.0.1", "203.0.113.9"
 SOCKS_PORT, PEER_PORT, NAME = 1080, 12345, "www.site7.example"
 LIST_SIZES, WORKERS, ROUNDS, DECISIONS = (10, 100_000), 4, 21, 10_000
@@ -47,6 +49,11 @@ V2RAY = {
     ],
     "outbounds": [{"protocol": "socks", "settings": {"servers": [{"address": SOCKS, "port": SOCKS_PORT}]}}],
 }
+SING_BOX = {
+    "log": {"disabled": True},
+    "inbounds": [{"type": "redirect", "listen": "0.0.0.0", "listen_port": PEER_PORT}],
+    "outbounds": [{"type": "socks", "server": SOCKS, "server_port": SOCKS_PORT}],
+}
 
 
 class Site(NamedTuple):
@@ -55,7 +62,6 @@ class Site(NamedTuple):
     client: Namespace
     pids: list[int]
     address: str
-    server_pid: int
 
 
 @contextlib.contextmanager
@@ -69,16 +75,16 @@ def gateway(
         network.connect("wan0", (internet, {4: SOCKS}), (router, {4: WAN}))
         network.route(client, via={4: LAN})
         network.route(router, via={4: SOCKS})
-        server = stack.enter_context(start("socks", (load_binary, "socks", str(SOCKS_PORT), str(sink_port)), internet))
+        stack.enter_context(start("socks", (load_binary, "socks", str(SOCKS_PORT), str(sink_port)), internet))
         if kind != "up":
-            yield Site(client, [stack.enter_context(_start_peer(kind, router))], SERVER, server.pid)
+            yield Site(client, [stack.enter_context(_start_peer(kind, router))], SERVER)
             return
         spec = _write_spec(Path(stack.enter_context(tempfile.TemporaryDirectory())), domains)
         argv = (*(program or module_command("meshnet")), "up", str(spec), *options)
         pid = stack.enter_context(start(kind, argv, router)).pid
         address = _resolve(client)
         workers = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        yield Site(client, [pid, *map(int, workers)], address, server.pid)
+        yield Site(client, [pid, *map(int, workers)], address)
 
 
 @contextlib.contextmanager
@@ -88,6 +94,9 @@ def _start_peer(kind: str, router: Namespace) -> Iterator[int]:
     argv, text = ["/usr/sbin/redsocks", "-c", "proxy.json"], REDSOCKS
     if kind == "v2ray":
         argv, text = ["/usr/bin/v2ray", "-config", "proxy.json"], json.dumps(V2RAY)
+    elif kind == "sing-box":
+        argv = [shutil.which(kind) or kind, "run", "-c", "proxy.json"]
+        text = json.dumps(SING_BOX)
     with servers.launch_server(
         kind,
         argv,
@@ -109,6 +118,18 @@ def _resolve(client: Namespace) -> str:
         sock.settimeout(30)
         sock.sendto(dns_message.build_query(NAME, dns_message.A), (LAN, 53))
         return dns_message.answered_addresses(sock.recv(512))[0]
+
+
+def measure_memory(load_binary: str, kind: str, echo_port: int, sink_port: int) -> float:
+    """Return a proxy's megabytes while it holds connections that have each carried a request."""
+    with gateway(load_binary, kind, sink_port) as site, contextlib.ExitStack() as stack:
+        for _ in range(OPEN_CONNECTIONS):
+            with site.client.entered():
+                sock = stack.enter_context(socket.create_connection((site.address, echo_port), 30))
+            sock.sendall(b"request")
+            if not sock.recv(100):
+                raise ConnectionError(f"{KINDS[kind]} closed a connection")
+        return _settled_megabytes(site.pids)
 
 
 def describe_long_list(load_binary: str, sink_port: int) -> str:

@@ -1,8 +1,8 @@
 """Benchmark the embedded proxy against Envoy, nginx and HAProxy, alternating between them.
 
 Each proxy has one thread and connects to the server from the client's address. Results are medians. CPU time is the
-proxy's, in user and kernel mode. The client, server and proxy share the CPUs and have real-time priority, so other load
-on the machine has little effect.
+proxy's, in user and kernel mode. The client, server and proxy share the CPUs, so use an idle machine. Real-time
+priority would let a Go program's spinning threads stop everything else.
 
 `--tcp` and `--udp` select one transport. UDP includes the embedded proxy's memory use over 100,000 flows.
 
@@ -10,8 +10,8 @@ With `--dns`, compare the DNS answers of `meshnet up` with dnsmasq.
 
 With `--unwrap`, compare `meshnet unwrap` with go-mmproxy, which may use every core.
 
-With `--upstream`, compare `meshnet up` with redsocks and v2ray, all through the same SOCKS server. Then report what
-100,000 domains cost it.
+With `--upstream`, compare `meshnet up` with redsocks, v2ray and any sing-box on the PATH, all through the same SOCKS
+server. Then report their memory with 400 open connections, and what 100,000 domains cost meshnet.
 
 With `--release`, compare the CPU time of a connection and of a query with the last release.
 
@@ -31,6 +31,7 @@ import os
 import re
 import resource
 import selectors
+import shutil
 import socket
 import statistics
 import subprocess
@@ -42,11 +43,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from benchmarks import _dns, _release, _upstream
 from benchmarks._harness import cpu_seconds, status_kib
-from benchmarks._load import (
-    build_load_generator,
-    run_load,
-    set_realtime_priority,
-)
+from benchmarks._load import build_load_generator, run_load
 from benchmarks._peers import FRONT_PROXY_SPEC, start_peer, start_unwrappers
 
 from meshnet.core.kernel.netlink.conntrack import delete_entries, list_entries
@@ -150,8 +147,7 @@ def new_pod() -> Iterator[tuple[Namespace, Namespace]]:
 
 @contextlib.contextmanager
 def served_pod(load_binary: str, *ports: int) -> Iterator[tuple[Namespace, Namespace]]:
-    with new_pod() as (client, pod), start("server", (load_binary, "serve", *map(str, ports)), pod) as server:
-        set_realtime_priority(server.pid)
+    with new_pod() as (client, pod), start("server", (load_binary, "serve", *map(str, ports)), pod):
         yield client, pod
 
 
@@ -198,8 +194,7 @@ def measure_udp(load_binary: str, client: Namespace, pod: Namespace, rounds: int
     for number in range(rounds):
         for kind, mode in runs[:: 1 if number % 2 else -1]:
             print(f"UDP round {number + 1} of {rounds}: {kind}, {mode}", file=sys.stderr)
-            with start_proxy(kind, apply_udp(mode, pod), pod) as proxy:
-                set_realtime_priority(proxy.child.pid)
+            with start_proxy(kind, apply_udp(mode, pod), pod):
                 for size in DATAGRAM_SIZES:
                     args = ("echo", POD, str(ECHO_PORT), str(SECONDS), str(size))
                     rates[kind, mode, size].append(measure_rate(client, load_binary, *args))
@@ -228,7 +223,6 @@ def proxied_pod(load_binary: str, kind: str) -> Iterator[tuple[Namespace, list[i
     """Yield the client's namespace, the proxy's process ids, the address to connect to, and what to add to its port."""
     if kind in _upstream.KINDS:
         with _upstream.gateway(load_binary, kind, SINK_PORT) as site:
-            set_realtime_priority(site.server_pid)
             yield site.client, site.pids, site.address, 0
         return
     with served_pod(load_binary, ECHO_PORT, SINK_PORT) as (client, pod), tcp_proxy(kind, pod) as (pids, offset):
@@ -236,7 +230,13 @@ def proxied_pod(load_binary: str, kind: str) -> Iterator[tuple[Namespace, list[i
 
 
 def report_upstream(load_binary: str, rounds: int) -> None:
-    report_tcp(load_binary, _upstream.KINDS, (PARALLEL, *METRICS), rounds)
+    kinds = dict(_upstream.KINDS)
+    if not shutil.which("sing-box"):
+        print("sing-box is not on the PATH, so it is left out.\n")
+        del kinds["sing-box"]
+    report_tcp(load_binary, kinds, (PARALLEL, *METRICS), rounds)
+    memory = {kind: _upstream.measure_memory(load_binary, kind, ECHO_PORT, SINK_PORT) for kind in kinds}
+    print(format_table({f"MB with {_upstream.OPEN_CONNECTIONS} connections": memory}), end="\n\n")
     print(_upstream.describe_long_list(load_binary, SINK_PORT))
 
 
@@ -247,8 +247,6 @@ def report_tcp(load_binary: str, kinds: dict[str, str], metrics: tuple[Metric, .
             print(f"round {number + 1} of {rounds}: {kind}", file=sys.stderr)
             # A new pod each time, so that no proxy meets another's sockets in TIME-WAIT.
             with proxied_pod(load_binary, kind) as (client, pids, address, offset):
-                for pid in pids:
-                    set_realtime_priority(pid)
                 for metric in metrics:
                     before = sum(map(cpu_seconds, pids))
                     arguments = (metric.mode, address, str(metric.port + offset), str(SECONDS), *metric.options)
@@ -339,7 +337,7 @@ def raise_file_limit() -> int:
 
 def measure_rate(client: Namespace, *command: str) -> float:
     """Run a load generator command in the client's namespace, and return the rate it prints."""
-    return run_load(client, *command, prepare=lambda: set_realtime_priority(os.getpid()))[0]
+    return run_load(client, *command)[0]
 
 
 def format_table(rows: dict[str, dict[str, float]]) -> str:
