@@ -212,7 +212,11 @@ class Lookups(Site):
         return ()
 
     async def _ask_instead_of(self, upstream: Upstream, route: Route, way: WayOut, name: str) -> tuple[str, ...]:
-        """Look a name up without the upstream, which has fake IPs. Return nothing if this host's resolver has too."""
+        """Look a name up without the upstream, which has fake IPs. Return nothing if that is needless or no better."""
+        destination = route.destination
+        decision = decide(route.group, name, None, destination.port, route.transport, destination.family)
+        if decision.verdict is not Verdict.LOOK_UP:  # UDP prefers an address, but that is no reason to reveal the name
+            return ()
         self.say_once(f"fake {upstream.address}", FAKE_UPSTREAM.format(upstream.address))
         try:
             return await real_addresses(partial(self._ask_directly, route, way), name)
