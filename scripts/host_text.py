@@ -131,6 +131,7 @@ A list file has addresses of either family, and each entry means the same as in 
 | Clash providers and Surge lists | `- '10.0.0.0/8'` after `payload:`, or `IP-CIDR,10.0.0.0/8,no-resolve` |
 | `ipset save`, with one set for each family | `add cn 1.0.1.0/24` |
 | JSON, as from AWS, Azure, Google, Oracle or GitHub | All addresses in the file count. Filter it with `jq` first. |
+| sing-box rule set in JSON | Takes `ip_cidr`, and refuses other conditions. For its names, use `domainFiles` too. |
 
 Two addresses in a row are a range if the header says so, as in `first,last`, if the row has a country code, or if they
 start and end blocks of 16 addresses. Later rows then follow. Otherwise the row is an error, because it could mean two

@@ -10,7 +10,7 @@ from meshnet.core.model.decision import Verdict, decide
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.name_policy import Address
-from meshnet.host.flag_spec import Flags, build_spec, parse_proxy_flag
+from meshnet.host.flag_spec import Flags, build_spec, flag_warnings, parse_proxy_flag, read_patterns
 from meshnet.proxy.events.advice import Target
 from meshnet.proxy.policy.access import RuleIndex, parse_rules
 
@@ -64,3 +64,28 @@ def test_private_stands_for_the_private_ranges(flag, ports):
 
 def test_a_host_called_private_has_a_final_dot():
     assert [rule.host for rule in parse_rules("private.", "--allow")] == ["private"]
+
+
+@pytest.mark.parametrize(
+    ("value", "hosts"),
+    [
+        ("", set()),
+        ("localhost,127.0.0.1,::1,[::1],0.0.0.0", set()),
+        (".a.test", {"a.test", "www.a.test"}),
+        ("localhost, A.test,", {"a.test", "www.a.test"}),
+        ("a.test", {"a.test"}),
+        ("10.1.*,192.0.2.0/24,.svc,169.254.169.254", {"10.1.2.3", "192.0.2.1"}),
+        ("*", set(HOSTS)),
+    ],
+)
+def test_direct_takes_the_value_of_no_proxy(value, hosts):
+    flags = replace(FLAGS, direct=(value,))
+    assert {target.host for target, way in zip(TARGETS, ways(flags), strict=True) if not way} == hosts
+    warnings = list(flag_warnings(flags, read_patterns(flags)))
+    assert ["write .a.test" in warning for warning in warnings] == ([True] if value == "a.test" else [])
+
+
+def test_a_policy_may_have_more_ports_than_a_spec_has_rules():
+    allow = [f"{host}:{port}" for host in ("a.test", "192.0.2.1") for port in range(81, 2481, 2)]
+    verdicts = zip(TARGETS, ways(replace(FLAGS, allow=allow)), strict=True)
+    assert {str(target) for target, way in verdicts if way != "refused"} == {"a.test:443", "192.0.2.1:443"}

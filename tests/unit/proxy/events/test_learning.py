@@ -108,3 +108,9 @@ def test_unsuitable_files_are_refused(path, tmp_path):
 def test_a_keyword_is_never_learned(path):
     learn(path, *(replace(ALLOWED, host=name) for name in ("private", "PRIVATE.", "a.test")))
     assert path.read_text() == "allow a.test:443\n"
+
+
+def test_later_runs_add_to_the_learned_section(path):
+    path.write_text("# learned\nallow z.test\n\n# ours\nallow c.test\nallow b.test\n")
+    learn(path, ALLOWED, replace(ALLOWED, host="private"))
+    assert path.read_text() == "# learned\nallow shop.test:443\nallow z.test\n\n# ours\nallow c.test\nallow b.test\n"

@@ -118,3 +118,10 @@ def test_without_room_for_a_lost_link_every_new_one_is_suspect():
         lost.add(link(port), 0, SOCKET_SECONDS, 0)
     assert lost.has(link(1), 1) and lost.has(link(4), 1)
     assert not lost.has(link(1), SOCKET_SECONDS)
+
+
+def test_a_socket_that_began_without_a_header_keeps_that_reason():
+    framing = Framing("first", 2)
+    for seconds in range(3):
+        with pytest.raises(NotAllowed, match="no PROXY header"):
+            read(framing, b"hello", seconds)
