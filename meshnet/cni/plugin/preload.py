@@ -21,6 +21,7 @@ import meshnet.core.kernel.localnet
 import meshnet.core.kernel.modules
 import meshnet.core.kernel.netfilter.gvisor_tables
 import meshnet.core.kernel.netfilter.label_names
+import meshnet.core.kernel.netfilter.mixed_tables
 import meshnet.core.kernel.netfilter.nft
 import meshnet.core.kernel.netlink.address_conflicts
 import meshnet.core.kernel.netlink.conntrack

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from meshnet.core.kernel.netfilter.detect import FamilyState, describe_unreadable
 from meshnet.core.kernel.netfilter.xtables import is_hidden, tool_name
 from meshnet.core.model.errors import ToolError
+from meshnet.core.model.names import ISTIO_PREFIX
 from meshnet.core.model.plan import Plan
 
 
@@ -24,10 +25,13 @@ def require_readable(problems: Sequence[str]) -> None:
         )
 
 
-def iptables_problems(states: Sequence[FamilyState], plan: Plan, *, any_backend: bool) -> Iterator[str]:
+def iptables_problems(
+    states: Sequence[FamilyState], plan: Plan, *, any_backend: bool, only_own: bool = False
+) -> Iterator[str]:
     """Yield a message for each unreadable place that the plan uses.
 
-    With ``any_backend``, include every other place that could hold interception rules.
+    With ``any_backend``, include every other place that could hold interception rules. With ``only_own``,
+    other programs' rules don't matter. meshnet's are known in a hidden table too, except those of the istio profile.
     """
     for state in states:
         tables = {
@@ -37,7 +41,9 @@ def iptables_problems(states: Sequence[FamilyState], plan: Plan, *, any_backend:
             tables |= {"raw", "mangle", "nat"}
         for dump in state.variants:
             tool = tool_name(state.family, dump.variant, "save")
-            yield from (f"{tool} cannot list table {name}" for name in sorted(tables) if is_hidden(name, dump.text))
+            if not only_own or f":{ISTIO_PREFIX}" in dump.text:
+                hidden = (name for name in sorted(tables) if is_hidden(name, dump.text))
+                yield from (f"{tool} cannot list table {name}" for name in hidden)
             is_read_by_library = dump.variant == "legacy" and "libiptc" in plan.backends
             if dump.installed and dump.problem and not is_read_by_library:
                 yield f"{tool} failed"

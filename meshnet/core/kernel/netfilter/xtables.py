@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from meshnet.core.kernel import debug, libc, netns
@@ -24,6 +24,9 @@ Variant = Literal["nft", "legacy"]
 
 LOCK_TIMEOUT_SECONDS = 5
 """How long to wait for the xtables lock. By default the legacy tools wait forever, until the kubelet kills meshnet."""
+
+EXIT_VERSION_PROBLEM = 3
+"""The exit status of iptables-nft when it meets a native nftables rule that it can't decode."""
 
 EXIT_RESOURCE_PROBLEM = 4
 """The exit status when the xtables lock is held or, with iptables-nft, a chain is busy (iptables(8))."""
@@ -126,6 +129,7 @@ class Xtables:
     def save(self, family: Family, counters: bool = False) -> str:
         """Return the iptables-save output, optionally with counters, or "" if there are no tables.
 
+        A table that iptables-nft can't print ``is_hidden`` in the output, which then has only meshnet's part of it.
         Raises MissingToolError if the tool is not installed, and ToolError if it fails.
         """
         return run_task(lambda: self.begin_save(family, counters))
@@ -140,6 +144,8 @@ class Xtables:
             return deferred_task(
                 lambda: "".join(_output_or_raise(run([*argv, "-t", table]), (table,)) for table in tables)
             )
+        if self.variant == "nft":
+            return process_task(start(argv), lambda result: _complete_output(result, family, tables))
         return process_task(start(argv), lambda result: _output_or_raise(result, tables))
 
     def restore(self, family: Family, text: str, *, test: bool = False) -> None:
@@ -153,7 +159,15 @@ class Xtables:
     def begin_restore(self, family: Family, text: str, *, test: bool = False) -> Task[object]:
         """Start ``restore`` as a task, so that IPv4 and IPv6 can be written in parallel."""
         argv = [tool_name(family, self.variant, "restore"), "--noflush", *(["--test"] if test else [])]
-        return process_task(self._start_restore(argv, text), lambda result: _check_restore(result, text))
+
+        def finish(result: CommandResult) -> None:
+            may_have_met_native_rule = self.variant == "nft" and result.code == EXIT_VERSION_PROBLEM and not test
+            if may_have_met_native_rule and (sections := _unwritten_sections(argv, text)):
+                _restore_beside_native_rules(argv, family, sections)
+            else:
+                _check_restore(result, text)
+
+        return process_task(self._start_restore(argv, text), finish)
 
     def _start_restore(self, argv: list[str], text: str) -> ChildProcess:
         """Start the restore command. For the legacy variant, also choose its lock file and lock timeout."""
@@ -183,6 +197,28 @@ def is_hidden(table: str, text: str) -> bool:
     return f"\n# Table `{table}' " in f"\n{text}"
 
 
+def _complete_output(result: CommandResult, family: Family, tables: tuple[str, ...]) -> str:
+    """Return the output of iptables-nft-save, with meshnet's rules in the tables that it couldn't print."""
+    if result.code == EXIT_VERSION_PROBLEM:  # it has stopped at the first such table
+        text = "".join(_save_table(result.argv, table) for table in tables)
+    else:
+        text = _output_or_raise(result, tables)
+    for table in tables:
+        if f"\n*{table}\n" not in f"\n{text}":
+            from meshnet.core.kernel.netfilter.mixed_tables import save_own_rules
+
+            tool = tool_name(family, "nft", "restore")
+            text += _with_label_numbers(save_own_rules(tool, family, table, counters="-c" in result.argv))
+    return text
+
+
+def _save_table(argv: Sequence[str], table: str) -> str:
+    result = run([*argv, "-t", table])
+    if result.code == EXIT_VERSION_PROBLEM:
+        return f"# Table `{table}' is incompatible, use 'nft' tool.\n"
+    return _output_or_raise(result, (table,))
+
+
 def _output_or_raise(result: CommandResult, tables: tuple[str, ...]) -> str:
     """Return the output of iptables-save. Raises ToolError if it failed or didn't print all of ``tables``."""
     if not result.ok:
@@ -192,11 +228,47 @@ def _output_or_raise(result: CommandResult, tables: tuple[str, ...]) -> str:
         header = text.find(f"\n*{table}\n")
         if (header < 0 or text.find("\nCOMMIT\n", header) < 0) and not is_hidden(table, text):
             raise ToolError(f"{result.argv[0]} did not print all of table {table}", detail=result.err)
-    if "-m connlabel" in text:
-        from meshnet.core.kernel.netfilter.label_names import numbered_iptables
+    return _with_label_numbers(result.out)
 
-        return numbered_iptables(result.out)
-    return result.out
+
+def _with_label_numbers(text: str) -> str:
+    if "-m connlabel" not in text:
+        return text
+    from meshnet.core.kernel.netfilter.label_names import numbered_iptables
+
+    return numbered_iptables(text)
+
+
+def _unwritten_sections(argv: list[str], text: str) -> list[str]:
+    """Return the text of each table, from the first in which a deletion fails on a native rule."""
+    sections = text.split("\nCOMMIT\n")[:-1]
+    for index, section in enumerate(sections):
+        header, *lines = section.split("\n")
+        # -C searches for a rule as -D does. --test would skip that search.
+        checks = [f"-C{line.removeprefix('-D')}" for line in lines if line.startswith("-D ")]
+        if run(argv, text="\n".join([header, *checks, "COMMIT", ""])).code == EXIT_VERSION_PROBLEM:
+            return sections[index:]
+    return []
+
+
+def _restore_beside_native_rules(argv: list[str], family: Family, sections: list[str]) -> None:
+    """For each table, write the new rules, then delete the old jumps over netlink, and then the old chains."""
+    from meshnet.core.kernel.netfilter import mixed_tables
+
+    def restore(lines: list[str]) -> None:
+        script = "\n".join([*lines, "COMMIT", ""])
+        result = run(argv, text=script)
+        if not result.ok:
+            raise ToolError(_restore_error(result, script).message, detail=result.err)
+
+    for section in sections:
+        header, *lines = section.split("\n")
+        deletions = mixed_tables.find_deletions(family, header.removeprefix("*"), lines)
+        remaining = [line for index, line in enumerate(lines) if index not in deletions]
+        restore([header, *(line for line in remaining if not line.startswith("-X "))])
+        if deletions:
+            mixed_tables.delete_rules(list(deletions.values()))
+        restore([header, *(line for line in remaining if line.startswith("-X "))])
 
 
 def _check_restore(result: CommandResult, text: str) -> None:
