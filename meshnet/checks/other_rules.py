@@ -21,6 +21,7 @@ from meshnet.host.combined_specs import CombinedSpecs
 
 INTERCEPTS = re.compile(r"tproxy|redirect", re.IGNORECASE)
 RESTRICTS = re.compile(r"drop|reject|mark|queue|tproxy", re.IGNORECASE)
+GUARDS = re.compile(r"(! -i |-i lo |iif(name)? (!=|\"lo\")).*(drop|reject)", re.IGNORECASE)
 MAX_WARNINGS = 5
 
 
@@ -57,6 +58,24 @@ def conflict_warnings(combined: CombinedSpecs) -> list[str]:
 
     loaded, _ = read_namespace(combined.namespace)
     return [*mark_conflicts(loaded), *notrack_conflicts(loaded)]
+
+
+def spoof_guard_warnings(combined: CombinedSpecs) -> Iterator[str]:
+    """Yield a warning for each chain that drops the packets between a local client and its proxy."""
+    captures = (capture for _, capture in combined.captures(only_new=True))
+    has_local_clients = any(capture.is_proxied and capture.selector.direction == "out" for capture in captures)
+    if not (combined.new_hosts and has_local_clients and any(map(GUARDS.search, _foreign_text(combined.session)))):
+        return
+    from meshnet.diagnosis.conversations.system import live_systems
+    from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
+    from meshnet.diagnosis.observe.namespace import read_namespace
+    from meshnet.diagnosis.pod import PodSettings
+    from meshnet.diagnosis.snapshot import Snapshot
+
+    loaded, _ = read_namespace(combined.namespace)
+    for system in live_systems(Snapshot(loaded), PodSettings()):
+        for finding in check_spoof_guards(system):
+            yield f"{finding.summary}. To fix that, {finding.fix}"
 
 
 def passed_rule_warnings(combined: CombinedSpecs) -> list[str]:

@@ -16,6 +16,7 @@ from meshnet.checks.lookup_services import lookup_service_warnings
 from meshnet.checks.overruled import overruled_warnings
 from meshnet.checks.own_proxy import own_proxy_warnings
 from meshnet.checks.passthrough import passthrough_warnings
+from meshnet.checks.vpns import exit_node_warnings
 from meshnet.checks.writable import writable_warnings
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import AnySpec
@@ -89,6 +90,7 @@ CHECKS = (
     Check("for DNS leaks", loops_and_leaks.leak_warnings),
     Check("meshnet's own proxy", own_proxy_warnings),
     Check("systemd-resolved and nscd", lookup_service_warnings),
+    Check("Tailscale's lookups", exit_node_warnings),
     Check("the specs against each other", overruled_warnings),
     Check("br_netfilter", interfaces.br_netfilter_warnings),
     Check("src_valid_mark", interfaces.source_validation_warnings),
@@ -104,6 +106,7 @@ CHECKS = (
     Check("the firewall, rp_filter and AllowedIPs", _tunnel_warnings, Stage.LOADED),
     Check("other programs' rules", other_rules.leftover_warnings, Stage.AFTER, other_rules.MAX_WARNINGS),
     Check("other programs' rules", other_rules.conflict_warnings, Stage.LOADED, limit=None),
+    Check("the rules against spoofing", other_rules.spoof_guard_warnings, Stage.LOADED),
     Check("the rules that the proxy passes", other_rules.passed_rule_warnings, Stage.AFTER, limit=None),
 )
 

@@ -75,6 +75,7 @@ class Snapshot:
     recording: Recording | None = None
     passed_rules: tuple[PassedRule, ...] = ()
     lookup_bypasses: tuple[LookupBypass, ...] = ()
+    first_bindable_ports: tuple[tuple[int, int], ...] = ()  # (pid, port), for UDP proxies without NET_BIND_SERVICE
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

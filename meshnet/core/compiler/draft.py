@@ -44,8 +44,8 @@ ENTRY_CHAINS: tuple[tuple[Hook, str, str], ...] = (
     ("POSTROUTING", POSTROUTING_CHAIN, "post"),
 )
 
-LATE_CHAINS = {"in": "MESHNET_LATE_IN", "out": "MESHNET_LATE_OUT"}
-LATE_HOOKS: dict[str, Hook] = {"in": "PREROUTING", "out": "OUTPUT"}
+LATE_CHAINS = {"in": "MESHNET_LATE_IN", "out": "MESHNET_LATE_OUT", "input": "MESHNET_LATE_INPUT"}
+LATE_HOOKS: dict[str, Hook] = {"in": "PREROUTING", "out": "OUTPUT", "input": "INPUT"}
 
 HOOKED_CHAINS = {*(chain for _, chain, _ in ENTRY_CHAINS), *LATE_CHAINS.values(), PROXY_ZONE_CHAIN, LAST_NAT_CHAIN}
 """The chains that a built-in chain jumps to."""

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import fcntl
 import grp
+import os
 import pwd
-from collections.abc import Iterator
+import socket
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from meshnet.core.kernel import cgroups
 from meshnet.core.kernel.facts import needs_next_hops as needs_next_hops  # 0.2.0 defined these two here
 from meshnet.core.kernel.facts import runs_systemd as runs_systemd
 from meshnet.core.kernel.netlink.rtnetlink import policy_rules, route_to
+from meshnet.core.kernel.netns import Namespace
+from meshnet.core.kernel.process.userns import NS_GET_USERNS
 from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.errors import ToolError
 from meshnet.core.model.facts import Facts
+from meshnet.core.model.marks import Mark
 from meshnet.core.model.names import RULE_PRIORITY
+from meshnet.core.model.routing import DEFAULT_TABLE, LOCAL_TABLE, MAIN_TABLE, PolicyRule
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 
@@ -22,6 +29,10 @@ if TYPE_CHECKING:
     from meshnet.core.model.attached import AttachedNetwork
     from meshnet.core.model.host_spec import AnySpec
     from meshnet.core.model.reply_links import ReplyLink
+
+BUILT_IN_TABLES = (DEFAULT_TABLE, MAIN_TABLE, LOCAL_TABLE)
+INITIAL_USER_NAMESPACE = 0xEFFFFFFD
+"""Its inode number, PROC_USER_INIT_INO."""
 
 
 def with_users(facts: Facts, *specs: AnySpec) -> Facts:
@@ -51,6 +62,8 @@ def with_host_facts(facts: Facts, *specs: AnySpec) -> Facts:
         missing_cgroups=tuple(path for path, number in ids.items() if number is None),
         rule_priority=rule_priority(),
         routes_by_port=routes_by_port(),
+        vpn_marks=vpn_marks(),
+        has_docker_bridge=has_docker_bridge(),
         reply_devices=tuple((proxy, _link_to(proxy)) for proxy in proxies),
         attached=_attached(facts, specs),
         reply_links=_reply_links({name for spec in specs for name in spec.routing.reply_interfaces}),
@@ -98,6 +111,47 @@ def rule_priority() -> int:
 
 def routes_by_port() -> bool:
     return any(rule.needs_dissection for rule in policy_rules(4))
+
+
+def vpn_marks() -> tuple[Mark, ...]:
+    """Return the marks that policy rules keep out of a routing table for all other traffic."""
+    return tuple(dict.fromkeys((*bypass_marks(policy_rules(4)), *bypass_marks(policy_rules(6)))))
+
+
+def bypass_marks(rules: Sequence[PolicyRule]) -> Iterator[Mark]:
+    """Yield M for wg-quick's ``not fwmark M lookup T``, and Tailscale's ``fwmark M lookup main``, ``lookup T``."""
+    general = [rule for rule in rules if _selects_only_by_mark(rule)]
+    into_tunnel = [rule for rule in general if rule.table not in BUILT_IN_TABLES]
+    last_priority = max((rule.priority for rule in into_tunnel if rule.mark is None), default=0)
+    for rule in general:
+        skips_tunnel = not rule.inverted and rule.table == MAIN_TABLE and rule.priority < last_priority
+        is_left_out = rule.inverted and rule in into_tunnel
+        if rule.mark and rule.mark.number and (skips_tunnel or is_left_out):
+            yield rule.mark
+
+
+def _selects_only_by_mark(rule: PolicyRule) -> bool:
+    plain = PolicyRule(rule.family, rule.mark, rule.table, rule.priority, rule.protocol)
+    return replace(rule, inverted=False, message=b"") == plain
+
+
+def has_docker_bridge() -> bool:
+    try:
+        return bool(socket.if_nametoindex("docker0"))
+    except OSError:
+        return False
+
+
+def may_rewrite_addresses(namespace: Namespace) -> bool:
+    """Return whether the initial user namespace owns a namespace. In others, the kernel may refuse such rules."""
+    try:
+        owner = fcntl.ioctl(namespace.fd, NS_GET_USERNS)
+    except OSError:
+        return False
+    try:
+        return os.fstat(owner).st_ino == INITIAL_USER_NAMESPACE
+    finally:
+        os.close(owner)
 
 
 def _known_users(names: tuple[str, ...]) -> Iterator[tuple[str, int]]:

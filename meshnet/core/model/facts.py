@@ -10,6 +10,7 @@ from meshnet.core.model.value import rare_value
 
 if TYPE_CHECKING:
     from meshnet.core.model.attached import AttachedNetwork
+    from meshnet.core.model.marks import Mark
     from meshnet.core.model.observed.containers import NamedSender
     from meshnet.core.model.reply_links import ReplyLink
 
@@ -44,6 +45,9 @@ class Facts:
     ``has_exit``: false for a sandbox, which no packet can leave, so that it needs no seal.
     ``attached``: the networks on the host's interfaces, or None if they have not been read.
     ``log_groups``: the NFLOG groups in which something reads refusals. See ``refusal_log.py``.
+    ``vpn_marks``: the marks with which VPNs keep their own connections out of their tunnels.
+    ``has_docker_bridge``: Docker's default bridge exists, so Docker may guard its containers' addresses.
+    ``rewrites_addresses``: the backend and the kernel can change an address without NAT. See ``spoof_guards.py``.
     """
 
     families: tuple[Family, ...] = (4, 6)
@@ -69,6 +73,9 @@ class Facts:
     attached: tuple[AttachedNetwork, ...] | None = None
     log_groups: tuple[int, ...] = ()
     serves_localhost_endpoints: bool = True
+    vpn_marks: tuple[Mark, ...] = ()
+    has_docker_bridge: bool = False
+    rewrites_addresses: bool = False
 
     @property
     def node_addresses_notice(self) -> str:

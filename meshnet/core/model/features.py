@@ -72,7 +72,10 @@ TABLE_FEATURES = (
 LONG_LISTS = RuleFeature("long lists", "", NOTHING, Needs("ip_set ip_set_hash_net ip_set_bitmap_port xt_set"))
 RULE_FEATURES = (
     RuleFeature(
-        "addresses and interfaces", "Address IcmpType Interface Protocol Accept Drop Jump Return", NOTHING, NOTHING
+        "addresses and interfaces",
+        "Address IcmpType Interface Protocol Accept Drop Jump Return HideAddress",
+        NOTHING,
+        NOTHING,
     ),
     RuleFeature("ports and TCP flags", "Port TcpFlags", NOTHING, Needs("xt_tcpudp xt_multiport")),
     RuleFeature("users and groups", "Owner", NOTHING, Needs("xt_owner")),
@@ -81,7 +84,7 @@ RULE_FEATURES = (
     RuleFeature("local addresses", "AddressType", Needs("nft_fib_inet"), Needs("xt_addrtype")),
     RuleFeature("socket lookups", "HasSocket", Needs("nft_socket"), Needs("xt_socket")),
     RuleFeature("packet marks", "HasMark SetMark", NOTHING, Needs("xt_mark")),
-    RuleFeature("connection states", "Conntrack NotAssured", Needs("nft_ct"), Needs("xt_conntrack")),
+    RuleFeature("connection states", "Conntrack NotAssured RestoreAddress", Needs("nft_ct"), Needs("xt_conntrack")),
     RuleFeature(
         "connection marks",
         "HasConnectionMark SetConnectionMark SaveMark RestoreMark",

@@ -152,7 +152,7 @@ class Session:
         changes = pending_changes(self.kernel, plan, transaction)
         # Rules that seem to be missing may be in a backend that auto-detection couldn't read.
         any_backend = self._requested_backend == "auto" and bool(changes.differences)
-        problems = iptables_problems(self._family_states, plan, any_backend=any_backend)
+        problems = iptables_problems(self._family_states, plan, any_backend=any_backend, only_own=True)
         require_readable([*self.kernel.unlisted_tables, *problems])
         return self._collect_notices(changes)
 
@@ -431,6 +431,10 @@ class Session:
         from meshnet.core.render.iptables import has_long_lists
         from meshnet.core.render.plan import render
 
+        if self.backend == "nftables" and (facts.vpn_marks or facts.has_docker_bridge):
+            from meshnet.core.kernel.host_facts import may_rewrite_addresses
+
+            facts = replace(facts, rewrites_addresses=may_rewrite_addresses(self._namespace))
         program = compile_specs(specs, facts)
         if self._insert_first:
             program = replace(program, entries=tuple(replace(entry, first=True) for entry in program.entries))

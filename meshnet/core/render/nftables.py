@@ -106,6 +106,7 @@ def base_chain_header(
     has_hosts: bool = False,
     zones_udp: bool = False,
     late: bool = False,
+    early: bool = False,
 ) -> str:
     """Return the ``type … hook … priority …`` line that corresponds to a built-in iptables chain.
 
@@ -123,6 +124,8 @@ def base_chain_header(
         priority = PRIORITIES[table]
     if late:
         priority = LATE_PRIORITY
+    elif early:
+        priority -= 1
     elif (table, hook) == ("raw", "OUTPUT") and (has_hosts or zones_udp):
         priority = ZONE_PRIORITY
     elif is_shared or has_hosts:
@@ -179,8 +182,12 @@ class _TableRenderer:
             return None
         is_shared = any(rule.spec for rule in program.rules())
         zones_udp = any(isinstance(rule.target, Track) and rule.target.is_proxy_zone for rule in program.rules())
+        # An address must be hidden before other programs' raw chains see it.
+        early = (table, hook) == ("raw", "PREROUTING") and any(
+            rule.id.is_within("raw.in.looped") and not rule.iptables_only for rule in program.rules()
+        )
         header = base_chain_header(
-            table, hook, is_shared=is_shared, has_hosts=program.has_hosts, zones_udp=zones_udp, late=late
+            table, hook, is_shared=is_shared, has_hosts=program.has_hosts, zones_udp=zones_udp, late=late, early=early
         )
         suffix = "_late" if late else ""
         return NftChain(f"{table}_{hook.lower()}{suffix}", header, tuple(texts))

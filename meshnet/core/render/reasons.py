@@ -46,6 +46,12 @@ RULE_REASONS = {
     "*.forward.hairpin*": "Hairpin NAT: hide the clients that the server would otherwise answer directly.",
     "nat.in.forward.*": "Forward the connection to the rule's address with DNAT, unless another spec rejects it.",
     "*.late.*": "Set the routing mark once more, and keep other programs' rules from overwriting it.",
+    # VPNs and Docker
+    "*.looped.accept": "Packets between a local client and its proxy cross lo with the server's address. Accept them "
+    "before a VPN or Docker drops them as spoofed.",
+    "*.looped.hide-* *.looped.restore-*": "Packets between a local client and its proxy cross lo with the server's "
+    "address. Show localhost to the rules with which a VPN or Docker would drop them, and then restore the address.",
+    "*:proxy-vpn*": "Don't intercept a VPN's own connections. The proxy would send them into that VPN's tunnel.",
     # The kill switch
     "*.seal.escaped*": "Kill switch: drop a packet that is about to leave without its proxy, its rejection or its "
     "permitted interface.",

@@ -26,6 +26,7 @@ from meshnet.core.rules.extensions import (
     recent,
     reject,
     rpfilter,
+    set_address,
     sockets,
     statistic,
     tcp_flags,

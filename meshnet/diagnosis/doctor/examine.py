@@ -19,10 +19,12 @@ from meshnet.diagnosis.doctor.checks.leftover_rules import check_leftovers
 from meshnet.diagnosis.doctor.checks.lookup_services import check_lookup_services
 from meshnet.diagnosis.doctor.checks.loopback_drops import check_loopback_drops
 from meshnet.diagnosis.doctor.checks.lost_rules import with_lost_rules
+from meshnet.diagnosis.doctor.checks.low_ports import check_low_ports
 from meshnet.diagnosis.doctor.checks.marks import check_marks
 from meshnet.diagnosis.doctor.checks.passed_rules import check_passed_rules
 from meshnet.diagnosis.doctor.checks.seal import check_seal
 from meshnet.diagnosis.doctor.checks.server_first import check_server_first
+from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
 from meshnet.diagnosis.doctor.checks.stale_cgroup import check_cgroups
 from meshnet.diagnosis.doctor.checks.two_backends import check_backends
 from meshnet.diagnosis.doctor.checks.unreachable_rule import check_unreachable_rules
@@ -123,6 +125,9 @@ def _family_findings(verdict: FindingCollector, other: FindingCollector) -> list
     stale = of_kind(cgroups, Finding)
     symptoms = ("not-redirected", "half-rules", "earlier-rule", "one-family") if stale else ()
     own = [finding for finding in verdict.findings(other) if finding.kind not in symptoms]
+    own += check_low_ports(system, verdict.answers)
+    if not system.snapshot.symptom:
+        own += check_spoof_guards(system)
     verdict.unseen += of_kind((*cgroups, *tunnels), Unseen)
     return [*stale, *merge_findings(own, of_kind(tunnels, Finding)), *check_marks(system), *notes]
 

@@ -26,6 +26,7 @@ from meshnet.diagnosis.observe.active_rules import (
     read_active_rules,
     read_rule_dumps,
 )
+from meshnet.diagnosis.observe.bindable_ports import read_first_bindable_ports
 from meshnet.diagnosis.observe.cgroups import read_cgroups
 from meshnet.diagnosis.observe.container_host import TUNNEL_KINDS, read_container_host
 from meshnet.diagnosis.observe.host import conntrack_usage, read_network_config
@@ -99,6 +100,7 @@ class Observation:
     recording: Recording | None = None
     passed_rules: tuple[PassedRule, ...] = ()
     lookup_bypasses: tuple[LookupBypass, ...] = ()
+    first_bindable_ports: tuple[tuple[int, int], ...] = ()
 
 
 def observe_namespace(
@@ -143,6 +145,7 @@ def observe_namespace(
         read_seal_drops(stored, dumps),
         read_health(namespace, stored),
         missing_senders[:MAX_MISSING_SENDERS],
+        first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
     )
     return replace(observation, passed_rules=_passed_rules(namespace, stored, observation))
@@ -206,6 +209,7 @@ def to_snapshot(observation: Observation) -> Snapshot:
         missing_senders=observation.missing_senders,
         recording=observation.recording,
         passed_rules=observation.passed_rules,
+        first_bindable_ports=observation.first_bindable_ports,
         lookup_bypasses=observation.lookup_bypasses,
         tunnels=tuple(device.name for device in observation.dumps.interfaces if device.kind in TUNNEL_KINDS),
         is_loopback_down=any(device.name == "lo" and not device.is_up for device in observation.dumps.interfaces),

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from meshnet.core.kernel import cgroups, early_demux, inotify
-from meshnet.core.kernel.host_facts import routes_by_port, rule_priority
+from meshnet.core.kernel.host_facts import has_docker_bridge, routes_by_port, rule_priority, vpn_marks
 from meshnet.core.kernel.netfilter import digests
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.attached import read_attached
@@ -140,7 +140,8 @@ def _readers(
         yield Subject("network", f"the link to {proxy.address}"), partial(_link_to, proxy)
     for name in interest.reply_interfaces:
         yield Subject("network", f"the interface {name}"), partial(read_reply_link, name)
-    yield Subject("network", "the policy rules of a VPN"), rule_priority
+    yield Subject("network", "the policy rules of a VPN"), lambda: (rule_priority(), vpn_marks())
+    yield Subject("network", "Docker's bridge"), has_docker_bridge
     yield Subject("network", "the policy rules for ports"), routes_by_port
     yield Subject("network", "the routes or policy rules", is_own=True), _own_routing
 

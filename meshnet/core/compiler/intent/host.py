@@ -31,20 +31,43 @@ PRIVATE = Addresses.of(PRIVATE_CIDRS)
 ON_LINK = Addresses.of((*LINK_LOCAL.values(), *MULTICAST.values()))
 TCP_AND_UDP: tuple[Transport, ...] = ("tcp", "udp")
 FAMILIES: tuple[Family, ...] = (4, 6)
+ROOT: Ranges = ((0, 0),)
+VPN_ORIGIN = "proxy.vpn"
 EVERYWHERE = Addresses.of(Cidr(family, 0, 0) for family in FAMILIES)
 
 
 def host_captures(spec: HostSpec, facts: Facts, proxy: OwnProxy | None = None) -> CaptureList:
     """Return the spec's rules as captures. Raises SpecError if ``facts`` lacks one of its users or groups."""
     if not spec.uses_own_proxy:
-        return written_captures(spec, facts)
+        written = written_captures(spec, facts)
+        return replace(written, captures=tuple(_sparing_vpns(written.captures, facts)))
     if proxy is None:
         proxy = own_proxy(spec, facts)
-    captures = tuple(proxy.captures())
+    captures = tuple(_sparing_vpns(proxy.captures(), facts))
     own_traffic = Capture(Selector("out", users=((PROXY_ID, PROXY_ID),)), "direct", "proxy.own")
     return CaptureList(
         spec.name, facts.rule_families, (*_proxy_exemptions(spec, facts), own_traffic), captures, is_sealed=True
     )
+
+
+def _sparing_vpns(captures: Iterable[Capture], facts: Facts) -> Iterator[Capture]:
+    """Yield the captures, with an exemption before each that would give a VPN's own traffic to another proxy.
+
+    That proxy would connect without the VPN's mark, and so into the tunnel. meshnet's own follows the client's route.
+    """
+    for capture in captures:
+        if facts.vpn_marks and capture.is_proxied and not capture.is_own_proxy and _selects_root(capture.selector):
+            marked = replace(capture.selector, marks=facts.vpn_marks)
+            for transport in marked.transports or TCP_AND_UDP:
+                # A packet of the kernel's WireGuard has no owner, or that of the packet inside it.
+                users = ROOT if transport == "tcp" else marked.users
+                yield Capture(replace(marked, transports=(transport,), users=users), "direct", VPN_ORIGIN)
+        yield capture
+
+
+def _selects_root(selector: Selector) -> bool:
+    owners = (selector.users or ROOT, selector.groups or ROOT)
+    return selector.direction == "out" and all(ids[0][0] == 0 for ids in owners)
 
 
 def written_captures(spec: HostSpec, facts: Facts) -> CaptureList:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import cached_property
 
 from meshnet.core.compiler.draft import FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN, PREROUTING_CHAIN, REJECT_CHAIN, Draft
-from meshnet.core.compiler.passes import bound_interfaces, forwarded_exits, seal, tproxy, tunnels
+from meshnet.core.compiler.passes import bound_interfaces, forwarded_exits, seal, spoof_guards, tproxy, tunnels
 from meshnet.core.compiler.passes.capture_chain import CaptureChain, capture_label, chain_name, generation
 from meshnet.core.compiler.passes.capture_chain import decision_id as decision_id
 from meshnet.core.compiler.passes.outbound import TRACKED_UDP
@@ -55,6 +55,7 @@ def compile_captures(draft: Draft) -> None:
                 _Chains(draft.limited_to(spec.families), spec, table, direction).add(number)
     seal.add_seal(draft, draft.intent.captures)
     forwarded_exits.add_entries(draft)
+    spoof_guards.pass_guards(draft)
     tproxy.deliver(draft)
     _assign_proxy_zone(draft)
 

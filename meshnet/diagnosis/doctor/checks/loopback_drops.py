@@ -15,6 +15,7 @@ from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.verdicts import Accept, Drop
 from meshnet.core.rules.fields import InterfaceNames
 from meshnet.core.rules.ruleset import Rule, RuleSet, Table
+from meshnet.diagnosis.doctor.checks.spoof_guards import TAILSCALE_FIX, is_guard
 from meshnet.diagnosis.doctor.report import Finding
 from meshnet.diagnosis.subject import LoadedRules
 
@@ -31,8 +32,11 @@ def loopback_drop_warnings(loaded: LoadedRules, variants: Variants) -> list[str]
 def check_loopback_drops(loaded: LoadedRules, variants: Variants) -> Iterator[Finding]:
     """Yield one note for each family that has such rules beside a return path."""
     for rules in loaded.rules:
+        if not any(_has_rule(table, RETURN_PATH_RULE) for table in rules.tables):
+            continue
+        yield from _tailnet_drops(rules)
         drops = list(_drops(rules))
-        if not (drops and any(_has_rule(table, RETURN_PATH_RULE) for table in rules.tables)):
+        if not drops:
             continue
         table, chain, rule, number = drops[0]
         address = format_address(rules.family, number)
@@ -46,6 +50,19 @@ def check_loopback_drops(loaded: LoadedRules, variants: Variants) -> Iterator[Fi
             f"application's replies if the proxy's client is {address}, so that client times out{others}"
         )
         yield Finding("dropped", rules.family, summary, (), fix, severity="note")
+
+
+def _tailnet_drops(rules: RuleSet) -> Iterator[Finding]:
+    """Yield Tailscale's guard. Hiding the client's address from it would also hide it from the host's own bans."""
+    for table in rules.tables:
+        chain = table.chain("ts-input")
+        for rule in filter(is_guard, chain.rules if chain else ()):
+            summary = (
+                f"the rule `{printable(rule.display_text, 300)}` in {printable(table.name)} ts-input drops the "
+                "connection to a server on this host if the proxy's client has a tailnet address"
+            )
+            fix = f"run the server in a container, or {TAILSCALE_FIX}"
+            yield Finding("dropped", rules.family, summary, (), fix, severity="note")
 
 
 def _has_rule(table: Table, rule_id: str) -> bool:

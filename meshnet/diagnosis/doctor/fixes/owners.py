@@ -1,4 +1,4 @@
-"""Recognise the chains that Docker, ufw and firewalld regenerate, where an edit would not last."""
+"""Recognise the chains that Docker, ufw, firewalld and VPNs regenerate, where an edit would not last."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ class ChainOwner(Enum):
     DOCKER = "Docker"
     UFW = "ufw"
     FIREWALLD = "firewalld"
+    TAILSCALE = "Tailscale"
+    WG_QUICK = "wg-quick"
 
 
 NFT_TABLES = {"docker-bridges": ChainOwner.DOCKER, "firewalld": ChainOwner.FIREWALLD}
@@ -22,4 +24,8 @@ def chain_owner(table: str, chain: str) -> ChainOwner | None:
         return ChainOwner.UFW
     if chain.partition("-")[0] == "DOCKER" and chain != DOCKER_USER:
         return ChainOwner.DOCKER
+    if chain in ("ts-input", "ts-forward", "ts-postrouting"):
+        return ChainOwner.TAILSCALE
+    if " wg-quick-" in table:
+        return ChainOwner.WG_QUICK
     return NFT_TABLES.get(table.rpartition(" ")[2])

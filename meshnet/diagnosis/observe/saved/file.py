@@ -14,7 +14,7 @@ from meshnet.diagnosis.subject import check_size
 from meshnet.host.user_files import MAX_FILE_BYTES
 
 VERSION = 9
-OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules", "lookup_bypasses")
+OPTIONAL_LISTS = ("proxy_health", "missing_senders", "passed_rules", "lookup_bypasses", "first_bindable_ports")
 MAX_VALUES = 4_000_000
 HINT = "save it again with meshnet doctor --save FILE, and don't edit it"
 

@@ -27,6 +27,7 @@ from meshnet.diagnosis import mutual_tls
 from meshnet.diagnosis.cgroups import Cgroup, Cgroups
 from meshnet.diagnosis.containers import Container, ContainerHost, Device, PublishedPort, Relay
 from meshnet.diagnosis.envoy import MAX_UPSTREAMS, EnvoyListener
+from meshnet.diagnosis.observe import bindable_ports
 from meshnet.diagnosis.observe.active_rules import RuleDumps
 from meshnet.diagnosis.observe.namespace import Observation
 from meshnet.diagnosis.observe.processes import Programs
@@ -382,6 +383,7 @@ OBSERVATION = record(
     proxy_health=many(PROXY_HEALTH, health.MAX_PROXIES),
     missing_senders=many(MISSING_SENDER, health.MAX_MISSING_SENDERS),
     passed_rules=many(PASSED_RULE, passed_rules.MAX_PASSED_RULES + 1),
+    first_bindable_ports=many(pair(U32, U16), bindable_ports.MAX_PROXIES),
     lookup_bypasses=many(LOOKUP_BYPASS, MAX_BYPASSES),
     container_host=record(ContainerHost, containers=many(CONTAINER, 2000), relays=many(RELAY, 2000)),
 )
