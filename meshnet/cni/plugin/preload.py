@@ -9,6 +9,7 @@ import meshnet.core.compiler.istio.dns
 import meshnet.core.compiler.istio.interfaces
 import meshnet.core.compiler.istio.order
 import meshnet.core.compiler.istio.tproxy
+import meshnet.core.compiler.passes.backend
 import meshnet.core.compiler.passes.captures
 import meshnet.core.compiler.passes.order
 import meshnet.core.compiler.passes.refusal_log

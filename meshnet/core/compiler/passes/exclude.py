@@ -33,7 +33,8 @@ def add_outbound_exclusions(draft: Draft) -> None:
     """Add the exclusions for traffic from the pod's processes."""
     numbered_users = list(enumerate(draft.spec.outbound.exclude_users))
     _exclude_ports(draft, ("nat", OUTPUT_CHAIN))
-    if not (draft.spec.inbound.redirects_own_pod_like_istio or captures_excluded_dns(draft.spec)):
+    cidrs_come_later = draft.spec.inbound.redirects_own_pod_like_istio or captures_excluded_dns(draft.spec)
+    if not cidrs_come_later:
         _exclude_cidrs(draft, ("nat", OUTPUT_CHAIN))
     _exclude_groups(draft, ("nat", OUTPUT_CHAIN))
     _exclude_users(draft, ("nat", OUTPUT_CHAIN), numbered_users)
@@ -59,16 +60,14 @@ def add_cidr_exclusions_after_dns(draft: Draft) -> None:
 
 def add_dns_exclusions(draft: Draft) -> None:
     """Keep excluded DNS queries in the default conntrack zone, if DNS capture is on."""
-    if captures_dns(draft.spec):
-        if not captures_excluded_dns(draft.spec):
-            _exclude_cidrs(draft, ("raw", OUTPUT_CHAIN))
-        _exclude_groups(draft, ("raw", OUTPUT_CHAIN))
-        user_exclusions = [
-            (index, exclusion)
-            for index, exclusion in enumerate(draft.spec.outbound.exclude_users)
-            if _covers_port(exclusion, 53)
-        ]
-        _exclude_users(draft, ("raw", OUTPUT_CHAIN), user_exclusions)
+    if not captures_dns(draft.spec):
+        return
+    if not captures_excluded_dns(draft.spec):
+        _exclude_cidrs(draft, ("raw", OUTPUT_CHAIN))
+    _exclude_groups(draft, ("raw", OUTPUT_CHAIN))
+    numbered_users = enumerate(draft.spec.outbound.exclude_users)
+    dns_users = [(index, exclusion) for index, exclusion in numbered_users if _covers_port(exclusion, 53)]
+    _exclude_users(draft, ("raw", OUTPUT_CHAIN), dns_users)
 
 
 def add_guest_exclusions(draft: Draft) -> None:

@@ -25,16 +25,21 @@ GUEST_CHAIN_TABLES: tuple[TableName, ...] = ("raw", "nat")
 def add_jump_before_exclusions(draft: Draft) -> None:
     """Intercept the guests of Istio's proxy even on an excluded interface, as Istio's rules do."""
     spec = draft.spec
-    guests, excluded = spec.interfaces.guest, spec.interfaces.exclude
-    is_shared = any(matches_interface(excluded, name) for name in guests)
-    is_shared |= any(matches_interface(guests, name) for name in excluded)
-    if is_shared and spec.has_guests_before_exclusions:
-        suffix, spec_field = interface_rule_labels(guests, "interfaces.guest")
-        chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
-        from_guest = Interface("in", guests)
-        if spec.enrol == "new-connections":
-            draft.add(chain, f"in.guest.{suffix}-open", [from_guest, TCP, NOT_INITIAL_SYN], Return(), "enrol")
-        draft.add(chain, f"in.guest.{suffix}-first", [from_guest], Jump(GUEST_CHAIN), spec_field)
+    if not spec.has_guests_before_exclusions:
+        return
+    guests = spec.interfaces.guest
+    excluded = spec.interfaces.exclude
+    # Both lists may contain patterns such as eth+, so compare them in both directions.
+    excludes_a_guest = any(matches_interface(excluded, name) for name in guests)
+    guests_cover_an_exclusion = any(matches_interface(guests, name) for name in excluded)
+    if not (excludes_a_guest or guests_cover_an_exclusion):
+        return
+    suffix, spec_field = interface_rule_labels(guests, "interfaces.guest")
+    chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
+    from_guest = Interface("in", guests)
+    if spec.enrol == "new-connections":
+        draft.add(chain, f"in.guest.{suffix}-open", [from_guest, TCP, NOT_INITIAL_SYN], Return(), "enrol")
+    draft.add(chain, f"in.guest.{suffix}-first", [from_guest], Jump(GUEST_CHAIN), spec_field)
 
 
 def add_jumps(draft: Draft) -> None:
@@ -47,16 +52,23 @@ def add_jumps(draft: Draft) -> None:
         from_interface = Interface("in", (network.interface,))
         for family, cidrs in draft.group_by_family(network.cidrs):
             rule_id = f"in.network.{network.interface}"
-            # Capture DNS queries even if the resolver is inside the guests' CIDRs. Do this only for UDP, because
-            # a TCP connection to port 53 may be meant for a server in the pod.
-            resolvers_by_family = resolver_matches(draft, for_guests=True) if captures_guest_dns(draft.spec) else []
-            for resolver_family, to_resolvers in resolvers_by_family:
-                if resolver_family not in (None, family):
-                    continue
-                query: list[Match] = [from_interface, *to_resolvers, UDP, TO_DNS_PORT]
-                for table in GUEST_CHAIN_TABLES:
-                    draft.add((table, PREROUTING_CHAIN), f"{rule_id}-dns", query, Jump(GUEST_CHAIN), spec_field, family)
+            _capture_queries(draft, f"{rule_id}-dns", from_interface, spec_field, family)
             _treat_as_outbound(draft, rule_id, [destination(cidrs, negated=True), from_interface], spec_field, family)
+
+
+def _capture_queries(draft: Draft, rule_id: str, from_interface: Interface, spec_field: str, family: Family) -> None:
+    """Send a network's DNS queries to the guest chains, even if the resolver is inside the guests' CIDRs.
+
+    This covers only UDP, because a TCP connection to port 53 may be meant for a server in the pod.
+    """
+    if not captures_guest_dns(draft.spec):
+        return
+    for resolver_family, to_resolvers in resolver_matches(draft, for_guests=True):
+        if resolver_family not in (None, family):
+            continue
+        query: list[Match] = [from_interface, *to_resolvers, UDP, TO_DNS_PORT]
+        for table in GUEST_CHAIN_TABLES:
+            draft.add((table, PREROUTING_CHAIN), rule_id, query, Jump(GUEST_CHAIN), spec_field, family)
 
 
 def _treat_as_outbound(

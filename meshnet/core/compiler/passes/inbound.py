@@ -6,8 +6,6 @@ which the sidecar opens to the address of its own pod.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from meshnet.core.compiler.common import captures_dns, has_own_pod_only_traffic, not_to_loopback, sidecar_identities
 from meshnet.core.compiler.draft import (
     DIVERT_CHAIN,
@@ -52,24 +50,30 @@ def redirect_own_pod(draft: Draft) -> None:
 
     These rules must come before the RETURN rules that exclude all of the sidecar's traffic.
     """
-    for name, selection, target in _own_pod_steps(draft):
-        for id_suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
-            for family in draft.families:
-                matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, *selection, from_sidecar]
-                draft.add(("nat", OUTPUT_CHAIN), f"out.own-pod.{name}{id_suffix}", matches, target, spec_field, family)
-
-
-def _own_pod_steps(draft: Draft) -> Iterator[tuple[str, list[Match], Target]]:
-    """Yield (rule id prefix, port matches, target) for the own-pod rules of REDIRECT mode."""
     spec = draft.spec
-    inbound = draft.spec.inbound
-    # Istio's DNS proxy may forward to a server in its own pod, and speaks no TLS.
-    dns_ports = (53,) if inbound.redirects_own_pod_like_istio and captures_dns(spec) else ()
+    inbound = spec.inbound
+    skipped_ports = []
+    if inbound.redirects_own_pod_like_istio and captures_dns(spec):
+        skipped_ports.append(53)  # Istio's DNS proxy may forward to a server in its own pod, and speaks no TLS
     if inbound.mode == "redirect" and _intercepts_own_pod(draft):
-        yield "", _except_ports(*dns_ports), Jump(INBOUND_CHAIN)
-    if has_own_pod_only_traffic(spec):  # Istio's proxy speaks TLS to its pod on any of the application's ports
-        tunnel_ports = () if inbound.tunnel_port is None else (inbound.tunnel_port,)
-        yield "rest-", _except_ports(*dns_ports, *tunnel_ports, *SIDECAR_AGENT_PORTS), redirect_to(inbound.port)
+        _add_own_pod_rules(draft, "out.own-pod.", skipped_ports, Jump(INBOUND_CHAIN))
+    if not has_own_pod_only_traffic(spec):
+        return
+    # Istio's proxy speaks TLS to its pod on any of the application's ports, even if the inbound chain excludes it.
+    skipped_ports += SIDECAR_AGENT_PORTS
+    if inbound.tunnel_port is not None:
+        skipped_ports.append(inbound.tunnel_port)
+    _add_own_pod_rules(draft, "out.own-pod.rest-", skipped_ports, redirect_to(inbound.port))
+
+
+def _add_own_pod_rules(draft: Draft, id_prefix: str, skipped_ports: list[int], target: Target) -> None:
+    """Add nat rules that send the sidecar's connections to its own pod to ``target``."""
+    other_ports = _except_ports(*skipped_ports)
+    for id_suffix, spec_field, from_sidecar in sidecar_identities(draft.spec):
+        for family in draft.families:
+            # The kernel routes the pod's own addresses over lo, so the rule needn't know them.
+            matches: list[Match] = [not_to_loopback(family), TO_LOOPBACK_INTERFACE, TCP, *other_ports, from_sidecar]
+            draft.add(("nat", OUTPUT_CHAIN), id_prefix + id_suffix, matches, target, spec_field, family)
 
 
 def _except_ports(*numbers: int) -> list[Match]:
@@ -118,7 +122,7 @@ def _add_tproxy_exemptions(draft: Draft) -> None:
         # unanswered SYN must miss it instead, to reach and end the TIME-WAIT socket that is in its way.
         unanswered = [*translated, in_state("NEW")]
         draft.add(("mangle", PREROUTING_CHAIN), "in.clash.unanswered", unanswered, Return(), "inbound.mode")
-        translated.insert(1, NOT_INITIAL_SYN)
+        translated = [TCP, NOT_INITIAL_SYN, in_state("DNAT")]
     draft.add(("mangle", PREROUTING_CHAIN), "in.tproxy.translated", translated, Return(), "inbound.mode")
 
 

@@ -1,5 +1,7 @@
 """Intercept UDP datagrams to the pod's own addresses (``inbound.udpPort``), with TPROXY or REDIRECT."""
 
+from collections.abc import Iterator
+
 from meshnet.core.compiler.common import TO_THIS_HOST, sidecar_identities
 from meshnet.core.compiler.draft import OUTPUT_CHAIN, PREROUTING_CHAIN, UDP_CHAIN, Draft
 from meshnet.core.model.cidr import LOCALHOST
@@ -24,19 +26,38 @@ EPHEMERAL_PORTS = PortRange(32768, 60999)
 
 
 def intercept(draft: Draft) -> None:
+    """Send inbound datagrams to the sidecar's UDP listeners."""
     inbound = draft.spec.inbound
     if not inbound.udp_active:
         return
-    table: TableName = "mangle" if inbound.mode == "tproxy" else "nat"
-    _enter_chain(draft, table, [in_direction("ORIGINAL")] if table == "mangle" else [])
-    for listener, ports in inbound.udp_listeners:
-        matches: list[Match] = [UDP] if ports == "*" else [UDP, destination_ports(ports)]
-        if table == "nat":
-            draft.add((table, UDP_CHAIN), f"in.udp.capture-{listener}", matches, redirect_to(port(listener)), FIELD)
-            continue
+    if inbound.mode == "tproxy":
+        _intercept_with_tproxy(draft)
+    else:
+        _intercept_with_redirect(draft)
+
+
+def _intercept_with_tproxy(draft: Draft) -> None:
+    # Unlike nat, mangle also sees the replies to the pod's own datagrams.
+    _enter_chain(draft, "mangle", [in_direction("ORIGINAL")])
+    for listener, matches in _listener_matches(draft.spec.inbound):
         for family in draft.families:
             target = tproxy_to(listener, draft.spec.marks.inbound_mark, LOCALHOST[family].network)
-            draft.add((table, UDP_CHAIN), "in.udp.capture", matches, target, FIELD, family)
+            draft.add(("mangle", UDP_CHAIN), "in.udp.capture", matches, target, FIELD, family)
+
+
+def _intercept_with_redirect(draft: Draft) -> None:
+    _enter_chain(draft, "nat", [])
+    for listener, matches in _listener_matches(draft.spec.inbound):
+        draft.add(("nat", UDP_CHAIN), f"in.udp.capture-{listener}", matches, redirect_to(port(listener)), FIELD)
+
+
+def _listener_matches(inbound: Inbound) -> Iterator[tuple[int, list[Match]]]:
+    """Yield the port of each UDP listener, and the matches for the datagrams that it gets."""
+    for listener, ports in inbound.udp_listeners:
+        if ports == "*":
+            yield listener, [UDP]
+        else:
+            yield listener, [UDP, destination_ports(ports)]
 
 
 def assign_zone(draft: Draft) -> None:
@@ -48,6 +69,7 @@ def assign_zone(draft: Draft) -> None:
     _enter_chain(draft, "raw", [])
     draft.add(("raw", UDP_CHAIN), "in.udp.zone", [UDP, destination_ports(ports)], zone(ZONE_INBOUND_UDP), FIELD)
     listener_ports = tuple(port(listener) for listener, _ in inbound.udp_listeners)
+    # After REDIRECT, the raw table sees an answer before NAT restores its source port.
     answer_ports = ports if inbound.mode == "tproxy" else listener_ports
     for suffix, field, from_sidecar in sidecar_identities(draft.spec):
         answer = [Interface("out", ("lo",), negated=True), UDP, source_ports(answer_ports), from_sidecar]
@@ -58,11 +80,11 @@ def server_ports(inbound: Inbound) -> tuple[PortRange, ...]:
     """Return the intercepted ports if none of them can belong to a client, whose replies must reach it directly."""
     if not inbound.udp_active or inbound.udp_ports == "*":
         return ()
-    has_clients = any(
-        not ports.is_single and ports.first <= EPHEMERAL_PORTS.last and ports.last >= EPHEMERAL_PORTS.first
-        for ports in inbound.udp_ports
-    )
-    return () if has_clients else inbound.udp_ports
+    for ports in inbound.udp_ports:
+        has_ephemeral_ports = ports.first <= EPHEMERAL_PORTS.last and ports.last >= EPHEMERAL_PORTS.first
+        if has_ephemeral_ports and not ports.is_single:
+            return ()
+    return inbound.udp_ports
 
 
 def _enter_chain(draft: Draft, table: TableName, extra_matches: list[Match]) -> None:

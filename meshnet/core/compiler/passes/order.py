@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from meshnet.core.compiler.draft import Draft
 from meshnet.core.compiler.passes import (
-    backend,
     dns,
     exclude,
     guard,
@@ -46,37 +45,51 @@ def _route_tunnel_replies(draft: Draft) -> None:
         route_replies(draft)
 
 
+def _route_backend_replies(draft: Draft) -> None:
+    if draft.intent.backend:
+        from meshnet.core.compiler.passes.backend import route_replies
+
+        route_replies(draft)
+
+
 PASSES: tuple[Callable[[Draft], None], ...] = (
+    # These also apply to excluded interfaces.
     guard.protect_localhost,
     port_clash.assign_zones,
     port_clash.limit_source_ports,
     _route_tunnel_replies,
     return_path.mark_replies,
-    backend.route_replies,
+    _route_backend_replies,
     _compile_captures,
     _seal_pod,
     guest_interfaces.add_jump_before_exclusions,
+    # Packets that are never intercepted.
     guard.exclude_interfaces,
     guard.exclude_open_connections,
     guard.drop_invalid,
+    # Guests, and the sidecar's connections within its pod.
     guest_interfaces.add_jumps,
     passthrough.bypass,
     return_path.mark_application_replies,
     passthrough.redirect_validation,
     inbound.add_own_pod_jump,
+    # Conntrack zones that no outbound exclusion may skip.
     dns.assign_reply_zone,
     inbound_udp.assign_zone,
     outbound.assign_sidecar_zone,
     dns.exclude_sidecar,
+    # The spec's outbound exclusions.
     exclude.add_outbound_exclusions,
     exclude.add_dns_exclusions,
     exclude.add_guest_exclusions,
+    # Inbound traffic. It includes own-pod connections, so the sidecar is excluded only afterwards.
     inbound_udp.intercept,
     inbound.intercept_with_tproxy,
     port_clash.change_destination,
     inbound.intercept_with_redirect,
     inbound.redirect_own_pod,
     inbound.mark_own_pod,
+    # Outbound traffic: the remaining exclusions, then DNS, then everything else.
     exclude.add_late_cidr_exclusions,
     identity.exclude_sidecar,
     identity.skip_unlisted_groups,

@@ -56,15 +56,25 @@ def add_loopback_rules(draft: Draft) -> None:
     outbound = draft.spec.outbound
     if not outbound.active or excludes_all_processes(draft.spec):
         return
+    _intercept_loopback_ports(draft)
+    _intercept_loopback_cidrs(draft)
+    draft.add(("nat", OUTPUT_CHAIN), "out.loopback.direct", [TO_LOOPBACK_INTERFACE], Return(), "outbound.loopbackCidr")
+
+
+def _intercept_loopback_ports(draft: Draft) -> None:
+    ports = draft.spec.outbound.loopback_ports
+    if not ports:
+        return
+    for family, localhost in draft.group_by_family(LOCALHOST.values()):
+        for id_suffix, transport, redirect in _redirect_targets(draft):
+            matches: list[Match] = [destination(localhost), TO_LOOPBACK_INTERFACE, transport, destination_ports(ports)]
+            rule_id = f"out.loopback.ports{id_suffix}"
+            draft.add(("nat", OUTPUT_CHAIN), rule_id, matches, redirect, "outbound.loopbackPorts", family)
+
+
+def _intercept_loopback_cidrs(draft: Draft) -> None:
+    outbound = draft.spec.outbound
     chain: tuple[TableName, str] = ("nat", OUTPUT_CHAIN)
-    if outbound.loopback_ports:
-        for family, localhost in draft.group_by_family(LOCALHOST.values()):
-            for id_suffix, transport, redirect in _redirect_targets(draft):
-                ports = destination_ports(outbound.loopback_ports)
-                to_listed_port: list[Match] = [destination(localhost), TO_LOOPBACK_INTERFACE, transport, ports]
-                draft.add(
-                    chain, f"out.loopback.ports{id_suffix}", to_listed_port, redirect, "outbound.loopbackPorts", family
-                )
     cidrs_by_family = draft.group_by_family(intercepted_loopback_cidrs(draft.spec))
     if any(family == 4 for family, _ in cidrs_by_family):
         # One range is exempt from the redirects below: outbound.loopbackCidr (127.0.0.1 by default).
@@ -74,7 +84,6 @@ def add_loopback_rules(draft: Draft) -> None:
         for id_suffix, transport, redirect in _redirect_targets(draft):
             matches: list[Match] = [destination(cidrs), TO_LOOPBACK_INTERFACE, transport]
             draft.add(chain, f"out.loopback.capture{id_suffix}", matches, redirect, "outbound.cidrs", family)
-    draft.add(chain, "out.loopback.direct", [TO_LOOPBACK_INTERFACE], Return(), "outbound.loopbackCidr")
 
 
 def intercept(draft: Draft) -> None:

@@ -8,6 +8,10 @@ when the zone changes. If a change fails, ``core/reconciler/kernel_support/fallb
 whether the kernel lacks a module, and the spec is then compiled without them.
 """
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from meshnet.core.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, not_to_loopback, preserves_source
 from meshnet.core.compiler.draft import (
     CLASH_CHAIN,
@@ -23,11 +27,10 @@ from meshnet.core.compiler.draft import (
     Draft,
 )
 from meshnet.core.compiler.passes.inbound_udp import server_ports
-from meshnet.core.model.captures import ReturnPath
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.names import UPSTREAM_PORTS, ZONE_UPSTREAM
 from meshnet.core.model.ports import PortRange, Transport
-from meshnet.core.model.spec import Spec
+from meshnet.core.model.spec import Spec, port
 from meshnet.core.rules.extensions.conntrack import NotAssured, in_state
 from meshnet.core.rules.extensions.interfaces import TO_LOOPBACK_INTERFACE, Interface
 from meshnet.core.rules.extensions.mark import has_mark, set_mark
@@ -40,6 +43,9 @@ from meshnet.core.rules.extensions.track import Track, zone
 from meshnet.core.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.core.rules.match import Match
 from meshnet.core.rules.program import Program
+
+if TYPE_CHECKING:
+    from meshnet.core.model.captures import ReturnPath
 
 INBOUND_FIELD = "inbound.originalSource"
 NOT_FROM_LOOPBACK_INTERFACE = Interface("in", ("lo",), negated=True)
@@ -58,13 +64,15 @@ def assign_zones(draft: Draft) -> None:
     transports = _borrowing_transports(draft.spec, path)
     if not transports or not draft.facts.has_clash_modules:
         return
-    # A sidecar reaches only its own pod. Testing the interface first saves other packets a route lookup.
-    borrowed: list[Match] = [TO_LOOPBACK_INTERFACE, FROM_ELSEWHERE]
-    field = INBOUND_FIELD
+    borrowed: list[Match]
     if path:
         draft = draft.limited_to(path.families)
         borrowed = [FROM_ELSEWHERE]
         field = path.origin
+    else:
+        # A sidecar reaches only its own pod. Testing the interface first saves other packets a route lookup.
+        borrowed = [TO_LOOPBACK_INTERFACE, FROM_ELSEWHERE]
+        field = INBOUND_FIELD
     draft.add(("raw", OUTPUT_CHAIN), "out.clash.enter", borrowed, Jump(UPSTREAM_CHAIN), field)
     if path and path.is_gateway:
         _assign_reply_zone(draft, path, has_udp="udp" in transports and path.clients is not None)
@@ -78,11 +86,12 @@ def _borrowing_transports(spec: Spec, path: ReturnPath | None) -> tuple[Transpor
     inbound = spec.inbound
     outbound = path.transports if path else ()
     has_inbound_udp = inbound.udp_active and inbound.original_source and not server_ports(inbound)
-    borrows: dict[Transport, bool] = {
-        "tcp": preserves_source(spec) or "tcp" in outbound,
-        "udp": has_inbound_udp or "udp" in outbound,
-    }
-    return tuple(name for name in borrows if borrows[name])
+    transports: list[Transport] = []
+    if preserves_source(spec) or "tcp" in outbound:
+        transports.append("tcp")
+    if has_inbound_udp or "udp" in outbound:
+        transports.append("udp")
+    return tuple(transports)
 
 
 def _assign_reply_zone(draft: Draft, path: ReturnPath, *, has_udp: bool) -> None:
@@ -152,28 +161,29 @@ def change_destination(draft: Draft) -> None:
     """
     if not has_socket_clash(draft):
         return
-    spec = draft.spec
-    chain: tuple[TableName, str] = ("nat", PREROUTING_CHAIN)
-    # The kernel keeps the port unless another connection has the same replies, as a closed one does for two minutes.
-    selected: list[Match] = [TCP, has_mark(spec.marks.inbound_mark)]
-    draft.add(chain, "in.clash.closed", selected, KeepDestination(), INBOUND_FIELD)
-    # Nothing listens on that port, which a repeated SYN reaches without TPROXY. The kernel's reset ends the conntrack
-    # entry. If the client doesn't get it, the next SYN starts afresh.
+    _avoid_closed_connections(draft)
+    _avoid_open_connections(draft)
+
+
+def _avoid_closed_connections(draft: Draft) -> None:
+    """Change the port if another conntrack entry has the same replies, as a closed connection does for two minutes."""
+    intercepted: list[Match] = [TCP, has_mark(draft.spec.marks.inbound_mark)]
+    draft.add(("nat", PREROUTING_CHAIN), "in.clash.closed", intercepted, KeepDestination(), INBOUND_FIELD)
+    # Nothing listens on the new port, which a repeated SYN reaches without TPROXY. The kernel's reset ends the
+    # conntrack entry. If the client doesn't get that reset, its next SYN starts afresh.
     draft.add(("mangle", OUTPUT_CHAIN), "out.clash.reset", [TCP, RESET], Jump(RESET_CHAIN), INBOUND_FIELD)
     refusal = [TCP, source_ports((CHANGED_PORTS,)), in_state("DNAT"), NotAssured()]
     draft.add(("mangle", RESET_CHAIN), "out.clash.refusal", refusal, Drop(), INBOUND_FIELD)
-    skipped: list[Match] = [TCP, has_mark(spec.marks.outbound_mark)]
-    listener = PortRange(spec.inbound.port.first, spec.inbound.port.first)
-    draft.add(chain, "in.clash.open", skipped, redirect_to(listener), INBOUND_FIELD)
+
+
+def _avoid_open_connections(draft: Draft) -> None:
+    """Redirect the SYNs that ``skip_tproxy`` has marked to the inbound listener."""
+    skipped_tproxy = has_mark(draft.spec.marks.outbound_mark)
+    to_listener = redirect_to(port(draft.spec.inbound.port.first))
+    draft.add(("nat", PREROUTING_CHAIN), "in.clash.open", [TCP, skipped_tproxy], to_listener, INBOUND_FIELD)
     # A SYN that reuses the entry of a reset connection gets its port instead of the redirect. It must wait until the
     # entry or the application's socket is gone, and a refusal would end that wait.
-    stale = [
-        TCP,
-        destination_ports((CHANGED_PORTS,)),
-        INITIAL_SYN,
-        has_mark(spec.marks.outbound_mark),
-        in_state("DNAT"),
-    ]
+    stale = [TCP, destination_ports((CHANGED_PORTS,)), INITIAL_SYN, skipped_tproxy, in_state("DNAT")]
     draft.add(("mangle", INPUT_CHAIN), "input.clash.stale", stale, Drop(), INBOUND_FIELD)
 
 

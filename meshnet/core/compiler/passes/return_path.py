@@ -4,6 +4,10 @@ A connection mark or a label remembers the proxy's connections, and a policy rul
 Towards a server on any host, the proxy needs no socket mark: a new connection from a foreign address identifies it.
 """
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from meshnet.core.compiler.common import FROM_ELSEWHERE, TO_ELSEWHERE, preserves_source, sidecar_identities
 from meshnet.core.compiler.draft import (
     OUTPUT_CHAIN,
@@ -13,7 +17,6 @@ from meshnet.core.compiler.draft import (
     UPSTREAM_CHAIN,
     Draft,
 )
-from meshnet.core.model.captures import ReturnPath
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.marks import Mark
 from meshnet.core.model.names import ZONE_UPSTREAM
@@ -28,23 +31,49 @@ from meshnet.core.rules.extensions.track import zone
 from meshnet.core.rules.extensions.verdicts import Accept, Drop, Jump, Return
 from meshnet.core.rules.match import Match, Target
 
+if TYPE_CHECKING:
+    from meshnet.core.model.captures import ReturnPath
+
+INBOUND_FIELD = "inbound.originalSource"
+
 
 def mark_replies(draft: Draft) -> None:
-    """This comes before the interface exclusions, because a server may be behind any interface."""
-    spec = draft.spec
+    """Remember the proxy's connections to servers, and mark their replies for local delivery.
+
+    This comes before the interface exclusions, because a server may be behind any interface.
+    """
     path = draft.intent.return_path
     if path is None:
         return
     draft = draft.limited_to(path.families)
-    field = path.origin
-    mark = spec.marks.inbound_mark
-    proxies = {suffix: [match] for suffix, _, match in sidecar_identities(spec)}
-    remember, remembered = _memory(path, mark)
-    for suffix, from_proxy in ({"any": []} if path.for_anyone else proxies).items():
+    mark = draft.spec.marks.inbound_mark
+    tag_targets, tag_matches = _connection_tags(path, mark)
+    _tag_new_connections(draft, path, tag_targets)
+    _mark_tagged_replies(draft, path, tag_matches)
+    _skip_own_pod_rules(draft, path, tag_matches)
+    _keep_source_address(draft, path, tag_matches[0])
+    if path.keeps_port and not draft.facts.has_clash_modules:
+        _assign_upstream_zone(draft, path)
+
+
+def _tag_new_connections(draft: Draft, path: ReturnPath, tag_targets: list[Target]) -> None:
+    """Tag each connection that a proxy opens from a foreign address."""
+    proxies: dict[str, list[Match]]
+    if path.for_anyone:
+        proxies = {"any": []}
+    else:
+        proxies = {suffix: [match] for suffix, _, match in sidecar_identities(draft.spec)}
+    for suffix, from_proxy in proxies.items():
         matches = [in_state("NEW"), *from_proxy, FROM_ELSEWHERE]
-        for target in remember:
-            draft.add(("mangle", OUTPUT_CHAIN), f"out.return-path.{suffix}", matches, target, field)
-    replies: list[list[Match]] = [[*matches, in_direction("REPLY")] for matches in remembered]
+        for target in tag_targets:
+            draft.add(("mangle", OUTPUT_CHAIN), f"out.return-path.{suffix}", matches, target, path.origin)
+
+
+def _mark_tagged_replies(draft: Draft, path: ReturnPath, tag_matches: list[list[Match]]) -> None:
+    """Mark the replies of a local server in OUTPUT, and those of a server on another host in PREROUTING."""
+    field = path.origin
+    mark = draft.spec.marks.inbound_mark
+    replies: list[list[Match]] = [[*tagged, in_direction("REPLY")] for tagged in tag_matches]
     for reply in replies:
         draft.add(("mangle", OUTPUT_CHAIN), "out.return-path.reply", reply, set_mark(mark), field)
         draft.add(("mangle", PREROUTING_CHAIN), "in.return-path.reply", reply, set_mark(mark), field)
@@ -57,22 +86,30 @@ def mark_replies(draft: Draft) -> None:
         _require_transparent_socket(draft, replies, field)
     if path.uses_label:
         _accept_looped_replies(draft, mark, field)
-    if spec.inbound.active and spec.inbound.own_pod:  # unmarked, these would be intercepted as own-pod connections
-        table: TableName = "mangle" if spec.inbound.mode == "tproxy" else "nat"
-        for matches in remembered:
-            request = [TCP, *matches, in_direction("ORIGINAL")]
-            draft.add((table, OUTPUT_CHAIN), "out.return-path.done", request, Return(), field)
-    # The first NAT decision is final, in every table. This one changes nothing, and so overrides MASQUERADE.
+
+
+def _skip_own_pod_rules(draft: Draft, path: ReturnPath, tag_matches: list[list[Match]]) -> None:
+    """Exclude the tagged connections. Without a socket mark, they would be intercepted as own-pod connections."""
+    inbound = draft.spec.inbound
+    if not (inbound.active and inbound.own_pod):
+        return
+    table: TableName = "mangle" if inbound.mode == "tproxy" else "nat"
+    for tagged in tag_matches:
+        request = [TCP, *tagged, in_direction("ORIGINAL")]
+        draft.add((table, OUTPUT_CHAIN), "out.return-path.done", request, Return(), path.origin)
+
+
+def _keep_source_address(draft: Draft, path: ReturnPath, tagged: list[Match]) -> None:
+    """Override MASQUERADE with a NAT rule that changes nothing. The first NAT decision is final, in every table."""
     for name, transport in TRANSPORTS.items():
-        matches = [transport, *remembered[0]]
-        draft.add(("nat", POSTROUTING_CHAIN), f"post.return-path.keep-{name}", matches, KEEP_SOURCE, field)
-    if path.keeps_port and not draft.facts.has_clash_modules:
-        _assign_upstream_zone(draft, path)
+        matches = [transport, *tagged]
+        draft.add(("nat", POSTROUTING_CHAIN), f"post.return-path.keep-{name}", matches, KEEP_SOURCE, path.origin)
 
 
 def _accept_looped_replies(draft: Draft, mark: Mark, field: str) -> None:
-    """Since version 28, Docker drops all that arrives for a container's address from elsewhere than its bridge.
+    """Accept marked replies on lo before Docker's rules see them.
 
+    Since version 28, Docker drops packets for a container's address unless they arrive on its bridge.
     A reply on lo already has its conntrack entry, and goes to the proxy. In nftables, no table can overrule a drop.
     """
     looped = [Interface("in", ("lo",)), has_mark(mark), in_direction("REPLY")]
@@ -80,8 +117,11 @@ def _accept_looped_replies(draft: Draft, mark: Mark, field: str) -> None:
     draft.limit_last_to_iptables(("raw", PREROUTING_CHAIN))
 
 
-def _memory(path: ReturnPath, mark: Mark) -> tuple[list[Target], list[list[Match]]]:
-    """Return the targets that remember a connection, and the ways to recognise one. The first finds every new one."""
+def _connection_tags(path: ReturnPath, mark: Mark) -> tuple[list[Target], list[list[Match]]]:
+    """Return the targets that tag a connection, and the alternative matches for a tagged connection.
+
+    The first alternative matches every connection that these targets tag. A second one matches older connections.
+    """
     by_mark = SetConnectionMark(mark.number, mark.mask)
     if not path.uses_label:
         return [by_mark], [[has_connection_mark(mark)]]
@@ -95,30 +135,44 @@ def _memory(path: ReturnPath, mark: Mark) -> tuple[list[Target], list[list[Match
 
 
 def mark_application_replies(draft: Draft) -> None:
-    """Do the same for the sidecar's connections to the application in its pod (``inbound.originalSource``)."""
-    spec = draft.spec
-    field = "inbound.originalSource"
-    mark = spec.marks.inbound_mark
-    reply: list[Match] = [has_connection_mark(mark), in_direction("REPLY")]
-    if preserves_source(spec):
-        marked: list[Match] = [TCP, has_mark(mark)]
-        save = SaveMark(packet_mask=mark.mask, connection_mask=mark.mask)
-        restore = RestoreMark(packet_mask=mark.mask, connection_mask=mark.mask)
-        draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, save, field)
-        draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), field)
-        draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", [TCP, *reply], restore, field)
-        # Skip the nat rules too, or they could redirect the sidecar's connection back to the sidecar.
-        draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), field)
-    if spec.inbound.udp_active and spec.inbound.original_source and draft.intent.return_path is None:
-        remember = SetConnectionMark(mark.number, mark.mask)
-        for suffix, identity_field, from_sidecar in sidecar_identities(spec):  # Envoy sets no mark on UDP sockets
-            matches = [UDP, in_state("NEW"), from_sidecar, FROM_ELSEWHERE]
-            draft.add(("mangle", OUTPUT_CHAIN), f"out.udp.source-{suffix}", matches, remember, identity_field)
-        draft.add(("mangle", OUTPUT_CHAIN), "out.udp.reply", [UDP, *reply], set_mark(mark), field)
+    """Mark the replies of the application in the sidecar's pod for local delivery (``inbound.originalSource``)."""
+    inbound = draft.spec.inbound
+    if preserves_source(draft.spec):
+        _mark_tcp_replies(draft)
+    if inbound.udp_active and inbound.original_source and draft.intent.return_path is None:
+        _mark_udp_replies(draft)
+
+
+def _mark_tcp_replies(draft: Draft) -> None:
+    """Copy the mark of the sidecar's socket to its connection, and from there to the replies."""
+    mark = draft.spec.marks.inbound_mark
+    marked: list[Match] = [TCP, has_mark(mark)]
+    reply: list[Match] = [TCP, has_connection_mark(mark), in_direction("REPLY")]
+    save = SaveMark(packet_mask=mark.mask, connection_mask=mark.mask)
+    restore = RestoreMark(packet_mask=mark.mask, connection_mask=mark.mask)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.save", marked, save, INBOUND_FIELD)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), INBOUND_FIELD)
+    draft.add(("mangle", OUTPUT_CHAIN), "out.original-source.restore", reply, restore, INBOUND_FIELD)
+    # Skip the nat rules too, or they could redirect the sidecar's connection back to the sidecar.
+    draft.add(("nat", OUTPUT_CHAIN), "out.original-source.done", marked, Return(), INBOUND_FIELD)
+
+
+def _mark_udp_replies(draft: Draft) -> None:
+    """Recognise the sidecar's flows by their foreign source address, because Envoy sets no mark on UDP sockets."""
+    mark = draft.spec.marks.inbound_mark
+    remember = SetConnectionMark(mark.number, mark.mask)
+    for suffix, identity_field, from_sidecar in sidecar_identities(draft.spec):
+        matches = [UDP, in_state("NEW"), from_sidecar, FROM_ELSEWHERE]
+        draft.add(("mangle", OUTPUT_CHAIN), f"out.udp.source-{suffix}", matches, remember, identity_field)
+    reply: list[Match] = [UDP, has_connection_mark(mark), in_direction("REPLY")]
+    draft.add(("mangle", OUTPUT_CHAIN), "out.udp.reply", reply, set_mark(mark), INBOUND_FIELD)
 
 
 def _require_transparent_socket(draft: Draft, replies: list[list[Match]], field: str) -> None:
-    """In IPv6, any user can send from a foreign address with IP_FREEBIND. With the replies, they could pose as it."""
+    """Drop IPv6 replies to a socket that isn't transparent.
+
+    In IPv6, any user can send from a foreign address with IP_FREEBIND. With the replies, they could pose as its owner.
+    """
     chain: tuple[TableName, str] = ("mangle", REPLY_CHAIN)
     for reply in replies:
         draft.add(("mangle", PREROUTING_CHAIN), "in.return-path.check", reply, Jump(REPLY_CHAIN), field, family=6)
@@ -128,9 +182,9 @@ def _require_transparent_socket(draft: Draft, replies: list[list[Match]], field:
 
 
 def _assign_upstream_zone(draft: Draft, path: ReturnPath) -> None:
-    """With ``originalPort``, both of the proxy's connections have the same addresses and ports. Keep them apart.
+    """Put the proxy's connection to the server in its own zone, on a kernel that can't load ``port_clash``'s rules.
 
-    ``port_clash`` does that better, if the kernel can load its rules.
+    With ``originalPort``, it has the same addresses and ports as the client's connection.
     """
     field = path.origin
     chain: tuple[TableName, str] = ("raw", UPSTREAM_CHAIN)
