@@ -9,12 +9,12 @@ import grp
 import os
 import pwd
 import sys
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from meshnet import __version__
 from meshnet.core.compiler.istio.known_bugs import known_bug_warnings
-from meshnet.core.compiler.pipeline import compile_spec
+from meshnet.core.compiler.pipeline import compile_spec, resolve_families
 from meshnet.core.kernel.facts import gather_facts
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, NamespaceRef, missing_capabilities, open_namespace
 from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, MeshnetError, UsageError, describe_error
@@ -24,10 +24,7 @@ from meshnet.core.model.ports import parse_port
 from meshnet.core.reconciler.reconcile import reconcile
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.core.render.plan import render
-from meshnet.core.spec.dialects.istio import (
-    IdLookup,
-    ignored_item_warnings,
-)
+from meshnet.core.spec.dialects.istio import IdLookup, ignored_item_warnings
 from meshnet.init.flags import (
     BACKEND_BY_BINARY,
     VARIABLE_BY_OPTION,
@@ -38,6 +35,9 @@ from meshnet.init.flags import (
     parse_settings,
     validate_choices,
 )
+
+if TYPE_CHECKING:
+    from meshnet.probe.validation import Validation
 
 EXIT_VALIDATION_FAILED = 126
 """istio-iptables uses this exit code, and tools that monitor pod start-up look for it."""
@@ -115,13 +115,7 @@ def _dispatch(settings: Settings) -> int:
         return _clean_up(settings, namespace_ref, output_format)
     request = _Request(settings)
     if print_spec:
-        from meshnet.core.kernel.process.site_packages import make_importable
-
-        make_importable("yaml")
-        from meshnet.core.spec.dump import to_yaml
-
-        request.build_spec(_read_facts(namespace_ref))
-        print(to_yaml(request.spec), end="")
+        _print_spec(request, namespace_ref)
         return EXIT_OK
     report = _apply(request, namespace_ref, output_format)
     code = EXIT_OK
@@ -164,31 +158,47 @@ class _Request:
             )
 
 
+def _print_spec(request: _Request, namespace_ref: NamespaceRef) -> None:
+    from meshnet.core.kernel.process.site_packages import make_importable
+
+    make_importable("yaml")
+    from meshnet.core.spec.dump import to_yaml
+
+    request.build_spec(_read_facts(namespace_ref))
+    print(to_yaml(request.spec), end="")
+
+
 def _apply(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     """Install the rules, honouring --dry-run and --skip-rule-apply, and return the report for JSON output."""
     settings = request.settings
-    dry_run = settings.flag("dry-run")
-    unprivileged_dry_run = dry_run and bool(missing_capabilities(("CAP_NET_ADMIN",)))
-    if settings.flag("skip-rule-apply") or unprivileged_dry_run:
-        request.build_spec(_read_facts(namespace_ref))  # validates the flags and sets request.spec
-        if settings.flag("skip-rule-apply"):
-            return {"profile": request.spec.profile}
+    if settings.flag("skip-rule-apply"):
+        request.build_spec(_read_facts(namespace_ref))  # validates the flags
+        report = {}
+    elif settings.flag("dry-run"):
+        report = _preview_rules(request, namespace_ref, output_format)
+    else:
+        report = _write_rules(request, namespace_ref, output_format)
+    return {"profile": request.spec.profile} | report
+
+
+def _write_rules(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
+    with _open_session(request.settings, namespace_ref, request.build_spec) as session:
+        request.print_warnings()
+        receipt = session.apply(request.spec, rewrite=request.settings.flag("force-apply"))
+        return _report_changes(session, receipt.changes, output_format, f"applied, profile {request.spec.profile}")
+
+
+def _preview_rules(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
+    if missing_capabilities(("CAP_NET_ADMIN",)):
+        request.build_spec(_read_facts(namespace_ref))
         request.print_warnings()
         _log("note: cannot read the current rules without CAP_NET_ADMIN; showing the changes for an empty namespace")
-        changes = _changes_for_empty_namespace(request)
-        return {"profile": request.spec.profile} | _report_dry_run("iptables", changes, output_format)
-    with _open_session(settings, namespace_ref, request) as session:  # also sets request.spec
+        return _report_dry_run("iptables", _changes_for_empty_namespace(request), output_format)
+    with _open_session(request.settings, namespace_ref, request.build_spec) as session:
         request.print_warnings()
-        if dry_run:
-            changes = session.preview(request.spec)
-            _log_session_info(session)
-            report = _report_dry_run(session.backend, changes, output_format) | _session_info(session)
-        else:
-            receipt = session.apply(request.spec, rewrite=settings.flag("force-apply"))
-            report = _report_changes(
-                session, receipt.changes, output_format, f"applied, profile {request.spec.profile}"
-            )
-    return {"profile": request.spec.profile} | report
+        changes = session.preview(request.spec)
+        _log_session_info(session)
+        return _report_dry_run(session.backend, changes, output_format) | _session_info(session)
 
 
 def _changes_for_empty_namespace(request: _Request) -> ChangeSet:
@@ -217,21 +227,23 @@ def _clean_up(settings: Settings, namespace_ref: NamespaceRef, output_format: st
     return EXIT_OK
 
 
-def _open_session(settings: Settings, namespace_ref: NamespaceRef, request: _Request | None = None) -> Session:
+def _open_session(
+    settings: Settings, namespace_ref: NamespaceRef, on_facts: Callable[[Facts], None] | None = None
+) -> Session:
     """Open a session on the namespace. The session treats rules left by istio-iptables as meshnet's own.
 
-    If ``request`` is given, its spec is built as soon as the session has inspected the namespace.
+    ``on_facts`` is called as soon as the session has inspected the namespace.
     """
     backend = _backend(settings)
     traced = settings.flag("iptables-trace-logging")
-    return Session(
-        namespace_ref, backend, adopting=True, traced=traced, on_facts=request.build_spec if request else None
-    )
+    return Session(namespace_ref, backend, adopting=True, traced=traced, on_facts=on_facts)
 
 
 def _backend(settings: Settings) -> BackendOption:
     """Return the requested backend. As in istio-iptables, --native-nftables overrides --force-iptables-binary."""
-    return "nftables" if settings.flag("native-nftables") else BACKEND_BY_BINARY[settings.text("force-iptables-binary")]
+    if settings.flag("native-nftables"):
+        return "nftables"
+    return BACKEND_BY_BINARY[settings.text("force-iptables-binary")]
 
 
 def _report_dry_run(backend: str, changes: ChangeSet, output_format: str) -> dict[str, Any]:
@@ -249,11 +261,17 @@ def _report_dry_run(backend: str, changes: ChangeSet, output_format: str) -> dic
 def _report_changes(session: Session, changes: ChangeSet, output_format: str, action: str) -> dict[str, Any]:
     """Return the JSON report for completed changes. In text mode, also print a summary that starts with ``action``."""
     _log_session_info(session)
-    count = len(changes.differences)
     if output_format == "text":
-        summary = f"{action}: {count} change{'s' if count != 1 else ''}"
-        print("nothing to do: already up to date" if changes.empty else summary)
+        print(_summary(changes, action))
     return {"changed": not changes.empty, "differences": list(changes.differences)} | _session_info(session)
+
+
+def _summary(changes: ChangeSet, action: str) -> str:
+    if changes.empty:
+        return "nothing to do: already up to date"
+    count = len(changes.differences)
+    noun = "change" if count == 1 else "changes"
+    return f"{action}: {count} {noun}"
 
 
 def _session_info(session: Session) -> dict[str, Any]:
@@ -274,20 +292,7 @@ def _log_session_info(session: Session) -> None:
 
 def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str) -> dict[str, Any]:
     """Check that connections are redirected (--run-validation), print the results and return the JSON report."""
-    from meshnet.probe.validation import validate
-
-    settings = request.settings
-    spec = request.spec
-    families = request.facts.families if spec.families == "auto" else spec.families
-    port = settings.parse("iptables-probe-port", parse_port, DEFAULT_PROBE_PORT)
-    timeout = settings.parse("probe-timeout", parse_duration, DEFAULT_PROBE_TIMEOUT_SECONDS)
-    if settings.is_injected and settings.flag("skip-rule-apply") and namespace_ref == CURRENT_NAMESPACE:
-        from meshnet.probe.istio_validation import validate_like_istio
-
-        is_ipv6_only = request.facts.global_ipv6 and not request.facts.global_ipv4
-        validation = validate_like_istio(spec, 6 if is_ipv6_only else 4, probe_port=port, wait=timeout)
-    else:
-        validation = validate(namespace_ref, spec, families, probe_port=port, wait=timeout)
+    validation = _make_test_connections(request, namespace_ref)
     for result in validation.families:
         if not result.redirected:
             _log(f"validation failed, IPv{result.family}: {result.message}")
@@ -304,6 +309,24 @@ def _validate(request: _Request, namespace_ref: NamespaceRef, output_format: str
     return {"redirected": validation.redirected, "families": outcomes}
 
 
+def _make_test_connections(request: _Request, namespace_ref: NamespaceRef) -> Validation:
+    """Test the rules in each family. In place of istio-validation, make only the connection that it would make."""
+    settings = request.settings
+    facts = request.facts
+    port = settings.parse("iptables-probe-port", parse_port, DEFAULT_PROBE_PORT)
+    timeout = settings.parse("probe-timeout", parse_duration, DEFAULT_PROBE_TIMEOUT_SECONDS)
+    is_validation_container = settings.is_injected and settings.flag("skip-rule-apply")
+    if is_validation_container and namespace_ref == CURRENT_NAMESPACE:
+        from meshnet.probe.istio_validation import validate_like_istio
+
+        is_ipv6_only = facts.global_ipv6 and not facts.global_ipv4
+        return validate_like_istio(request.spec, 6 if is_ipv6_only else 4, probe_port=port, wait=timeout)
+    from meshnet.probe.validation import validate
+
+    families = resolve_families(request.spec, facts)
+    return validate(namespace_ref, request.spec, families, probe_port=port, wait=timeout)
+
+
 def _target_namespace(settings: Settings) -> NamespaceRef:
     """Return the namespace to configure: the one in --network-namespace, or else the current one."""
     path_or_name = settings.text("network-namespace")
@@ -311,7 +334,9 @@ def _target_namespace(settings: Settings) -> NamespaceRef:
         raise UsageError("--cni-mode (CNI_MODE) requires --network-namespace (NETWORK_NAMESPACE)")
     if not path_or_name:
         return CURRENT_NAMESPACE
-    return NamespaceRef("path" if path_or_name.startswith("/") else "name", path_or_name)
+    if path_or_name.startswith("/"):
+        return NamespaceRef("path", path_or_name)
+    return NamespaceRef("name", path_or_name)
 
 
 def _read_facts(namespace_ref: NamespaceRef) -> Facts:

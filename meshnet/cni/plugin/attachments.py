@@ -93,11 +93,11 @@ class AttachmentStore:
 
     def find(self, network: str, container: str, interface: str) -> Attachment | None:
         """Return the record of an attachment, or None if it has no valid record."""
-        records = (
-            self._read(f"{self.directory}/{network}/{name}")
-            for name in self._record_names(network, container, interface)
-        )
-        return next((record for record in records if record is not None), None)
+        for name in self._record_names(network, container, interface):
+            record = self._read(f"{self.directory}/{network}/{name}")
+            if record is not None:
+                return record
+        return None
 
     def delete(self, network: str, container: str, interface: str) -> None:
         """Delete the record of an attachment.

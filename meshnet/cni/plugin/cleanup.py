@@ -90,12 +90,23 @@ def _live_attachments(config: Config) -> set[tuple[str, str]]:
     Raises CniError if the list is malformed or missing. Assuming an empty list instead would make GC delete every
     record.
     """
-    key = next((key for key in ATTACHMENT_LIST_KEYS if key in config.raw), "")
-    if not key:
-        raise CniError(BAD_CONFIG, f'the GC request has no "{ATTACHMENT_LIST_KEYS[0]}" list')
-    entries = [] if config.raw[key] is None else config.raw[key]  # Go encodes an empty list as null
-    is_object_list = isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
-    pairs = [(entry.get("containerID"), entry.get("ifname")) for entry in entries] if is_object_list else []
-    if not is_object_list or not all(isinstance(field, str) for pair in pairs for field in pair):
-        raise CniError(BAD_CONFIG, f"{key} must be a list of objects with containerID and ifname")
-    return {(str(container), str(interface)) for container, interface in pairs}
+    for key in ATTACHMENT_LIST_KEYS:
+        if key in config.raw:
+            return _parse_attachment_list(key, config.raw[key])
+    raise CniError(BAD_CONFIG, f'the GC request has no "{ATTACHMENT_LIST_KEYS[0]}" list')
+
+
+def _parse_attachment_list(key: str, entries: object) -> set[tuple[str, str]]:
+    if entries is None:
+        return set()  # Go encodes an empty list as null
+    malformed = CniError(BAD_CONFIG, f"{key} must be a list of objects with containerID and ifname")
+    if not isinstance(entries, list):
+        raise malformed
+    attachments = set()
+    for entry in entries:
+        match entry:
+            case {"containerID": str(container), "ifname": str(interface)}:
+                attachments.add((container, interface))
+            case _:
+                raise malformed
+    return attachments

@@ -43,12 +43,31 @@ MAX_TYPO_CHECKS = 100
 """How many unknown keys are checked for typos. Checking 100,000 would take minutes."""
 
 PLUGIN_KEYS = (
-    *("interception", "kubernetes", "excludeNamespaces", "logLevel", "logFile", "stateDir"),
-    *("removeRulesOnDelete", "backend"),
+    "interception",
+    "kubernetes",
+    "excludeNamespaces",
+    "logLevel",
+    "logFile",
+    "stateDir",
+    "removeRulesOnDelete",
+    "backend",
 )
 STANDARD_KEYS = (
-    *("cniVersion", "name", "type", "prevResult", "runtimeConfig", "capabilities", "args", "dns", "ipMasq"),
-    *("disableCheck", "cniVersions", "cni.dev/valid-attachments", "cni.dev/attachments", "plugins", "disableGC"),
+    "cniVersion",
+    "name",
+    "type",
+    "prevResult",
+    "runtimeConfig",
+    "capabilities",
+    "args",
+    "dns",
+    "ipMasq",
+    "disableCheck",
+    "cniVersions",
+    "cni.dev/valid-attachments",
+    "cni.dev/attachments",
+    "plugins",
+    "disableGC",
 )
 """Keys set by runtimes and configuration lists (CNI specification, section 1)."""
 
@@ -119,14 +138,12 @@ def parse_config(verb: str, raw: Mapping[str, Any]) -> Config:
     basic_config = _parse_basic_settings(raw, str(version), network if has_valid_name else "")
     try:
         require_version(verb, get_cni_version(raw))
+        if not network:
+            raise CniError(BAD_CONFIG, 'the network configuration has no "name"')
         if not has_valid_name:
-            if not network:
-                raise CniError(BAD_CONFIG, 'the network configuration has no "name"')
             allowed_characters = "letters, digits, '_', '.' and '-', starting with a letter or digit"
-            raise CniError(
-                BAD_CONFIG,
-                f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} characters ({allowed_characters})",
-            )
+            message = f"invalid network name: use up to {MAX_NETWORK_NAME_LENGTH} characters ({allowed_characters})"
+            raise CniError(BAD_CONFIG, message)
         return _parse_all_settings(basic_config, raw)
     except CniError as error:
         if verb != "DEL":
@@ -164,8 +181,6 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
     kubernetes = raw.get("kubernetes")
     if interception is not None and not isinstance(interception, dict):
         raise CniError(BAD_CONFIG, '"interception" must be a JSON object, such as {"inbound": {"mode": "redirect"}}')
-    if kubernetes is not None and not isinstance(kubernetes, dict):
-        raise CniError(BAD_CONFIG, '"kubernetes" must be a JSON object, such as {"kubeconfig": "/path/to/file"}')
     config = replace(
         basic_config,
         interception=interception,
@@ -173,14 +188,7 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
         backend=raw.get("backend", "auto"),
     )
     if kubernetes is not None:
-        kubeconfig = kubernetes.get("kubeconfig")
-        agent = kubernetes.get("agent", DEFAULT_AGENT)
-        if not _is_absolute_path(kubeconfig):
-            raise CniError(BAD_CONFIG, "kubernetes.kubeconfig must be an absolute path")
-        agent_namespace, _, agent_name = str(agent).partition("/")
-        if not isinstance(agent, str) or not agent_namespace or not agent_name:
-            raise CniError(BAD_CONFIG, "kubernetes.agent must be NAMESPACE/NAME, such as kube-system/meshnet-cni")
-        return replace(config, kubeconfig=kubeconfig, agent=agent)
+        return _with_kubernetes_settings(config, kubernetes)
     if interception is None and config.annotations is None:
         raise CniError(
             BAD_CONFIG,
@@ -189,6 +197,20 @@ def _parse_all_settings(basic_config: Config, raw: Mapping[str, Any]) -> Config:
             f'set "kubernetes.kubeconfig" or enable {ANNOTATIONS_CAPABILITY} in "capabilities"',
         )
     return config
+
+
+def _with_kubernetes_settings(config: Config, kubernetes: object) -> Config:
+    """Return ``config`` with the settings of the "kubernetes" object. Raises CniError if they are invalid."""
+    if not isinstance(kubernetes, dict):
+        raise CniError(BAD_CONFIG, '"kubernetes" must be a JSON object, such as {"kubeconfig": "/path/to/file"}')
+    kubeconfig = kubernetes.get("kubeconfig")
+    if not _is_absolute_path(kubeconfig):
+        raise CniError(BAD_CONFIG, "kubernetes.kubeconfig must be an absolute path")
+    agent = kubernetes.get("agent", DEFAULT_AGENT)
+    agent_namespace, _, agent_name = str(agent).partition("/")
+    if not isinstance(agent, str) or not agent_namespace or not agent_name:
+        raise CniError(BAD_CONFIG, "kubernetes.agent must be NAMESPACE/NAME, such as kube-system/meshnet-cni")
+    return replace(config, kubeconfig=kubeconfig, agent=agent)
 
 
 def _validate_scalars(raw: Mapping[str, Any]) -> None:

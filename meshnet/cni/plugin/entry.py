@@ -22,7 +22,7 @@ from meshnet.cni.protocol import (
     parse_request,
 )
 from meshnet.core.model.errors import CniError
-from meshnet.core.spec.jsontext import decode, encode
+from meshnet.core.spec.jsontext import encode
 
 STDIN_FD = 0
 STDOUT_FD = 1
@@ -50,7 +50,8 @@ def run() -> None:
         os._exit(_print_version_or_usage(sys.argv[1:]))
     if os.environ.get("CNI_COMMAND") not in ("VERSION", "DEL"):
         limit_memory()
-    _reply_and_exit(*handle_request(os.environ, read_input))
+    code, reply = handle_request(os.environ, read_input)
+    _reply_and_exit(code, reply)
 
 
 def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], bytes]) -> tuple[int, str]:
@@ -65,10 +66,9 @@ def handle_request(environment: Mapping[str, str], read_stdin: Callable[[], byte
         request = parse_request(environment)
         if request.verb == "VERSION":
             return 0, _version_reply(read_stdin)
-        with Deadline(request.verb, TIMEOUT_SECONDS, give_up=lambda: _reply_and_exit(1, _timeout_reply(request.verb))):
+        with Deadline(request.verb, TIMEOUT_SECONDS, give_up=lambda: _give_up(request.verb)):
             raw_config = decode_config(read_stdin())
-            requested_version = get_cni_version(raw_config)
-            version = requested_version if requested_version in SUPPORTED_VERSIONS else LATEST_VERSION
+            version = _reply_version(raw_config)
             return 0, _dispatch(request, raw_config)
     except BaseException as error:  # the runtime expects a JSON error, not a traceback
         return 1, _error_reply(error, version)
@@ -105,33 +105,33 @@ def _dispatch(request: Request, raw_config: dict[str, Any]) -> str:
 
 def _version_reply(read_stdin: Callable[[], bytes]) -> str:
     """Return the JSON reply to VERSION. It echoes the request's ``cniVersion`` if that is supported (CNI section 5)."""
-    version: object = None
     try:
         with Deadline("VERSION", VERSION_TIMEOUT_SECONDS):
-            config = decode(read_stdin().decode("utf-8"))
-        version = config.get("cniVersion") if isinstance(config, dict) else None
-    except (CniError, ValueError):
-        pass  # the oldest runtimes send nothing
-    return encode(
-        {
-            "cniVersion": version if version in SUPPORTED_VERSIONS else LATEST_VERSION,
-            "supportedVersions": list(SUPPORTED_VERSIONS),
-        }
-    )
+            version = _reply_version(decode_config(read_stdin()))
+    except CniError:
+        version = LATEST_VERSION  # the oldest runtimes send nothing
+    return encode({"cniVersion": version, "supportedVersions": list(SUPPORTED_VERSIONS)})
+
+
+def _reply_version(raw_config: dict[str, Any]) -> str:
+    """Return the CNI version to reply in: the requested one if it is supported, and otherwise the latest."""
+    requested = get_cni_version(raw_config)
+    return requested if requested in SUPPORTED_VERSIONS else LATEST_VERSION
 
 
 def _error_reply(error: BaseException, version: str) -> str:
     """Format an exception as a CNI error object in JSON."""
     cni_error = to_cni_error(error)
-    details = {"details": cni_error.detail} if cni_error.detail else {}
-    return encode({"cniVersion": version, "code": cni_error.code, "msg": cni_error.message, **details})
+    reply = {"cniVersion": version, "code": cni_error.code, "msg": cni_error.message}
+    if cni_error.detail:
+        reply["details"] = cni_error.detail
+    return encode(reply)
 
 
-def _timeout_reply(verb: str) -> str:
-    """Return the error reply for a request that timed out and could not be rolled back in time."""
-    return _error_reply(
-        CniError(TRY_LATER, f"{verb} timed out, and the rollback of its changes also timed out"), LATEST_VERSION
-    )
+def _give_up(verb: str) -> NoReturn:
+    """Reply with an error and exit, for a request that timed out and could not be rolled back in time."""
+    error = CniError(TRY_LATER, f"{verb} timed out, and the rollback of its changes also timed out")
+    _reply_and_exit(1, _error_reply(error, LATEST_VERSION))
 
 
 def _reply_and_exit(code: int, reply: str) -> NoReturn:
@@ -139,7 +139,8 @@ def _reply_and_exit(code: int, reply: str) -> NoReturn:
     try:
         unwritten = memoryview(reply.encode("ascii"))
         while unwritten:
-            unwritten = unwritten[os.write(STDOUT_FD, unwritten) :]
+            written = os.write(STDOUT_FD, unwritten)
+            unwritten = unwritten[written:]
     except OSError:
         code = 1  # the runtime closed the pipe
     os._exit(code)  # skip interpreter shutdown, which would add about 10% to the run time
@@ -150,6 +151,8 @@ def _print_version_or_usage(arguments: list[str]) -> int:
     if arguments in (["--version"], ["-V"]):
         os.write(STDOUT_FD, f"meshnet-cni, version {__version__}\n".encode())
         return 0
-    is_help = arguments in (["--help"], ["-h"])
-    os.write(STDOUT_FD if is_help else STDERR_FD, f"{USAGE}\n".encode())
-    return 0 if is_help else 2
+    if arguments in (["--help"], ["-h"]):
+        os.write(STDOUT_FD, f"{USAGE}\n".encode())
+        return 0
+    os.write(STDERR_FD, f"{USAGE}\n".encode())
+    return 2

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 def require_mapped_uids_and_gids(spec: Spec) -> None:
     """Raise UnsupportedError listing every uid and gid in the spec that this user namespace does not map."""
     problems = []
-    for kind in ("uid", "gid"):
+    for kind, id_ranges in (("uid", _uid_ranges(spec)), ("gid", _gid_ranges(spec))):
         id_map = _read_id_map(kind)
-        for field, first, last in _id_ranges(spec, kind):
+        for field, first, last in id_ranges:
             if not _is_range_mapped(id_map, first, last):
                 ids = str(first) if first == last else f"{first}-{last}"
                 problems.append(f"{field} {ids}: id not mapped in the pod's user namespace")
@@ -29,17 +29,24 @@ def require_mapped_uids_and_gids(spec: Spec) -> None:
         )
 
 
-def _id_ranges(spec: Spec, kind: str) -> Iterator[tuple[str, int, int]]:
-    """Yield (spec field, first id, last id) for each id range in the spec. ``kind`` is "uid" or "gid"."""
-    if kind == "uid":
-        yield from (("sidecar.uids", uid, uid) for uid in spec.sidecar.uids)
-        for exclusion in spec.outbound.exclude_users:
-            yield from (("outbound.excludeUsers", ids.first, ids.last) for ids in exclusion.uids)
-        return
-    yield from (("sidecar.gids", gid, gid) for gid in spec.sidecar.gids)
-    groups = () if spec.outbound.groups == "*" else spec.outbound.groups
-    yield from (("outbound.groups", gid, gid) for gid in groups)
-    yield from (("outbound.excludeGroups", gid, gid) for gid in spec.outbound.exclude_groups)
+def _uid_ranges(spec: Spec) -> Iterator[tuple[str, int, int]]:
+    """Yield (spec field, first id, last id) for each user or range of users in the spec."""
+    for uid in spec.sidecar.uids:
+        yield "sidecar.uids", uid, uid
+    for exclusion in spec.outbound.exclude_users:
+        for uids in exclusion.uids:
+            yield "outbound.excludeUsers", uids.first, uids.last
+
+
+def _gid_ranges(spec: Spec) -> Iterator[tuple[str, int, int]]:
+    """Yield (spec field, first id, last id) for each group in the spec."""
+    for gid in spec.sidecar.gids:
+        yield "sidecar.gids", gid, gid
+    if spec.outbound.groups != "*":
+        for gid in spec.outbound.groups:
+            yield "outbound.groups", gid, gid
+    for gid in spec.outbound.exclude_groups:
+        yield "outbound.excludeGroups", gid, gid
 
 
 def _is_range_mapped(id_map: list[tuple[int, int, int]], first: int, last: int) -> bool:

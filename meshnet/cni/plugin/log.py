@@ -55,19 +55,22 @@ class Logger:
         """Log one line, truncated and with unprintable characters escaped."""
         if LOG_LEVELS.index(level) < self._min_level:
             return
-        truncated = line if len(line) <= MAX_LINE_LENGTH else line[: MAX_LINE_LENGTH - 1] + "…"
-        escaped = truncated
-        if not truncated.isprintable():
-            escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in truncated)
-        prefix = f"{self.prefix}: " if self.prefix else ""
-        message = f"{level}: {prefix}{escaped}\n"
+        if len(line) > MAX_LINE_LENGTH:
+            line = line[: MAX_LINE_LENGTH - 1] + "…"
+        if not line.isprintable():
+            line = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in line)
+        if self.prefix:
+            line = f"{self.prefix}: {line}"
+        message = f"{level}: {line}\n"
         _write(STDERR_FD, f"meshnet-cni: {message}")
-        if self._file:
-            try:
-                self._append_to_file(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {os.getpid()} {message}")
-            except OSError as error:
-                _write(STDERR_FD, f"meshnet-cni: warn: cannot write log file {self._file}: {error.strerror}\n")
-                self._file = ""
+        if not self._file:
+            return
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        try:
+            self._append_to_file(f"{timestamp} {os.getpid()} {message}")
+        except OSError as error:
+            _write(STDERR_FD, f"meshnet-cni: warn: cannot write log file {self._file}: {error.strerror}\n")
+            self._file = ""
 
     def _append_to_file(self, line: str) -> None:
         """Append a line to the log file, and rotate the file if it is full."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from meshnet.core.kernel.netfilter import detect, ipsets, nft, nft_table
 from meshnet.core.kernel.netlink.rtnetlink import RoutingState
 from meshnet.core.model.cidr import Family
-from meshnet.core.model.hooks import BUILT_IN_CHAINS
+from meshnet.core.model.hooks import BUILT_IN_CHAINS, PREROUTING_TABLES
 from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, ISTIO_TABLES
 from meshnet.core.model.observed.network import NetworkConfig, to_simulated_ipset
 from meshnet.core.model.plan import Plan
@@ -26,7 +26,7 @@ from meshnet.core.reconciler.unreadable import UnknownStateError, iptables_probl
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.iptables.parse import parse_iptables
 from meshnet.core.rules.nftables.nft_ruleset import to_rule_sets
-from meshnet.core.rules.ruleset import Rule, RuleSet, Table, merge_by_family
+from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table, merge_by_family
 from meshnet.simulate.chains import validate_rules
 
 LABEL = "the pod's rules"
@@ -37,22 +37,35 @@ def read_rules() -> dict[Family, RuleSet]:
     """Return the rules of both iptables variants, and of meshnet's and Istio's nftables tables."""
     states = detect.inspect_iptables()
     require_readable(list(iptables_problems(states, Plan(), any_backend=True)))
-    listings = tuple(list_tables(name for name, comment in nft_table.inet_tables() if _is_mesh_table(name, comment)))
-    require_readable(describe_unlisted(listings))
-    rule_sets = [
-        replace(rule_set, tables=tuple(map(_with_iptables_tproxy, rule_set.tables)))
-        for rule_set in to_rule_sets(listings, LABEL)
-    ]
-    for state in states:
-        parsed = (parse_iptables(dump.text, state.family, LABEL) for dump in state.variants)
-        tables = tuple(table for rule_set in parsed for table in _intercepting_tables(rule_set))
-        if len({table.name for table in tables}) < len(tables):
-            raise UnknownStateError("iptables-nft and iptables-legacy both have rules, and either could run first")
-        rule_sets.append(RuleSet(state.family, tables))
+    rule_sets = _read_mesh_tables()
+    rule_sets += map(_parse_iptables_variants, states)
     merged = merge_by_family(rule_sets)
     for rule_set in merged:
         validate_rules(rule_set, LABEL)
     return {rule_set.family: rule_set for rule_set in merged}
+
+
+def _read_mesh_tables() -> list[RuleSet]:
+    """Return the rules in meshnet's and Istio's nftables tables."""
+    names = [name for name, comment in nft_table.inet_tables() if _is_mesh_table(name, comment)]
+    listings = tuple(list_tables(names))
+    require_readable(describe_unlisted(listings))
+    rule_sets = []
+    for rule_set in to_rule_sets(listings, LABEL):
+        tables = tuple(_with_iptables_tproxy(table) for table in rule_set.tables)
+        rule_sets.append(replace(rule_set, tables=tables))
+    return rule_sets
+
+
+def _parse_iptables_variants(state: detect.FamilyState) -> RuleSet:
+    """Return one family's rules from iptables-nft and iptables-legacy together."""
+    tables: list[Table] = []
+    for dump in state.variants:
+        tables += _intercepting_tables(parse_iptables(dump.text, state.family, LABEL))
+    table_names = {table.name for table in tables}
+    if len(table_names) < len(tables):
+        raise UnknownStateError("iptables-nft and iptables-legacy both have rules, and either could run first")
+    return RuleSet(state.family, tuple(tables))
 
 
 def require_no_other_interception() -> None:
@@ -62,7 +75,8 @@ def require_no_other_interception() -> None:
     tables += [("ip6", name) for name in nft_table.tables(6) if name not in BUILT_IN_CHAINS]
     for family, name in tables:
         text = nft.begin_list(name, family).finish()
-        if not text.endswith("\n}\n") or INTERCEPTING_STATEMENT.search(text):
+        is_complete = text.endswith("\n}\n")
+        if not is_complete or INTERCEPTING_STATEMENT.search(text):
             raise UnknownStateError(f"table {family} {printable(name)} of another program may intercept traffic")
 
 
@@ -105,12 +119,18 @@ def _with_iptables_tproxy(table: Table) -> Table:
 def _intercepting_tables(rule_set: RuleSet) -> Iterator[Table]:
     """Yield the iptables tables without the pod's own firewall and source NAT, which repair can't judge."""
     for table in rule_set.tables:
-        hooks = ("PREROUTING", "OUTPUT") if table.name in ("raw", "mangle", "nat") else ()
-        chains = []
-        for chain in table.chains:
-            if chain.policy and chain.name not in hooks:
-                own = [index for index, rule in enumerate(chain.rules, 1) if rule.comment.startswith(COMMENT_PREFIX)]
-                chain = replace(chain, policy="ACCEPT", rules=chain.rules[: max(own, default=0)])
-            chains.append(chain)
-        if any(chain.policy == "DROP" or (chain.policy and chain.rules) for chain in chains):
-            yield replace(table, chains=tuple(chains))
+        chains = tuple(_intercepting_part(table, chain) for chain in table.chains)
+        built_in_chains = [chain for chain in chains if chain.policy]
+        if any(chain.rules or chain.policy == "DROP" for chain in built_in_chains):
+            yield replace(table, chains=chains)
+
+
+def _intercepting_part(table: Table, chain: Chain) -> Chain:
+    """Return the chain. A built-in chain that can't intercept traffic is cut off after meshnet's last rule."""
+    can_intercept = table.name in PREROUTING_TABLES and chain.name in ("PREROUTING", "OUTPUT")
+    if can_intercept or not chain.policy:
+        return chain
+    rules = list(chain.rules)
+    while rules and not rules[-1].comment.startswith(COMMENT_PREFIX):
+        rules.pop()
+    return replace(chain, policy="ACCEPT", rules=tuple(rules))

@@ -30,9 +30,7 @@ def require_prev_result(raw_config: Mapping[str, Any]) -> dict[str, Any]:
         require_version("ADD", version)  # rejects unsupported CNI versions
     for key in ("ips", "interfaces", "routes"):
         entries = result.get(key)
-        if entries is not None and not (
-            isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
-        ):
+        if entries is not None and not _is_object_list(entries):
             raise CniError(BAD_CONFIG, f"prevResult.{key} must be a list of objects")
     for key in ("ip4", "ip6"):
         if not isinstance(result.get(key) or {}, dict):
@@ -46,7 +44,9 @@ def convert_result(result: dict[str, Any], cni_version: str) -> dict[str, Any]:
     Only the addresses need converting: from CNI 0.3.0 they are in "ips", and before 1.0.0 each states its IP family.
     """
     if cni_version in VERSIONS_WITHOUT_IPS:
-        return {**(_without_ips(result) if result.get("ips") else result), "cniVersion": cni_version}
+        if result.get("ips"):
+            result = _without_ips(result)
+        return {**result, "cniVersion": cni_version}
     if result.get("cniVersion") in VERSIONS_WITHOUT_IPS and not result.get("ips"):
         result = _with_ips(result)
     converted = {**result, "cniVersion": cni_version}
@@ -60,20 +60,28 @@ def _without_ips(result: dict[str, Any]) -> dict[str, Any]:
     """Return a result in the format before CNI 0.3.0, which keeps only the first address of each family."""
     converted = {"dns": result["dns"]} if "dns" in result else {}
     for ip_entry in reversed(result["ips"]):
-        is_ipv6 = ":" in str(ip_entry.get("address"))
-        routes = [route for route in result.get("routes") or () if (":" in str(route.get("dst"))) == is_ipv6]
+        family = _family(ip_entry.get("address"))
+        routes = [route for route in result.get("routes") or () if _family(route.get("dst")) == family]
         fields = {"ip": ip_entry.get("address"), "gateway": ip_entry.get("gateway"), "routes": routes}
-        converted["ip6" if is_ipv6 else "ip4"] = {key: field for key, field in fields.items() if field}
+        converted[f"ip{family}"] = {key: field for key, field in fields.items() if field}
     return converted
 
 
 def _with_ips(result: dict[str, Any]) -> dict[str, Any]:
     """Return a result from before CNI 0.3.0 with "ips" and "routes"."""
-    converted: dict[str, Any] = {"ips": [], "routes": [], **({"dns": result["dns"]} if "dns" in result else {})}
-    for address in filter(None, (result.get("ip4"), result.get("ip6"))):
-        gateway = {"gateway": address["gateway"]} if "gateway" in address else {}
-        converted["ips"].append({"address": address.get("ip"), **gateway})
-        converted["routes"] += address["routes"] if isinstance(address.get("routes"), list) else []
+    converted: dict[str, Any] = {"ips": [], "routes": []}
+    if "dns" in result:
+        converted["dns"] = result["dns"]
+    for key in ("ip4", "ip6"):
+        address = result.get(key)
+        if not address:
+            continue
+        ip_entry = {"address": address.get("ip")}
+        if "gateway" in address:
+            ip_entry["gateway"] = address["gateway"]
+        converted["ips"].append(ip_entry)
+        if isinstance(address.get("routes"), list):
+            converted["routes"] += address["routes"]
     return converted
 
 
@@ -81,4 +89,12 @@ def _convert_address(ip_entry: dict[str, Any], include_family: bool) -> dict[str
     """Return an entry of "ips" with its "version" key (the IP family) added or removed."""
     if not include_family:
         return {key: field for key, field in ip_entry.items() if key != "version"}
-    return {"version": "6" if ":" in str(ip_entry.get("address", "")) else "4", **ip_entry}
+    return {"version": _family(ip_entry.get("address")), **ip_entry}
+
+
+def _family(cidr: object) -> str:
+    return "6" if ":" in str(cidr) else "4"
+
+
+def _is_object_list(entries: object) -> bool:
+    return isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)

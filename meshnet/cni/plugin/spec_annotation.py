@@ -68,11 +68,17 @@ def _node_lookups(data: Any) -> Iterator[str]:
     outbound = data.get("outbound") if isinstance(data, dict) else None
     if not isinstance(outbound, dict):
         return
-    users = outbound.get("users")
-    if users not in (None, "*") and not all(map(_is_numeric, users if isinstance(users, list) else [users])):
+    if _has_user_names(outbound.get("users")):
         yield f"{SPEC_ANNOTATION}.outbound.users: user names would be looked up on the node: use numeric ids"
     if outbound.get("cgroups") not in (None, "*", []):
         yield f"{SPEC_ANNOTATION}.outbound.cgroups: cgroups would be looked up on the node: remove this field"
+
+
+def _has_user_names(users: object) -> bool:
+    if users in (None, "*"):
+        return False
+    entries = users if isinstance(users, list) else [users]
+    return not all(_is_numeric(user) for user in entries)
 
 
 def _is_numeric(user: object) -> bool:

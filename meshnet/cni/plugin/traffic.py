@@ -154,7 +154,7 @@ def _is_in_use(family: Family, facts: Facts, routing: RoutingState) -> bool:
 
 
 def _was_set_up_for_ipv6(rules: dict[Family, RuleSet], routing: dict[Family, RoutingState]) -> bool:
-    """Istio adds ::6 to lo when it intercepts IPv6. meshnet's plugin intercepts both families by default."""
+    """Return whether lo has ::6, which Istio adds for IPv6, or the rules are meshnet's, which cover both families."""
     if 6 in routing and "::6/128" in routing[6].loopback:
         return True
     chains = (chain for rule_set in rules.values() for table in rule_set.tables for chain in table.chains)
@@ -168,15 +168,13 @@ def _references(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
         other = with_meshnet_profile(replace(spec, marks=replace(spec.marks, mask=MARK_MASK)))
     else:
         other = replace(spec, profile="istio", marks=replace(spec.marks, mask=FULL_MASK))
-    lacks_resolvers = spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
-    if not lacks_resolvers and not any(find_conflicts(other)):
+    if not _lacks_resolvers(spec, facts) and not any(find_conflicts(other)):
         yield rules_from_spec(other, facts=facts)
 
 
 def _references_of_0_5_0(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
     """Yield the rules without the exceptions for Istio's proxy, which 0.5.0 didn't make, if they differ."""
-    lacks_resolvers = spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
-    if spec.profile == "istio" or not spec.inbound.has_istio_proxy or lacks_resolvers:
+    if spec.profile == "istio" or not spec.inbound.has_istio_proxy or _lacks_resolvers(spec, facts):
         return
     exceptions = (
         spec.outbound.exclude_cidrs,
@@ -189,20 +187,18 @@ def _references_of_0_5_0(spec: Spec, facts: Facts) -> Iterator[LoadedRules]:
         yield rules_from_spec(replace(spec, inbound=replace(spec.inbound, validation_port=None)), facts=facts)
 
 
+def _lacks_resolvers(spec: Spec, facts: Facts) -> bool:
+    """Return whether DNS capture has no name servers, which only the istio profile accepts."""
+    return spec.dns.capture == "resolvers" and not (spec.dns.resolvers or facts.resolvers)
+
+
 def _compare_family(
     reference: LoadedRules, rules: RuleSet, routing: RoutingState, is_starting: bool
 ) -> InterceptionComparison:
-    assert reference.program is not None
-    # The proxy's connections need these two, but the comparison lets a socket use any address.
-    for entry in reference.program.loopback_addresses:
-        if entry.address.family == rules.family and str(entry.address) not in routing.loopback:
-            return InterceptionComparison("different", f"{entry.address} is not on lo")
-    # Replies from 127.0.0.1 need a policy rule, or the route_localnet that older versions set. The comparison sees only
-    # first packets, so check that here and hide the rule from it.
-    for rule in filter(_is_for_localhost_replies, reference.program.policy_rules):
-        has_rule = any(_is_for_localhost_replies(actual) and actual.table == rule.table for actual in routing.rules)
-        if rules.family == rule.family and not has_rule and not localnet.is_enabled():
-            return InterceptionComparison("different", "replies from 127.0.0.1 have no route")
+    """Compare what the pod's rules and the reference do with the first packet of each connection."""
+    if problem := _find_missing_routing(reference, rules.family, routing):
+        return InterceptionComparison("different", problem)
+    # The policy rules for localhost have just been checked, and can't be simulated.
     routing = replace(routing, rules=tuple(filterfalse(_is_for_localhost_replies, routing.rules)))
     network = simulated_network(reference, Packet(), PodSettings())
     network = replace(network, policy_rules=tuple(filterfalse(_is_for_localhost_replies, network.policy_rules)))
@@ -219,6 +215,23 @@ def _compare_family(
     return compare_interception(Side(expected, network), Side(rules, with_pod_routing(network, routing)))
 
 
+def _find_missing_routing(reference: LoadedRules, family: Family, routing: RoutingState) -> str | None:
+    """Describe a missing address or policy rule that the proxy's connections need.
+
+    The comparison would miss both, because it lets a socket use any address, and sees no replies.
+    """
+    assert reference.program is not None
+    for entry in reference.program.loopback_addresses:
+        if entry.address.family == family and str(entry.address) not in routing.loopback:
+            return f"{entry.address} is not on lo"
+    localhost_tables = {rule.table for rule in routing.rules if _is_for_localhost_replies(rule)}
+    for rule in filter(_is_for_localhost_replies, reference.program.policy_rules):
+        # Older versions set route_localnet instead of adding the rule.
+        if rule.family == family and rule.table not in localhost_tables and not localnet.is_enabled():
+            return "replies from 127.0.0.1 have no route"
+    return None
+
+
 def _is_for_localhost_replies(rule: PolicyRule) -> bool:
     expected = PolicyRule(4, None, rule.table, rule.priority, rule.protocol, source=LOOPBACK[4], incoming="lo")
     return replace(rule, message=b"", source_ports=None, ports=None) == expected
@@ -233,7 +246,7 @@ def _without(rule_set: RuleSet, *groups: str) -> RuleSet:
 
 
 def _without_clash_rules(rule_set: RuleSet, spec: Spec) -> RuleSet:
-    """Only meshnet's own chains lose rules, because a diff doesn't vouch for the others."""
+    """Remove the rules against the port clash from meshnet's own chains. A diff doesn't check the other chains."""
 
     def strip(table: Table, chain: Chain) -> Chain:
         is_own = chain.name.startswith(CHAIN_PREFIX) or table.name == f"inet {spec.nftables.table}"
