@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from typing import Any
 
 import click
 
 import meshnet
-from meshnet.api.pod_spec import load_pod_spec
+from meshnet.api.pod_spec import pod_spec
 from meshnet.cli import output
 from meshnet.cli.commands.apply import print_summary
 from meshnet.cli.options import backend_option, netns_options, output_option
+from meshnet.core.model import value
 from meshnet.core.model.errors import EXIT_NEGATIVE, EXIT_OK
+from meshnet.core.model.facts import NODE_VARIABLE
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.model.spec import Profile, Spec
 from meshnet.core.spec.dialects import linkerd
 from meshnet.core.spec.dialects.istio_annotations import NotIntercepted
-from meshnet.core.spec.dialects.load import load_kuma
+from meshnet.core.spec.dialects.load import load_kuma, parse_yaml, status_addresses
 from meshnet.core.spec.dump import to_document, to_yaml
 from meshnet.core.spec.schema import schema as spec_schema
 from meshnet.host.user_files import read_text, with_absolute_lists
@@ -72,7 +75,9 @@ def compile_command(
       meshnet compile --dialect kuma config.yaml
       meshnet compile --dialect linkerd -- -p 4143 -o 4140 -u 2102
     """
-    spec, extra_json_fields = _load_spec(arguments, dialect, pod, profile)
+    has_namespace = any(target_options.get(name) is not None for name in ("netns", "pid", "container"))
+    needs_node_addresses = not (print_spec or has_namespace or os.environ.get(NODE_VARIABLE))
+    spec, extra_json_fields = _load_spec(arguments, dialect, pod, profile, needs_node_addresses)
     if isinstance(spec, NotIntercepted):
         output.print_stderr(f"meshnet: not intercepted: {spec.reason}")
         output.print_result(extra_json_fields, output_format, text="")
@@ -93,8 +98,31 @@ def compile_command(
     return EXIT_OK
 
 
+def _load_pod(pod_file: str, profile: Profile | None, needs_node_addresses: bool) -> Spec | NotIntercepted:
+    """Return a pod's spec. With ``needs_node_addresses``, those in its status replace the excluded source ``node``."""
+    text, file_name = read_text(pod_file, "Pod")
+    pod = parse_yaml(text, file_name, "Pod", convert_scalars=True)
+    spec = pod_spec(pod, file_name, profile, lambda line: output.print_log(f"warning: {line}"))
+    if isinstance(spec, NotIntercepted) or not (needs_node_addresses and spec.inbound.excludes_node):
+        return spec
+    node_addresses = status_addresses(pod, "hostIP")
+    if node_addresses:
+        note = "the node's addresses come from the pod's status, but the node may reach the pod from another address"
+    else:
+        note = "the pod has no node yet, so the rule that excludes the node's connections is left out"
+    output.print_notes([f"{note}; to name the addresses, set {NODE_VARIABLE}"])
+    sources = [*spec.inbound.excluded_cidrs]
+    sources += [address for address in node_addresses if spec.families == "auto" or address.family in spec.families]
+    inbound = value.replace(spec.inbound, exclude_sources=tuple(dict.fromkeys(sources)))
+    return value.replace(spec, inbound=inbound)
+
+
 def _load_spec(
-    arguments: tuple[str, ...], dialect: str | None, pod_file: str | None, profile: Profile | None
+    arguments: tuple[str, ...],
+    dialect: str | None,
+    pod_file: str | None,
+    profile: Profile | None,
+    needs_node_addresses: bool,
 ) -> tuple[AnySpec | NotIntercepted, dict[str, Any]]:
     """Load the spec from a file, a Pod manifest or another mesh's settings.
 
@@ -104,8 +132,7 @@ def _load_spec(
         if arguments or dialect:
             other_input = f"--dialect {dialect}" if dialect else f"a spec ({arguments[0]})"
             raise meshnet.UsageError(f"cannot use both {other_input} and --pod ({pod_file})", hint="remove one of them")
-        text, file_name = read_text(pod_file, "Pod")
-        result = load_pod_spec(text, file_name, profile, lambda line: output.print_log(f"warning: {line}"))
+        result = _load_pod(pod_file, profile, needs_node_addresses)
         if isinstance(result, Spec):
             return result, {"intercepted": True}
         return result, {"intercepted": False, "reason": result.reason}

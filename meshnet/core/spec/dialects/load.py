@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from contextlib import suppress
+from typing import Any, Literal, TypeVar
 
 import yaml
 
-from meshnet.core.model.errors import SpecError
+from meshnet.core.model.cidr import ADDRESS_BITS, Cidr, parse_address
+from meshnet.core.model.errors import InvalidValue, SpecError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.spec import Profile, Spec
 from meshnet.core.model.text import printable
@@ -46,11 +48,25 @@ def load_istio_pod(
 
 def address_facts(pod: dict[str, Any]) -> Facts:
     """Return the address families in the pod's status. A pod that hasn't started has none."""
+    families = {address.family for address in status_addresses(pod, "podIP")}
+    return Facts(global_ipv4=4 in families, global_ipv6=6 in families)
+
+
+def status_addresses(pod: dict[str, Any], key: Literal["podIP", "hostIP"]) -> tuple[Cidr, ...]:
+    """Return the valid addresses of a pod or its node, from the field ``key`` of its status and from its plural."""
     status = pod.get("status")
-    entries = status.get("podIPs") if isinstance(status, dict) else None
-    entries = entries if isinstance(entries, list) else []
-    is_ipv6 = {":" in str(entry.get("ip")) for entry in entries if isinstance(entry, dict)}
-    return Facts(global_ipv4=False in is_ipv6, global_ipv6=True in is_ipv6)
+    if not isinstance(status, dict):
+        return ()
+    texts = [status.get(key)]
+    if isinstance(entries := status.get(f"{key}s"), list):
+        texts += [entry.get("ip") for entry in entries if isinstance(entry, dict)]
+    addresses = []
+    for text in texts:
+        if isinstance(text, str):
+            with suppress(InvalidValue):
+                family, number = parse_address(text)
+                addresses.append(Cidr(family, number, ADDRESS_BITS[family]))
+    return tuple(dict.fromkeys(addresses))
 
 
 def load_kuma(text: str, file_name: str) -> Translation:

@@ -71,6 +71,24 @@ def test_pod_with_the_meshnet_profile(run_cli: Any, write_file: Any) -> None:
     assert code == 0 and "MESHNET_PRE" in out and "ISTIO_" not in out
 
 
+@pytest.mark.parametrize(
+    ("status", "variable", "sources"),
+    [
+        ("{}", "", []),
+        ("{hostIP: 10.0.0.7, hostIPs: [{ip: 10.0.0.7}, {ip: 'fd00::7'}, {ip: x}, 1]}", "", ["10.0.0.7/32"]),
+        ("{hostIP: 10.0.0.7}", "10.0.0.8", ["10.0.0.8/32"]),
+    ],
+)
+def test_this_host_is_not_the_node_of_a_pod(run_cli, write_file, monkeypatch, status, variable, sources):
+    monkeypatch.setenv("MESHNET_NODE_IPS", variable)
+    spec = '{"families": ["ipv4"], "inbound": {"excludeSources": ["node"]}}'
+    file = write_file(f"metadata:\n  annotations:\n    meshnet/spec: '{spec}'\nstatus: {status}\n")
+    code, out, err = run_cli("compile", "--pod", file)
+    assert code == 0 and "MESHNET_NODE_IPS" in err
+    assert [line.split()[3] for line in out.splitlines() if "exclude.sources" in line] == sources
+    assert load_text(run_cli("compile", "--pod", file, "--print-spec")[1], "printed").inbound.excludes_node
+
+
 def test_print_spec_for_a_pod(run_cli: Any, write_file: Any) -> None:
     file = write_file(POD.format(ports="80", uid=5))
     code, out, _ = run_cli("compile", "--pod", file, "--print-spec")
