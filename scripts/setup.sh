@@ -236,7 +236,7 @@ install_python() {
         esac
         stamps+=(".venv/.installed-$extra")
     done
-    newest=$(ls -t pyproject.toml scripts/bin/* | head -n 1) # pip copies the launchers
+    newest=$(ls -t pyproject.toml scripts/constraints.txt scripts/bin/* | head -n 1) # pip copies the launchers
     for stamp in "${stamps[@]}"; do
         [ "$stamp" -nt "$newest" ] || is_current=false
     done
@@ -252,7 +252,7 @@ install_python() {
 
 # The arguments are extras.
 install_meshnet() {
-    pip_install --editable ".$(IFS=, && echo "${1:+[$*]}")"
+    pip_install --constraint scripts/constraints.txt --editable ".$(IFS=, && echo "${1:+[$*]}")"
 }
 
 # python-iptables is compiled during installation, and loads iptables' libraries.

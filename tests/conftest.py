@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -16,7 +17,9 @@ from tests.prerequisites import needs_root
 from tests.seed import IS_FIXED, SEED
 from tests.sweep import sweep
 
+TESTS = Path(__file__).resolve().parent
 LONG_TIMEOUT_SECONDS = 3600
+QUICK = "not long and not slow and not heavy"
 
 pytest.register_assert_rewrite("tests.netns.rigging")  # so that its failures show their values too
 
@@ -29,6 +32,9 @@ settings.load_profile("short")
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its options
 def pytest_configure(config: pytest.Config) -> None:
+    is_whole_suite = [Path(argument).resolve() for argument in config.args] in ([TESTS], [TESTS.parent])
+    if is_whole_suite and not config.option.markexpr:
+        config.option.markexpr = QUICK  # all tests would take hours
     if not IS_FIXED:
         config.option.hypothesis_seed = str(SEED)
     elif not config.option.hypothesis_profile:

@@ -60,6 +60,7 @@ class Checkout:
         (self.directory / LAUNCHER).touch()
         shutil.copy(ROOT / "scripts" / "setup.sh", self.directory / "scripts")
         (self.directory / "pyproject.toml").touch()
+        (self.directory / "scripts/constraints.txt").touch()
         self.etc, self.sbin = directory / "etc", directory / "sbin"
         for folder in (self.tools, self.sbin, self.etc / "rc2.d", self.etc / "systemd/system/multi-user.target.wants"):
             folder.mkdir(parents=True)
@@ -170,7 +171,7 @@ def test_new_services_are_disabled_and_the_users_stay(checkout, ending, code):
     assert list(checkout.sbin.iterdir()) == [policy] and policy.read_text() == "#!/bin/sh\nexit 0\n"
 
 
-@pytest.mark.parametrize("changed", ["pyproject.toml", LAUNCHER])
+@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/constraints.txt", LAUNCHER])
 def test_a_changed_project_is_installed_again(checkout: Checkout, changed: str) -> None:
     checkout.setup("demo")
     os.utime(checkout.directory / changed, (2**31, 2**31))
