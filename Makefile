@@ -26,9 +26,11 @@ REPORT ?= build/lab
 lab: setup-lab
 	$(PYTHON) -m meshnet lab run --all --report $(REPORT)
 
+# With ONE_IN=4, test and test-slow run every test, but only a quarter of its cases.
+SAMPLE = $(ONE_IN:%=-p tests.sampling --one-in %)
 QUICK = not long and not slow and not heavy
 test: setup-test
-	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "$(QUICK)" tests
+	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "$(QUICK)" $(SAMPLE) tests
 
 # The quick loop: the packages that only compute. `make test-unit UNIT="cli cni"` selects other folders of tests/unit.
 UNIT ?= $(addprefix core/,model rules spec compiler render reconciler) proxy/wire simulate diagnosis
@@ -37,7 +39,7 @@ test-unit: $(if $(filter file,$(origin UNIT)),setup-unit,setup-test)
 
 # The tests that take over a second or need a heavy package, and the cases that `quick_cases` leaves out.
 test-slow: setup-slow
-	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "(slow or heavy) and not long" tests $(SLOW)
+	$(PYTHON) -m pytest -n $(WORKERS) --dist loadgroup -m "(slow or heavy) and not long" $(SAMPLE) tests $(SLOW)
 
 # The parameter combinations that `make test` leaves out, and more random examples. LONG='-m long --one-in 5' is a sample.
 LONG = -m "long or hypothesis" --hypothesis-profile long
@@ -76,6 +78,7 @@ test-run: setup-fresh
 	python3 tests/systems/run_clients.py $(RUN)
 
 # The CNI plugin, the chart, inject and the kubectl plugin on a cluster with two nodes; CLUSTER=--help lists the options.
+# It needs micromamba, cgroup v1, 5 GB and about 40 minutes of CPU time.
 test-cluster: setup-cluster
 	$(PYTHON) -m pip install --quiet "ruamel.yaml>=0.18"  # for the inject of 0.2.0
 	$(PYTHON) tests/systems/cluster_run.py $(CLUSTER)
@@ -117,7 +120,7 @@ docs: setup-python
 
 # Build a searchable site in build/site, and fail on broken links. (With --quiet, mkdocs would ignore them.)
 site: setup-python
-	$(PYTHON) -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'mkdocs-material>=9.5,<10'
+	$(PYTHON) -m pip install --quiet --disable-pip-version-check --root-user-action ignore -c scripts/constraints.txt mkdocs-material
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build
 	@echo "To browse and search the site, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 

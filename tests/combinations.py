@@ -37,11 +37,11 @@ def mark_redundant_combinations(items: Iterable[pytest.Item]) -> None:
                 test.add_marker(pytest.mark.long)
         quick = [tests[position] for position in sorted(chosen) if not tests[position].get_closest_marker("slow")]
         if marker := tests[0].get_closest_marker("quick_cases"):
-            for test in _leave_out(quick, *marker.args, turns[tests[0].path]):
+            for test in leave_out(quick, *marker.args, turns[tests[0].path]):
                 test.add_marker(pytest.mark.slow)
 
 
-def _leave_out(tests: list[pytest.Function], count: int, turns: Counter[str]) -> list[pytest.Function]:
+def leave_out(tests: list[pytest.Function], count: int, turns: Counter[str]) -> list[pytest.Function]:
     """Return all but ``count`` cases. The tests of a file take turns with values such as the backend."""
 
     def settings(test: pytest.Function) -> list[str]:

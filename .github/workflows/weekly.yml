@@ -54,7 +54,7 @@ jobs:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git make python3
       - uses: actions/checkout@v4
       - run: echo "MESHNET_TEST_SEED=$(shuf -i 2-999999999 -n 1)" | tee -a "$GITHUB_ENV"
-      - run: make --keep-going test test-slow test-long test-load test-leaks fuzz fuzz-scripts SEED="$MESHNET_TEST_SEED"
+      - run: make --keep-going test test-slow lab test-long test-load test-leaks fuzz fuzz-scripts SEED="$MESHNET_TEST_SEED"
 
   systems:
     runs-on: ubuntu-latest

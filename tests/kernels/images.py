@@ -59,7 +59,7 @@ FILES = {
 }
 PURE_PYTHON = ("hypothesis<6.140",)
 """For the other architectures, in place of the compiled package in .venv."""
-NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "build", "dist")
+NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "*.pyc.*", "build", "dist")
 
 
 def system(guest: Guest) -> Path:

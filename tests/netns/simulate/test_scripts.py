@@ -13,7 +13,7 @@ SCRIPTS = sorted((Path(__file__).parents[2] / "data/scripts").glob("*.sh"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [50, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [50, pytest.param(400, marks=pytest.mark.long)])
 def test_generated_scripts_are_read_right_or_refused(count):
     counts, reports = compare(SEED, count)
     assert not reports, "\n".join(reports)
