@@ -4,6 +4,10 @@ The long targets get fewer seeds, guests and systems, and run side by side. Resu
 build/release-check. Another run continues with the targets that haven't passed. After a commit that changes only the
 manual, only test and test-docs run again. The exit code is 1 unless every selected target has passed. A benchmark
 passes if it measures, even if it misses its budget.
+
+Some other targets read single pages. Run test-fresh yourself after changing the README's commands, test-slow for the
+pages on gateways and profiles, test-run for the relay, test-containers for containers, and test-cluster for the CNI
+plugin and inject. Take figures for the manual from the benchmarks' own targets, which run more rounds.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from typing import NamedTuple
 
 RESULTS = Path("build/release-check")
 TARGET = re.compile(r"(?m)^((?:test|bench)(?:-[\w-]+)?):")
-NARROWING_VARIABLES = ("MAKEFLAGS", "MAKEOVERRIDES", "PYTEST_ADDOPTS")
+NARROWING_VARIABLES = ("MAKEFLAGS", "MAKEOVERRIDES", "PYTEST_ADDOPTS", "ONE_IN")
 MANUAL = re.compile(r"[^/]+\.md|docs/.+\.md|docs/images/.+|mkdocs\.yml")
 """The example files in docs don't count, because many tests run them."""
 READING_THE_MANUAL = ("test", "test-docs")

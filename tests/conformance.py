@@ -1,4 +1,15 @@
-"""Load other projects' files from $MESHNET_CONFORMANCE. CONTRIBUTING.md says where they come from."""
+"""Load other projects' files from $MESHNET_CONFORMANCE.
+
+The conformance tests compare meshnet with other projects' test data, which is not part of this repository.
+
+- `istio-iptables`, `istio-nftables`, `istio-cni`, `istio-ambient`: The golden rule files of those components in Istio,
+  github.com/istio/istio (Apache-2.0). A `cases.json` restates the settings of each Go test case.
+- `istio-pods`: Workloads as Istio's injector writes them.
+- `iptables-save`, `iptables-save-more`: What the installer of Kuma, github.com/kumahq/kuma (Apache-2.0) leaves on
+  various distributions.
+- `cni-conflist`: CNI configurations as found on nodes, good and broken.
+- `original-source`: The rule dumps behind the measurements in `meshnet/lab/loading/history.yaml`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Skip the tests that this machine can't run, and say in one line which and why.
 
 A test whose ``needs`` mark names something outside LIGHT gets the mark ``heavy``, and so moves to `make test-slow`.
-With MESHNET_TEST_STRICT=1, a skip is a failure. The conformance suite stays optional even then.
+With MESHNET_TEST_STRICT=1, a skip is a failure. The conformance suite stays optional even then, and so does the one
+program that MESHNET_TEST_OPTIONAL names. A call of ``needs`` inside a test comes too late to make the test heavy.
 """
 
 import functools
