@@ -157,7 +157,11 @@ class Cluster:
         wait_until(lambda: not self.api("GET", pods)["items"], f"namespace {name} still has pods")
 
     def _pid(self, machine: str) -> str:
-        return (CACHE / "run" / machine / "pid").read_text().strip()
+        pid = (CACHE / "run" / machine / "pid").read_text().strip()
+        # After the machine has stopped, its pid may belong to a process with the host's files and network.
+        variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        assert f"CLUSTER={CACHE}".encode() in variables, f"{machine} is not running"
+        return pid
 
     def _run(
         self, argv: tuple[str, ...], stdin: str = "", check: bool = True, timeout: float = TIMEOUT_SECONDS + 30

@@ -20,11 +20,15 @@ import itertools
 import os
 import signal
 import sys
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 from cluster_build import FILES, MESHNET, PAUSE, build_machines, build_meshnet_image, print_progress
 from cluster_control import MACHINES, PROXY_MODES, Cluster
 from cluster_patch import patch_meshnet_image
+
+LANES = ("-p", "cluster_lanes", "-n", "3", "--dist", "loadgroup")
 
 
 def start(cluster: Cluster, proxy_mode: str = PROXY_MODES[0]) -> None:
@@ -35,13 +39,14 @@ def start(cluster: Cluster, proxy_mode: str = PROXY_MODES[0]) -> None:
     cluster.load(PAUSE, MESHNET)
 
 
-def run_checks(cluster: Cluster, arguments: list[str]) -> int:
-    modules = {path.stem.removeprefix("check_"): str(path) for path in sorted(FILES.glob("check_*.py"))}
+def run_checks(cluster: Cluster, arguments: list[str], folder: Path = FILES, plugins: Sequence[str] = LANES) -> int:
+    """Run the checks in a folder. ``plugins`` are pytest's options for what they need besides the cluster."""
+    modules = {path.stem.removeprefix("check_"): str(path) for path in sorted(folder.glob("check_*.py"))}
     names = list(itertools.takewhile(lambda argument: not argument.startswith("-"), arguments))
     if unknown := [name for name in names if name not in modules]:
         sys.exit(f"cluster: no check named {unknown[0]}: use one of {', '.join(modules)}")
     options = ["--noconftest", "-p", "cluster_fixtures", "-o", "python_files=check_*.py", "-vv", "--tb=short"]
-    options += ["--timeout", "3600", "-p", "cluster_lanes", "-n", "3", "--dist", "loadgroup"]
+    options += ["--timeout", "3600", *plugins]
     options += [*(modules[name] for name in names or modules), *arguments[len(names) :]]
     if cluster.is_up():
         return pytest.main(options)
