@@ -452,6 +452,8 @@ def _unknown_to_return_path(system: System, failure: Answer, details: tuple[str,
         return None
     field, number = owners[0]
     advice = f"put {process.uid} in sidecar.uids and apply the spec again, or run the proxy as {field} {number}"
+    if system.mesh and system.mesh.is_istio_sidecar:
+        advice = f"run the proxy as {field} {number}, in the securityContext of the container istio-proxy"
     summary = f"replies are lost, because the return path is for {field} {number}, not for {process}"
     return _curable("lost-reply", summary, details, commands.restart(system, process, advice, **{field: number}))
 
