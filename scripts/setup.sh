@@ -44,7 +44,7 @@ systems)
     extras=(test-unit)
     ;;
 cluster)
-    packages=("${netfilter[@]}" "${debootstrap[@]}" git openssl curl podman runc)
+    packages=("${netfilter[@]}" "${debootstrap[@]}" git openssl curl podman runc dnsmasq-base)
     extras=(probe envoy test)
     ;;
 containers)

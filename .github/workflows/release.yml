@@ -32,8 +32,8 @@ jobs:
           path: build/release-check
           key: release-check-${{ github.sha }}-
           restore-keys: release-check-${{ github.sha }}-
-      # test-cluster needs cgroup v1, which these runners lack.
-      - run: make release-check RELEASE='--skip test-cluster' >>"$GITHUB_STEP_SUMMARY"
+      # test-cluster and test-istio need cgroup v1, which these runners lack.
+      - run: make release-check RELEASE='--skip test-cluster --skip test-istio' >>"$GITHUB_STEP_SUMMARY"
         timeout-minutes: 225
       - uses: actions/cache/save@v4
         if: always()
