@@ -33,7 +33,7 @@ jobs:
           key: release-check-${{ github.sha }}-
           restore-keys: release-check-${{ github.sha }}-
       # test-cluster and test-istio need cgroup v1, which these runners lack.
-      - run: make release-check RELEASE='--skip test-cluster --skip test-istio' >>"$GITHUB_STEP_SUMMARY"
+      - run: make release-check RELEASE='--skip test-cluster test-istio' >>"$GITHUB_STEP_SUMMARY"
         timeout-minutes: 225
       - uses: actions/cache/save@v4
         if: always()
