@@ -7,6 +7,7 @@ import dataclasses
 from meshnet.api.inputs import as_namespace_ref, with_container
 from meshnet.checks.loopback_drops import guard_warnings
 from meshnet.checks.other_rules import relay_warnings
+from meshnet.checks.sysctls import sysctl_problems
 from meshnet.core.kernel.netns import NamespaceRef, open_namespace, require_capabilities
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.host_spec import AnySpec
@@ -30,7 +31,7 @@ def status(*, netns: File | None = None, pid: int | None = None, container: str 
     """
     pid = with_container(netns, pid, container)
     with Session(as_namespace_ref(netns, pid)) as session:
-        result = read_status(session, list_problems)
+        result = read_status(session, list_problems, sysctl_problems)
         if any(proxy.program == "unwrap" for proxy in result.health):
             result = dataclasses.replace(result, warnings=(*result.warnings, *guard_warnings(session.namespace)))
         if result.unknown or not result.proxy_ports():

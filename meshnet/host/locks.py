@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from meshnet.core.kernel.netns import Namespace
-from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES, acquire_lock
-from meshnet.core.model.errors import BusyError
+from meshnet.core.kernel.process.locks import LOCK_DIRECTORIES, NamespaceLock, acquire_lock
+from meshnet.core.model.errors import BusyError, MeshnetError
 
 
 def only_watcher(namespace: Namespace) -> contextlib.AbstractContextManager[int]:
@@ -48,6 +48,15 @@ def has_supervisor(namespace: Namespace, name: str) -> bool:
 def is_claimed(namespace: Namespace, name: str) -> bool:
     """Return whether another process has taken a spec's lock since this one gave it up, without touching the lock."""
     return os.path.lexists(_supervisor_path(namespace, name))
+
+
+def is_locked(namespace: Namespace) -> bool:
+    """Return whether a change of the namespace would have to wait for another process."""
+    try:
+        with NamespaceLock(namespace, timeout=0):
+            return False
+    except MeshnetError as error:  # the change itself reports any other error
+        return isinstance(error, BusyError)
 
 
 def _supervisor_path(namespace: Namespace, name: str) -> Path:

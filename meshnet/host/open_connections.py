@@ -127,6 +127,8 @@ class OpenConnections:
             is_proxied = self._is_proxied(entry, server[1] if server else None)
             inodes = tuple(side[0] for side in (client, server) if side and entry.protocol == TCP)
             if is_proxied and (inodes or entry.protocol == UDP):
+                if entry.protocol == UDP and self._has_closed_sender(key):
+                    continue
                 verdict = self._predict(*key)
                 if not _goes_to(entry, verdict):
                     yield Straggler("proxied", verdict, entry, inodes)
@@ -150,6 +152,11 @@ class OpenConnections:
                 verdict = self._predict(family, protocol, (peer, own))
                 if verdict.disposition not in PROXIES:
                     yield Straggler("proxied", verdict, None, (inode, other[0]) if other else (inode,))
+
+    def _has_closed_sender(self, key: SocketKey) -> bool:
+        """Return whether a flow's local socket is gone, as after a lookup. Conntrack keeps the entry for a while."""
+        family, protocol, ((address, port), _) = key
+        return self._is_own(family, address) and key not in self._sockets and (protocol, port) not in self._listeners
 
     def _is_proxied(self, entry: Entry, server: Connection | None) -> bool:
         if entry.has_label(labels.TPROXY) or self._is_redirected(entry):

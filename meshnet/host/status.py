@@ -17,10 +17,12 @@ from meshnet.core.model.errors import StoreError
 from meshnet.core.model.hooks import TableName
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.names import SEAL_DROPS
+from meshnet.core.model.observed.health import Fault
 from meshnet.core.model.observed.lookup_bypass import LookupBypass
 from meshnet.core.model.observed.seal_drops import CAUSES, MEANINGS, count_drops, drop_kind
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.rule_id import RuleId
+from meshnet.core.model.text import printable
 from meshnet.core.reconciler.conntrack.affected import parsed_rules
 from meshnet.core.reconciler.counters import read_counters, sum_by_rule_id
 from meshnet.core.reconciler.session import Session
@@ -31,7 +33,9 @@ from meshnet.core.rules.extensions.protocol import Protocol
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.program import Program
 from meshnet.host import applied_specs
+from meshnet.host.backlog import Unmet, read_unmet
 from meshnet.host.change_results import Difference, describe_changes
+from meshnet.host.combined_specs import CombinedSpecs
 from meshnet.host.health.lookup_services import read_bypasses
 from meshnet.host.health.proxies import read_health
 from meshnet.host.health.senders import missing_cgroup, missing_containers
@@ -45,11 +49,17 @@ from meshnet.host.store_format import StoredSpec
 HOST_NAME = re.compile(r"\.(?:rule|check):([a-z0-9-]+):")
 
 FileProblems = Callable[[StoredSpec], Iterable[str]]
+HostProblems = Callable[[CombinedSpecs], Iterable[str]]
+
+MAX_PROBLEM_LENGTH = 1000
+RETRIED = "remove the cause, which the log describes in full. meshnet keeps trying"
 
 
-def read_status(session: Session, file_problems: FileProblems = lambda _: ()) -> Status:
+def read_status(
+    session: Session, file_problems: FileProblems = lambda _: (), host_problems: HostProblems = lambda _: ()
+) -> Status:
     """Return the state of the rules, and the health of meshnet's own proxies that they rely on."""
-    status = _read_rules(session, file_problems)
+    status = _read_rules(session, file_problems, host_problems)
     try:
         stored = read_store(session.namespace)
     except StoreError:  # the status already says so
@@ -60,7 +70,29 @@ def read_status(session: Session, file_problems: FileProblems = lambda _: ()) ->
     counts = tuple(read_counts(session.namespace, proxies))
     status = replace(status, counts=counts, lost_events=read_lost_events(session.namespace) if stored.specs else None)
     relevant = tuple(proxy for proxy in proxies if proxy.program != "sidecar" or ports & set(proxy.ports))
-    return replace(status, health=relevant)
+    status = replace(status, health=relevant)
+    try:
+        backlog = read_unmet(session.namespace)
+    except (OSError, ValueError) as error:
+        return replace(status, unknown=status.unknown or f"cannot read what the service has left undone: {error}")
+    for unmet in backlog:
+        status = with_unmet(status, Unmet(printable(unmet.spec), printable(unmet.problem, MAX_PROBLEM_LENGTH)))
+    return status
+
+
+def with_unmet(status: Status, unmet: Unmet) -> Status:
+    """Add something that is not in force to the proxy that it concerns, or else to its spec, or else to the whole."""
+    proxies = [proxy for proxy in status.health if proxy.name == unmet.spec]
+    if len(proxies) == 1:  # sidecars have no names, so several may match
+        (old,) = proxies
+        fault = Fault("not-in-force", "tcp", "doesn't do all that was asked for", unmet.problem, RETRIED)
+        new = replace(old, state="stopped" if old.state == "stopped" else "unhealthy", faults=(*old.faults, fault))
+        return replace(status, health=tuple(new if proxy is old else proxy for proxy in status.health))
+    specs = {spec.name: spec for spec in status.specs}
+    if spec := specs.get(unmet.spec):
+        specs[spec.name] = replace(spec, problems=(*spec.problems, unmet.problem))
+        return replace(status, specs=tuple(specs.values()))
+    return replace(status, unmet=(*status.unmet, unmet))
 
 
 def _with_bypasses(status: Status, bypasses: Sequence[LookupBypass]) -> Status:
@@ -74,7 +106,7 @@ def _with_bypasses(status: Status, bypasses: Sequence[LookupBypass]) -> Status:
     return replace(status, specs=specs, warnings=(*status.warnings, *warnings))
 
 
-def _read_rules(session: Session, file_problems: FileProblems) -> Status:
+def _read_rules(session: Session, file_problems: FileProblems, host_problems: HostProblems) -> Status:
     name = str(session.namespace_ref)
     try:
         update = applied_specs.active(session)
@@ -93,7 +125,8 @@ def _read_rules(session: Session, file_problems: FileProblems) -> Status:
     seal = _seal_status(count_drops(packets, update.before.probe_packets), (rule.id for rule in program.rules()))
     specs = tuple(_spec_status(update, entry, changes.differences, counts, file_problems) for entry in update.kept)
     warnings = (*changes.warnings, *(text for link in update.facts.reply_links for text in link.warnings()))
-    return Status(name, session.backend, specs, changes.differences, warnings=warnings, seal=seal)
+    unmet = tuple(Unmet("", problem) for problem in host_problems(update.combined))
+    return Status(name, session.backend, specs, changes.differences, warnings=warnings, seal=seal, unmet=unmet)
 
 
 def _seal_status(drops: Mapping[str, int], needed_ids: Iterable[str] = ()) -> tuple[SealStatus, ...]:

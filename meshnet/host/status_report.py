@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -11,6 +12,7 @@ from meshnet.core.model.observed.seal_drops import describe_drops
 from meshnet.core.model.own_proxy import VALIDATION, VALIDATION_FIX
 from meshnet.core.model.prometheus import Kind, Sample, format_metric
 from meshnet.core.model.text import printable
+from meshnet.host.backlog import Unmet
 from meshnet.host.change_results import Difference
 from meshnet.host.proxy_counts import ProxyCounts, format_counts
 
@@ -111,6 +113,7 @@ class Status:
     All specs share the ``seal``. It is empty if no spec has one, or if the rules can't be read.
     ``health`` has an entry for each of meshnet's own proxies, and ``counts`` for each that relays a spec's rules.
     ``lost_events`` is the number of events that the running commands could not record, if that is known.
+    ``unmet`` is what is not in force and belongs to no stored spec, such as a skipped file or a sysctl.
     """
 
     namespace: str
@@ -124,6 +127,7 @@ class Status:
     health: tuple[ProxyHealth, ...] = ()
     counts: tuple[ProxyCounts, ...] = ()
     lost_events: int | None = None
+    unmet: tuple[Unmet, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -134,10 +138,17 @@ class Status:
     def has_faults(self) -> bool:
         """Whether a spec is known not to do its job, even if its rules are in sync."""
         return (
-            any(spec.problems for spec in self.specs)
+            bool(self.unmet)
+            or any(spec.problems for spec in self.specs)
             or any(proxy.problem for proxy in self.proxy_ports())
             or any(proxy.faults for proxy in self.health)
         )
+
+    def _is_healthy(self) -> bool | None:
+        if self.differences or self.has_faults:
+            return False
+        is_unknown = self.unknown or any(proxy.state == "unknown" for proxy in self.health)
+        return None if is_unknown else True
 
     def proxy_ports(self) -> list[ProxyStatus]:
         """Return the ports that any rule sends traffic to."""
@@ -145,6 +156,8 @@ class Status:
 
     def __str__(self) -> str:
         parts = [str(part) for part in (*self.specs, self.unstored) if part]
+        if self.unmet:
+            parts.append("\n".join(paragraph(unmet.problem, "problem: ") for unmet in self.unmet))
         if self.health:
             parts.append("\n".join(line for proxy in self.health for line in _health_lines(proxy)))
         if self.lost_events:
@@ -167,16 +180,19 @@ class Status:
         proxies = [(spec, proxy) for spec in self.specs for proxy in spec.proxies]
         rules = [(spec, rule) for spec in self.specs for rule in spec.rules]
         unstored_count = self.unstored.count if self.unstored else 0
+        problems = Counter({spec.name: len(spec.problems) for spec in self.specs})
+        problems.update(unmet.spec for unmet in self.unmet)
         families: dict[tuple[str, Kind, str], list[Sample]] = {
             ("up", "gauge", "Whether the store and the rules could be read."): [({}, not self.unknown)],
+            ("healthy", "gauge", "Whether status --strict passes."): [({}, self._is_healthy())],
             ("unstored_rules", "gauge", "Rules and routes without a stored spec."): [
                 ({}, None if self.unknown else unstored_count)
             ],
             ("spec_in_sync", "gauge", "Whether the kernel has the rules of the spec."): [
                 ({"spec": spec.name}, spec.in_sync) for spec in self.specs
             ],
-            ("spec_problems", "gauge", "Missing senders, unusable list files and faults of reply interfaces."): [
-                ({"spec": spec.name}, len(spec.problems)) for spec in self.specs
+            ("spec_problems", "gauge", "Reasons why a spec is not fully in force."): [
+                ({"spec": name}, count) for name, count in problems.items()
             ],
             ("proxy_listening", "gauge", "Whether a suitable proxy listens on the port."): [
                 ({"spec": spec.name, "transport": proxy.transport, "port": str(proxy.port)}, proxy.listens)

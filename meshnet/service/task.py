@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+
+from meshnet.host.backlog import Unmet
 
 
 class Task:
@@ -28,7 +30,11 @@ class Task:
         """Do what must be done before the command is ready. An error ends the command."""
 
     def step(self) -> None:
-        """Do what is due. This is called after every event."""
+        """Do what is due. This is called after every event, and must not wait."""
+
+    def unmet(self) -> Iterable[Unmet]:
+        """Return what was asked for and is not in force, for ``status``."""
+        return ()
 
     def after_step(self) -> None:
         """Tell others what has changed. The proxies have followed ``step`` by now."""

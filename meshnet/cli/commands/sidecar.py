@@ -124,7 +124,7 @@ def sidecar(spec: str | None, netns: str | None, pid: int | None, ports: tuple[i
         if ref.kind == "current" and _is_confined_root():
             exec_lone_sidecar(settings)
         else:
-            supervise_sidecar(namespace, settings, read_again)
+            supervise_sidecar(namespace, settings, read_again, spec or "")
 
 
 def _is_confined_root() -> bool:

@@ -140,10 +140,11 @@ def unwrap(
     if any(cidr.covers_all for cidr in settings.trusted):
         _log("warning: with this --trust, anyone who can reach --listen can claim any address")
     events = EventHub(None if log is None else RecordWriter(log))
+    supervisor = Supervisor(_log, events, needs_proxies=True)
     with open_namespace(CURRENT_NAMESPACE if isinstance(pid, ContainerPid) else namespace_ref(netns, pid)) as namespace:
-        events.show_losses_in(namespace)
+        supervisor.report_in(namespace)
     service = UnwrapService(settings, place, backend, _log, events.outlet)
-    with Supervisor(_log, events, needs_proxies=True) as supervisor:
+    with supervisor:
         supervisor.services[service] = service
         supervisor.run([_Answers(service)], _announce_ready, drains_on=["terminate"])
 

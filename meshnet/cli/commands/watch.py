@@ -20,6 +20,7 @@ from meshnet.core.kernel.netns import ContainerPid, Namespace, namespace_ref, op
 from meshnet.core.model.errors import EXIT_FAILED, EXIT_OK, NamespaceError, UsageError
 from meshnet.core.model.text import printable
 from meshnet.core.reconciler.session import BackendOption
+from meshnet.host.backlog import hand_over
 from meshnet.host.store import read_store
 from meshnet.host.store_format import Stored
 from meshnet.service.kernel_refusals import KernelRefusals
@@ -101,7 +102,7 @@ def watch(
 
 def _watch(supervisor: Supervisor, namespace: Namespace, *, folder: Folder | None, log: Log, waits: bool) -> bool:
     """Watch a namespace, and run the proxies of the folder's specs. Return whether a signal has stopped that."""
-    supervisor.events.show_losses_in(namespace)
+    supervisor.report_in(namespace)
     tasks: list[Task] = [Watcher(namespace, log, folder, apply_with_warnings, waits=waits)]
     if folder is not None:
         is_wanted = partial(is_from_folder, folder.path)
@@ -129,6 +130,8 @@ def _follow(name: str, first: Namespace, watch_one: Callable[[Namespace], bool],
 
 def _run_once(namespace: Namespace, folder: Folder | None, log: Log) -> int:
     loaded = Load(namespace, folder.path, folder.backend, log, apply_with_warnings).run() if folder else Loaded()
+    if folder:
+        hand_over(namespace, folder.path, loaded.backlog)
     outcome = Check(namespace, State(reported=loaded.warnings), ["--once"], log, None, apply_with_warnings).run()
     for warning in await_followers(namespace):
         log(Entry("warning", warning))

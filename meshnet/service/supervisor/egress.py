@@ -8,12 +8,10 @@ import hashlib
 import os
 import socket
 from collections.abc import Callable
-from functools import partial
 
 from meshnet.core.kernel import libc
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import Cidr
-from meshnet.core.model.errors import MeshnetError
 from meshnet.host.admitted import open_journal
 from meshnet.proxy.egress.usage import HEALTH_PREFIX
 from meshnet.proxy.egress.worker import ADD_LISTENERS, USE_PLAN, Worker
@@ -24,6 +22,7 @@ from meshnet.proxy.runtime.workers import MAX_FDS_PER_MESSAGE, Workers, default_
 from meshnet.service.supervisor.early_listeners import FAMILIES as FAMILIES
 from meshnet.service.supervisor.early_listeners import SOCKETS_PER_PORT, Inbox, open_port
 from meshnet.service.supervisor.egress_plans import PackedPlan, Port
+from meshnet.service.supervisor.listeners import ListenerSet
 from meshnet.service.supervisor.name_tables import DIRECTORY, lacks_room, move_to_memory, open_table, table_key
 from meshnet.service.supervisor.service import Service
 
@@ -46,7 +45,7 @@ class EgressService(Service):
     ) -> None:
         super().__init__(log, is_patient=True)
         self._namespace = namespace
-        self._name = name
+        self.name = name
         self._outlet = outlet
         self._inbox = inbox or Inbox(namespace)
         self._count = worker_count or default_worker_count()
@@ -54,7 +53,7 @@ class EgressService(Service):
         self._plan_fd = _plan_file(plan)
         self._is_sent = False
         self._journal_fds: list[int] = []
-        self._listeners: dict[Port, list[socket.socket]] = {}
+        self._listeners = ListenerSet(self._open_port)
         self._tables: dict[tuple[Cidr, Cidr], int] = {}
 
     def use(self, plan: PackedPlan) -> None:
@@ -82,40 +81,34 @@ class EgressService(Service):
         self._send_plan(controls)
 
     def close_listeners(self) -> None:
-        for port in list(self._listeners):
-            self._close_port(port)
+        self._listeners.close()
+
+    def problems(self) -> list[str]:
+        return [*super().problems(), *(error.message for error in self._listeners.errors.values())]
 
     def release(self) -> None:
         self.close_listeners()
         for fd in (self._plan_fd, *self._tables.values(), *self._journal_fds):
             os.close(fd)
 
-    def _close_port(self, port: Port) -> None:
-        for listener in self._listeners.pop(port):
-            listener.close()
+    def _open_port(self, port: Port) -> list[socket.socket]:
+        with self._namespace.entered():
+            return self._inbox.take(port) or open_port(port)
 
     def _update_listeners(self) -> bool:
         """Open and close listeners to match the plan, and return whether any changed."""
-        before = set(self._listeners)
-        for port in before.difference(self._plan.ports):
-            self._close_port(port)
-        missing = set(self._plan.ports).difference(before)
-        if self.workers and {port.number for port in missing} & {port.number for port in before}:
+        closed = {port.number for port in self._listeners.want(self._plan.ports)}
+        if self.workers and any(port.number in closed for port in self._plan.ports):
             self._send_plan(None)  # a port moves to other addresses, and the workers still hold it
             self.workers.await_answers()
-        for port in missing:
-            try:
-                with self._namespace.entered():
-                    self._listeners[port] = self._inbox.take(port) or self.open_when_free(partial(open_port, port))
-            except MeshnetError as error:
-                self.report(f"waiting: {error.message}")
-        return before != set(self._listeners)
+        has_opened = self._listeners.open_missing(awaits_predecessor=self._may_wait)
+        return has_opened or bool(closed)
 
     def _start_worker(self, index: int) -> tuple[int, socket.socket]:
         # The parent opens it, so that it exists before `ready` is printed, and shows the parent's uid to its clients.
         with self._namespace.entered():
-            health = open_health_socket(HEALTH_PREFIX + self._name)
-        worker = Worker(index, self._count, table_key(), health, self._outlet, self._name)
+            health = open_health_socket(HEALTH_PREFIX + self.name)
+        worker = Worker(index, self._count, table_key(), health, self._outlet, self.name)
         with health or contextlib.nullcontext():
             return start_worker(
                 self._namespace, self._outlet.fds() + ([health.fileno()] if health else []), worker.serve
@@ -138,7 +131,7 @@ class EgressService(Service):
         if self._plan.synthetic not in self._tables:
             self._tables[self._plan.synthetic] = open_table(self._namespace, self._plan.synthetic)
             self._move_full_tables()
-        fds = [listener.fileno() for listeners in self._listeners.values() for listener in listeners]
+        fds = [listener.fileno() for listener in self._listeners.sockets]
         if self._plan.admits and not self._journal_fds:
             self._journal_fds.append(open_journal(self._namespace))
         for start in range(0, len(fds), MAX_FDS_PER_MESSAGE):

@@ -2,6 +2,9 @@
 
 A command gives it tasks, and services or a task that adds them. The supervisor answers the signals, keeps the
 services' workers running, and drains them at the end.
+
+Each task and service compares what was asked for with what is in force (``goal.py``), and takes the step between them.
+Slow steps run in children, whose ends are events of this loop. What stays unmet is published for ``status``.
 """
 
 from __future__ import annotations
@@ -12,11 +15,14 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Self
 
+from meshnet.core.kernel.netns import Namespace
 from meshnet.core.kernel.process.readable import await_readable
-from meshnet.core.model.errors import ToolError, describe_error
+from meshnet.core.model.errors import MeshnetError, ToolError, describe_error
+from meshnet.host.backlog import Backlog, BacklogFile, Unmet
 from meshnet.proxy.connection_log import STDERR_FD
 from meshnet.proxy.limited_log import protect_streams, report_dropped
 from meshnet.proxy.runtime.signals import STOPS, Request, ignore_all_but_stops, read_requests, signal_pipe
+from meshnet.service.goal import Clock
 from meshnet.service.supervisor.events import EventHub
 from meshnet.service.supervisor.service import DRAIN_SECONDS as DRAIN_SECONDS
 from meshnet.service.supervisor.service import MAX_POLL_SECONDS as MAX_POLL_SECONDS
@@ -24,6 +30,7 @@ from meshnet.service.supervisor.service import POLL_SECONDS, Service
 from meshnet.service.task import Task
 
 DRAIN_POLL_SECONDS = 0.05
+DEFERRED_POLL_SECONDS = 0.05
 
 
 def prepare_process() -> None:
@@ -41,7 +48,13 @@ class Supervisor:
     """
 
     def __init__(
-        self, warn: Callable[[str], None], events: EventHub | None = None, *, needs_proxies: bool = False
+        self,
+        warn: Callable[[str], None],
+        events: EventHub | None = None,
+        *,
+        needs_proxies: bool = False,
+        clock: Clock = time.monotonic,
+        wait: Callable[[Iterable[int], float], list[int]] = await_readable,
     ) -> None:
         self.services: dict[Hashable, Service] = {}
         self.signals = -1
@@ -50,6 +63,10 @@ class Supervisor:
         self._writer = self.events.writer
         self._needs_proxies = needs_proxies
         self._services_due = 0.0
+        self._clock = clock
+        self._wait = wait
+        self._dismissed: list[Service] = []
+        self._backlog: BacklogFile | None = None
         self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -59,7 +76,22 @@ class Supervisor:
 
     def __exit__(self, *_: object) -> None:
         with self._stack:
-            self.close(self.services)
+            self._close_all()
+
+    def report_in(self, namespace: Namespace) -> None:
+        """Let ``status`` in this namespace find what is unmet, and the number of lost events."""
+        self.events.show_losses_in(namespace)
+        self._backlog = BacklogFile(namespace)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every service has acted on the last change."""
+        return not self._dismissed and not any(service.is_deferred for service in self.services.values())
+
+    def unmet(self, tasks: Sequence[Task]) -> tuple[Unmet, ...]:
+        """Return all that was asked for and is not in force."""
+        parts: list[Task | Service] = [*tasks, *self.services.values()]
+        return tuple(unmet for part in parts for unmet in part.unmet())
 
     def run(self, tasks: Sequence[Task], on_ready: Callable[[], None], drains_on: Sequence[Request] = STOPS) -> bool:
         """Work until a signal asks to stop or something has finished. Return whether it was a signal.
@@ -71,6 +103,7 @@ class Supervisor:
                 for task in tasks:
                     stack.callback(task.close)
                 self._start(tasks)
+                self._publish(tasks)
                 on_ready()
                 stops = self._loop([*tasks, self.events])
             # A second signal means that the user won't wait.
@@ -78,7 +111,7 @@ class Supervisor:
                 self._drain(tasks)
             return bool(stops)
         finally:
-            self.close(self.services)
+            self._close_all()
 
     def step_soon(self) -> None:
         """Let the services act on a change in this round."""
@@ -90,11 +123,30 @@ class Supervisor:
             for key in list(keys):
                 stack.callback(self.services.pop(key).close)
 
+    def dismiss(self, key: Hashable) -> None:
+        """Stop a service now, and undo the rest of it once that needs no waiting."""
+        service = self.services.pop(key)
+        self._dismissed.append(service)
+        service.stop_workers()
+        service.close_listeners()
+
+    def _close_all(self) -> None:
+        with contextlib.ExitStack() as stack:
+            if self._backlog:
+                stack.callback(self._backlog.close)
+            while self._dismissed:
+                stack.callback(self._dismissed.pop().release)
+            self.close(self.services)
+
+    def _publish(self, tasks: Sequence[Task]) -> None:
+        if self._backlog:
+            self._backlog.write(Backlog(self.unmet(tasks)))
+
     def _start(self, tasks: Sequence[Task]) -> None:
         for task in tasks:
             task.start()
         for service in self.services.values():
-            service.step(needs_resources=self._needs_proxies)
+            service.step(needs_resources=self._needs_proxies, may_wait=True)
         for service in self.services.values():
             is_serving = service.workers is None or service.workers.await_answers()
             if self._needs_proxies and not is_serving:
@@ -103,6 +155,7 @@ class Supervisor:
     def _loop(self, tasks: Sequence[Task]) -> list[Request]:
         """Return the requests to stop, which are none if something has finished."""
         while True:
+            self._publish(tasks)
             for task in tasks:
                 task.after_step()
             report_dropped()
@@ -110,18 +163,33 @@ class Supervisor:
             if has_finished_task or any(service.is_finished for service in self.services.values()):
                 return []
             readers = {fd: read for task in tasks for fd, read in task.readers().items()}
-            due = min([self._services_due if self.services else math.inf, *(task.due for task in tasks)])
-            ready = await_readable([self.signals, *readers], due - time.monotonic())
+            ready = self._wait([self.signals, *readers], self._next_due(tasks) - self._clock())
             if self.signals in ready and (stops := self._answer_signals(tasks)):
                 return stops
             for fd in readers.keys() & ready:
                 readers[fd]()
             for task in tasks:
                 task.step()
-            if self._services_due <= time.monotonic():
-                for service in self.services.values():
-                    service.step()
-                self._services_due = time.monotonic() + POLL_SECONDS
+            if self._services_due <= self._clock():
+                self._step_services()
+
+    def _next_due(self, tasks: Sequence[Task]) -> float:
+        times = [task.due for task in tasks]
+        if self.services or self._dismissed:
+            times.append(self._services_due)
+        return min(times, default=math.inf)
+
+    def _step_services(self) -> None:
+        for service in [service for service in self._dismissed if service.can_release()]:
+            self._dismissed.remove(service)
+            try:
+                service.release()
+            except (MeshnetError, OSError) as error:
+                self._warn(f"cannot clean up after {service.name}: {describe_error(error)}")
+        for service in self.services.values():
+            service.step()
+        pause = POLL_SECONDS if self.is_settled else DEFERRED_POLL_SECONDS
+        self._services_due = self._clock() + pause
 
     def _answer_signals(self, tasks: Sequence[Task], *, is_draining: bool = False) -> list[Request]:
         """Do what the signals ask for, and return the requests to stop."""
@@ -157,7 +225,7 @@ class Supervisor:
         task wants that. Otherwise one long connection would have all others refused.
         """
         services = self.services.values()
-        deadline = time.monotonic() + max((service.drain_seconds for service in services), default=0)
+        deadline = self._clock() + max((service.drain_seconds for service in services), default=0)
         while any(task.awaits_successor() for task in tasks) and any(service.is_busy() for service in services):
             if not self._pause_before(deadline, tasks):
                 return
@@ -168,5 +236,7 @@ class Supervisor:
 
     def _pause_before(self, deadline: float, tasks: Sequence[Task]) -> bool:
         """Wait for a moment, and return whether the drain goes on."""
-        is_signalled = await_readable([self.signals], min(DRAIN_POLL_SECONDS, deadline - time.monotonic()))
-        return not (is_signalled and self._answer_signals(tasks, is_draining=True)) and time.monotonic() < deadline
+        is_signalled = self._wait([self.signals], min(DRAIN_POLL_SECONDS, deadline - self._clock()))
+        if is_signalled and self._answer_signals(tasks, is_draining=True):
+            return False
+        return self._clock() < deadline

@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 from meshnet.core.kernel import systemd
 from meshnet.core.kernel.netns import Namespace
-from meshnet.core.model.errors import MeshnetError, NamespaceError, PermissionMissing, ToolError, describe_error
+from meshnet.core.model.errors import MeshnetError, NamespaceError, PermissionMissing, ToolError
 from meshnet.proxy.connection_log import RecordWriter
 from meshnet.proxy.limited_log import STDOUT_FD, print_line
 from meshnet.proxy.listener import Binding, open_tcp_listener, tcp_bindings
@@ -24,18 +23,22 @@ from meshnet.proxy.runtime.sidecar import CONFINED, Sidecar, all_ports
 from meshnet.proxy.runtime.workers import Commands, Workers, obey, start_worker
 from meshnet.proxy.settings import Settings
 from meshnet.proxy.udp.listeners import open_udp_listener, udp_bindings
+from meshnet.service.reloads import Reloads
 from meshnet.service.supervisor.events import EventHub
+from meshnet.service.supervisor.listeners import ListenerSet
 from meshnet.service.supervisor.service import Service
 from meshnet.service.supervisor.services import Supervisor, prepare_process
-from meshnet.service.task import Task
+from meshnet.service.watch.forked_job import Failed, Runner
 
 PRINT_STATS = b"p"
 RETIRE = b"r"
 OPENERS = {"tcp": open_tcp_listener, "udp": open_udp_listener}
 
 
-def supervise_sidecar(namespace: Namespace, settings: Settings, read_again: Callable[[], Settings]) -> None:
-    """Run a sidecar in ``namespace``, which the caller has entered, until it is stopped."""
+def supervise_sidecar(
+    namespace: Namespace, settings: Settings, read_again: Callable[[], Settings], path: str = ""
+) -> None:
+    """Run a sidecar in ``namespace``, which the caller has entered, until it is stopped. ``path`` names its spec."""
     prepare_process()
     try:
         writer = None if settings.log is None else RecordWriter(settings.log)
@@ -44,12 +47,15 @@ def supervise_sidecar(namespace: Namespace, settings: Settings, read_again: Call
     service = SidecarService(namespace, settings, writer)
     with Supervisor(_log, EventHub(writer), needs_proxies=True) as supervisor:
         supervisor.services[service] = service
-        supervisor.run([_Answers(service, read_again)], service.announce_ready, drains_on=["terminate"])
+        supervisor.report_in(namespace)
+        supervisor.run([_Answers(service, read_again, path)], service.announce_ready, drains_on=["terminate"])
     if service.is_finished:
         raise NamespaceError("the sidecar's network namespace is gone", hint="start it again for the new one")
 
 
 class SidecarService(Service):
+    """The listeners and the one worker of ``meshnet sidecar``."""
+
     def __init__(self, namespace: Namespace, settings: Settings, writer: RecordWriter | None) -> None:
         super().__init__(_log, is_patient=False)
         self._namespace = namespace
@@ -58,15 +64,17 @@ class SidecarService(Service):
         self._resources = claim_resources()
         self._settings = fit_limits(settings, self._resources)
         self.drain_seconds = settings.drain_seconds
-        self._sockets: dict[Binding, socket.socket] = {}
+        self._newest_settings = self._settings
+        self._listeners: ListenerSet[Binding] = ListenerSet(lambda binding: [_listen(self._newest_settings, binding)])
 
     def start(self) -> Workers:
         bindings = _bindings(self._settings)
         require_files(len(bindings))
         take_ports(all_ports(self._settings))
-        missing = [binding for binding in bindings if binding not in self._sockets]
-        self._sockets |= self.open_when_free(partial(_listen, self._settings, missing))
-        fds = [file.fileno() for file in (*self._sockets.values(), self._writer) if file]
+        self._listeners.want(bindings)
+        self._listeners.open_missing(awaits_predecessor=self._may_wait)
+        self._listeners.require_all()
+        fds = [file.fileno() for file in (*self._listeners.sockets, self._writer) if file]
         return Workers(1, lambda _: start_worker(self._namespace, fds, self._work))
 
     def announce_ready(self) -> None:
@@ -79,18 +87,32 @@ class SidecarService(Service):
         settings = fit_limits(settings, self._resources)
         if settings == self._settings:
             return
-        bindings = _bindings(settings)
-        own_ports = {binding.port_key for binding in self._sockets}
-        require_files(len(bindings))
-        added = _listen(settings, [binding for binding in bindings if binding.port_key not in own_ports])
+        added = self._open_new_ports(settings)
         self.send(RETIRE)
         self.retire_workers()
         has_same_owner = (settings.uid, settings.gid) == (self._settings.uid, self._settings.gid)
-        for binding in set(self._sockets).difference(bindings if has_same_owner else ()):
-            self._sockets.pop(binding).close()
+        if not has_same_owner:
+            self._listeners.want(added)
         self._settings = settings
-        self._sockets = self._sockets | added
         self.step()
+
+    def _open_new_ports(self, settings: Settings) -> list[Binding]:
+        """Open and return the listeners on ports that the running worker doesn't hold, or raise and open none."""
+        bindings = _bindings(settings)
+        require_files(len(bindings))
+        current = list(self._listeners.by_key)
+        own_ports = {binding.port_key for binding in current}
+        added = [binding for binding in bindings if binding.port_key not in own_ports]
+        self._newest_settings = settings
+        self._listeners.want([*current, *added])
+        self._listeners.open_missing()
+        try:
+            self._listeners.require_all()
+        except MeshnetError:
+            self._newest_settings = self._settings
+            self._listeners.want(current)
+            raise
+        return added
 
     def send(self, command: bytes) -> None:
         if self.workers is not None:
@@ -105,15 +127,15 @@ class SidecarService(Service):
                 self.drain_seconds = 0
 
     def close_listeners(self) -> None:
-        while self._sockets:
-            self._sockets.popitem()[1].close()
+        self._listeners.close()
 
     def release(self) -> None:
         self.close_listeners()
 
     async def _work(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         with contextlib.ExitStack() as stack:
-            sidecar = Sidecar(self._settings, self._writer, stack, self._sockets)
+            sockets = {binding: sock for binding, (sock,) in self._listeners.by_key.items()}
+            sidecar = Sidecar(self._settings, self._writer, stack, sockets)
             serving = asyncio.wait_for(await sidecar.start(), None)
             on_unprivileged()
             commands: Commands = {PRINT_STATS: lambda _: sidecar.print_stats(), RETIRE: lambda _: sidecar.retire()}
@@ -122,47 +144,43 @@ class SidecarService(Service):
                 sidecar.print_stats()
 
 
-class _Answers(Task):
+class _Answers(Reloads[None]):
     """Answers SIGUSR1 with the counters, and SIGHUP by reading the spec again."""
 
-    def __init__(self, service: SidecarService, read_again: Callable[[], Settings]) -> None:
+    def __init__(self, service: SidecarService, read_again: Callable[[], Settings], path: str) -> None:
+        super().__init__([service.name], [path], Runner())  # it takes no lock, and opens this process's listeners
         self._service = service
         self._read_again = read_again
 
     def report(self) -> None:
         self._service.send(PRINT_STATS)
 
-    def reload(self) -> None:
-        try:
-            self._service.use(self._read_again())
-        except (MeshnetError, OSError) as error:
-            _log("warning: cannot reload, so its settings stay as they are")
-            lines = error.lines() if isinstance(error, MeshnetError) else [describe_error(error)]
-            for line in lines:
-                _log(line)
-        else:
-            _log("reloaded the spec")
+    def attempt(self) -> None:
+        self._service.use(self._read_again())
+
+    def log_failure(self, failure: Failed, /) -> None:
+        _log("warning: cannot reload, so its settings stay as they are")
+        for line in (failure.message, *failure.details):
+            _log(line)
+
+    def on_success(self, _result: None, /) -> None:
+        _log("reloaded the spec")
 
 
 def _bindings(settings: Settings) -> list[Binding]:
     return [*tcp_bindings(settings), *udp_bindings(settings)]
 
 
-def _listen(settings: Settings, bindings: Iterable[Binding]) -> dict[Binding, socket.socket]:
-    """Open all of the listeners or none. They belong to the sidecar's user, by which the rules know its replies."""
+def _listen(settings: Settings, binding: Binding) -> socket.socket:
+    """Open a listener that belongs to the sidecar's user, by which the rules know its replies."""
 
-    def open_all() -> dict[Binding, socket.socket]:
+    def open_as_owner() -> socket.socket:
         set_socket_owner(settings.uid, settings.gid)
-        with contextlib.ExitStack() as stack:
-            sockets = {
-                binding: stack.enter_context(OPENERS[binding.transport](settings, binding)) for binding in bindings
-            }
-            stack.pop_all()
-        return sockets
+        return OPENERS[binding.transport](settings, binding)
 
     try:
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(open_all).result()
+        with ThreadPoolExecutor(1) as thread:  # the ids change only for that thread
+            return thread.submit(open_as_owner).result()
     except PermissionError as error:
         raise PermissionMissing(error.strerror or str(error), hint=CONFINED) from error
     except OSError as error:

@@ -7,18 +7,19 @@ from collections.abc import Callable
 
 from meshnet.core.kernel import systemd
 from meshnet.core.kernel.netns import CURRENT_NAMESPACE, open_namespace
-from meshnet.core.model.errors import BusyError, MeshnetError, ToolError
+from meshnet.core.model.errors import BusyError, ToolError
 from meshnet.core.model.host_spec import AnySpec
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.host.change_results import Changes
 from meshnet.host.reapply import Apply
 from meshnet.host.user_files import as_spec
 from meshnet.service.kernel_refusals import KernelRefusals
+from meshnet.service.reloads import Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log
 from meshnet.service.supervisor.services import Supervisor
 from meshnet.service.supervisor.stored_proxies import StoredProxies
-from meshnet.service.task import Task
+from meshnet.service.watch.forked_job import Failed, ForkRunner
 from meshnet.service.watch.log import Log, failed_reload, warn_to
 from meshnet.service.watch.loop import Watcher
 
@@ -55,27 +56,34 @@ def keep_applied(
 ) -> None:
     """Watch the namespace and run one spec's proxies until a signal arrives. SIGHUP passes its file to ``change``."""
     with open_namespace() as namespace, Supervisor(warn_to(log), EventHub(open_log(log_path))) as supervisor:
-        supervisor.events.show_losses_in(namespace)
+        supervisor.report_in(namespace)
         proxies = StoredProxies(supervisor, namespace, lambda entry: entry.name == name, log)
         # The lock tells a reload that a proxy will run, if the spec needs one by then.
         with contextlib.suppress(BusyError, OSError):
             proxies.hold(name)
         watcher = Watcher(namespace, log, None, apply, waits=True)
-        spec_file = _SpecFile(path, change, log)
+        spec_file = _SpecFile(name, path, change, log)
         with KernelRefusals(namespace, supervisor.events, [name]) as refusals:
             if supervisor.events.reads_refusals:
                 spec_file.reload()  # another unit may be the watcher, and wouldn't notice the new reader
             supervisor.run([spec_file, watcher, proxies, refusals], systemd.notify_ready)
 
 
-class _SpecFile(Task):
-    def __init__(self, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
+class _SpecFile(Reloads[None]):
+    """Applies the unit's file again on SIGHUP."""
+
+    def __init__(self, name: str, path: str, change: Callable[[AnySpec], None], log: Log) -> None:
+        super().__init__([name], [path], ForkRunner())
         self._path = path
         self._change = change
         self._log = log
 
-    def reload(self) -> None:
-        try:
-            self._change(as_spec(self._path))
-        except (MeshnetError, OSError) as error:
-            self._log(failed_reload(error))
+    def start(self) -> None:
+        self.step()
+        self._runner.finish()
+
+    def attempt(self) -> None:
+        self._change(as_spec(self._path))
+
+    def log_failure(self, failure: Failed, /) -> None:
+        self._log(failed_reload(failure))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,15 +17,18 @@ from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.own_proxy import SocketRange, UnwrapEntry
 from meshnet.core.model.ports import Transport
 from meshnet.host import store
+from meshnet.host.backlog import Unmet
 from meshnet.host.locks import is_claimed, only_supervisor
 from meshnet.host.store_format import StoredSpec
 from meshnet.host.stored_facts import stored_policy
+from meshnet.service.goal import Goal
 from meshnet.service.supervisor.early_listeners import Inbox
+from meshnet.service.supervisor.egress_plans import PackedPlan, pack_plan
 from meshnet.service.supervisor.followers import Follower, store_time
 from meshnet.service.supervisor.service import DRAIN_SECONDS, POLL_SECONDS, Service
 from meshnet.service.supervisor.services import Supervisor
 from meshnet.service.task import Task
-from meshnet.service.watch.forked_job import run_apart
+from meshnet.service.watch.forked_job import Failed, ForkRunner
 from meshnet.service.watch.list_files import signature
 from meshnet.service.watch.log import Entry, Log
 from meshnet.service.watch.readings import store_signature
@@ -33,7 +36,6 @@ from meshnet.service.watch.readings import store_signature
 if TYPE_CHECKING:
     from meshnet.core.compiler.intent.policy import Policy
     from meshnet.host.upstream_passwords import Passwords
-from meshnet.service.supervisor.egress_plans import PackedPlan
 
 RETRY_SECONDS = 2.0
 
@@ -58,6 +60,13 @@ class Needs:
     plan: PackedPlan | None
     unwrap: tuple[UnwrapEntry, ...]
     files: dict[Path, object]
+
+
+class _Inputs(NamedTuple):
+    """The signatures of the files that the needs are read from."""
+
+    store: object
+    password_files: dict[Path, object]
 
 
 class UnwrapKey(NamedTuple):
@@ -94,9 +103,10 @@ class StoredProxies(Task):
         self._log = log
         self._options = options or Options()
         self._outlet = supervisor.events.outlet
-        self._store: object = None
-        self._files: dict[Path, object] = {}
-        self._retry_at = math.inf
+        self._goal: Goal[_Inputs | None] = Goal(None, time.monotonic, RETRY_SECONDS)
+        self._runner = ForkRunner()
+        self._password_files: list[Path] = []
+        self._unmet: list[Unmet] = []
         self._follower = Follower(namespace)
         self._followed = 0
         self._inbox = Inbox(namespace)
@@ -112,78 +122,101 @@ class StoredProxies(Task):
 
     @property
     def due(self) -> float:
-        # Beside another watcher, no event announces a change of the store.
-        return min(self._retry_at, time.monotonic() + POLL_SECONDS if self._held else math.inf)
+        if self._runner.is_busy:
+            return math.inf
+        if self._held:  # beside another watcher, no event announces a change of the store
+            return min(self._goal.due, time.monotonic() + POLL_SECONDS)
+        return self._goal.due
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the proxies have the stored specs."""
+        return self._goal.is_met and self._supervisor.is_settled
+
+    def readers(self) -> Mapping[int, Callable[[], None]]:
+        return self._runner.readers()
 
     def start(self) -> None:
         self.step()
+        self._runner.finish()
 
     def step(self) -> None:
-        current = store_signature(self._namespace)
-        has_new_password = any(signature(path) != known for path, known in self._files.items())
-        if current != self._store or has_new_password or time.monotonic() >= self._retry_at:
-            self._store = current
-            self._retry_at = math.inf
+        inputs = _Inputs(store_signature(self._namespace), {path: signature(path) for path in self._password_files})
+        self._goal.want(inputs)
+        if self._goal.is_due and not self._runner.is_busy:
             self._open_inbox()
-            self._follow_store()
-            self._supervisor.step_soon()
+            self._runner.start(self._read_needs, partial(self._on_needs, inputs, store_time(self._namespace)))
         self._inbox.collect()
 
     def after_step(self) -> None:
-        self._follower.report(self._followed)
+        if self._supervisor.is_settled:
+            self._follower.report(self._followed)
+
+    def unmet(self) -> list[Unmet]:
+        return self._unmet
 
     def close(self) -> None:
         with contextlib.ExitStack() as stack:
+            self._runner.close()
             stack.callback(self._follower.close)
             for lock in self._locks.values():
                 stack.enter_context(lock)
             self._inbox.close()
 
     def awaits_successor(self) -> bool:
-        """The workers no longer follow the store, so a change of it ends the wait too."""
+        """Return whether no successor has come, and the store, which the workers no longer follow, is unchanged."""
         has_successor = any(is_claimed(self._namespace, name) for name in self._locks)
-        return not has_successor and store_signature(self._namespace) == self._store
+        inputs = self._goal.wanted
+        return not has_successor and inputs is not None and inputs.store == store_signature(self._namespace)
 
     def _open_inbox(self) -> None:
         if self._options.folder is not None:
             self._inbox.open_for(self._options.folder)
 
-    def _follow_store(self) -> None:
-        problems: list[str] = []
-        changed = store_time(self._namespace)
+    def _on_needs(self, inputs: _Inputs, changed_at: int, needs: list[Needs] | Failed) -> None:
+        if isinstance(needs, Failed):  # what can't be read changes nothing
+            self._fail(inputs, needs.message)
+            return
+        self._supervisor.step_soon()
+        waits: list[str] = []
         try:
-            needs = run_apart(self._read_needs, private_fd=-1)
-            if isinstance(needs, str):  # what can't be read changes nothing
-                raise MeshnetError(needs)
-            self._files = {path: known for spec_needs in needs for path, known in spec_needs.files.items()}
-            served = [spec_needs for spec_needs in needs if self._take_lock(spec_needs.name, problems)]
-            for spec_needs in served:
-                if spec_needs.plan:
-                    problems += (f"{spec_needs.name}: {problem}" for problem in spec_needs.plan.problems)
+            served = [spec_needs for spec_needs in needs if self._take_lock(spec_needs.name, waits)]
             self._update_services(served)
-            self._followed = changed
         except (MeshnetError, OSError) as error:
-            problems.append(f"cannot update the proxies: {describe_error(error)}")
-            self._files = {}
-            self._retry_at = time.monotonic() + RETRY_SECONDS
-        for problem in set(problems) - self._reported:
+            self._fail(inputs, describe_error(error))
+            return
+        self._followed = changed_at
+        self._unmet = []
+        files = {path: known for spec_needs in needs for path, known in spec_needs.files.items()}
+        self._password_files = list(files)
+        if waits:  # another supervisor runs these proxies, so nothing is unmet
+            self._goal.fail(inputs, waits[0])
+        else:
+            self._goal.succeed(_Inputs(inputs.store, files))
+        plans = {spec_needs.name: spec_needs.plan for spec_needs in served if spec_needs.plan}
+        self._warn_once([*waits, *(f"{name}: {problem}" for name, plan in plans.items() for problem in plan.problems)])
+
+    def _fail(self, inputs: _Inputs, reason: str) -> None:
+        problem = f"cannot update the proxies: {reason}"
+        self._goal.fail(inputs, problem)
+        self._unmet = [Unmet(name, problem) for name in self._locks]
+        self._warn_once([problem])
+
+    def _warn_once(self, problems: list[str]) -> None:
+        for problem in sorted(set(problems) - self._reported):
             self._log(Entry("warning", problem))
         self._reported = set(problems)
 
-    def _read_needs(self) -> list[Needs] | str:
-        """Return the needs, or the reason why they are unknown. This runs apart, because lists can be long."""
-        try:
-            entries = store.read_store(self._namespace).specs
-            specs = [entry.spec for entry in entries if self._is_wanted(entry) and isinstance(entry.spec, HostSpec)]
-            policy = stored_policy(self._namespace, entries if any(spec.uses_own_proxy for spec in specs) else ())
-            directories = {entry.name: Path(entry.path).parent for entry in entries}
-            return [self._needs_of(spec, policy, directories) for spec in specs if spec.needs_supervisor]
-        except (MeshnetError, OSError) as error:
-            return describe_error(error)
+    def _read_needs(self) -> list[Needs]:
+        """Return what the wanted specs need. This runs in a child, because lists can be long."""
+        entries = store.read_store(self._namespace).specs
+        specs = [entry.spec for entry in entries if self._is_wanted(entry) and isinstance(entry.spec, HostSpec)]
+        needs_policy = any(spec.uses_own_proxy for spec in specs)
+        policy = stored_policy(self._namespace, entries if needs_policy else ())
+        directories = {entry.name: Path(entry.path).parent for entry in entries}
+        return [self._needs_of(spec, policy, directories) for spec in specs if spec.needs_supervisor]
 
     def _needs_of(self, spec: HostSpec, policy: Policy, directories: dict[str, Path]) -> Needs:
-        from meshnet.service.supervisor.egress_plans import pack_plan
-
         if not spec.uses_own_proxy:
             return Needs(spec.name, None, spec.unwrap, {})
         upstreams = policy.upstreams(spec.name).values()
@@ -198,7 +231,6 @@ class StoredProxies(Task):
             self._lock(name)
         except MeshnetError as error:
             problems.append(f"{error.message}, so this one waits")
-            self._retry_at = time.monotonic() + RETRY_SECONDS
             self._inbox.discard_all()  # the other one may need these ports
             return False
         return True
@@ -217,7 +249,8 @@ class StoredProxies(Task):
         for new in [key for key in wanted if isinstance(key, UnwrapKey) and key not in services]:
             if earlier := next((old for old in services if old not in wanted and new.continues(old)), None):
                 services[new] = services.pop(earlier)
-        self._supervisor.close(key for key in services if key not in wanted)
+        for key in services.keys() - wanted.keys():
+            self._supervisor.dismiss(key)
         for key, update in wanted.items():
             services[key] = update(services.get(key))
         for name in self._locks.keys() - {spec_needs.name for spec_needs in needs} - self._held:

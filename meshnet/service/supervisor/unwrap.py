@@ -7,8 +7,8 @@ The forked workers (``proxy/unwrap/``) enter that namespace and drop their privi
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,9 +18,11 @@ from meshnet.core.kernel import libc
 from meshnet.core.kernel.engines import container_pid
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netns import Namespace, NamespaceRef, namespace_ref, open_namespace
-from meshnet.core.model.errors import MeshnetError, NamespaceError, ToolError, UsageError
+from meshnet.core.kernel.process.readable import await_readable
+from meshnet.core.model.errors import MeshnetError, NamespaceError, UsageError
 from meshnet.core.model.ranges import merge_ranges
 from meshnet.core.reconciler.session import BackendOption
+from meshnet.host.locks import is_locked
 from meshnet.host.unwrap_containers import Note, identify, noted
 from meshnet.proxy.events.outlet import Outlet
 from meshnet.proxy.listener import BACKLOG
@@ -31,14 +33,18 @@ from meshnet.proxy.runtime.workers import Workers
 from meshnet.proxy.unwrap.reachability import REMOTE_CLIENTS
 from meshnet.proxy.unwrap.settings import WILDCARD, Unwrap, listen
 from meshnet.proxy.unwrap.worker import Worker, send_trust
-from meshnet.service.supervisor.service import Service
+from meshnet.service.goal import Goal
+from meshnet.service.supervisor.listeners import ListenerSet
+from meshnet.service.supervisor.service import NotYet, Service
 from meshnet.service.supervisor.services import Supervisor as Supervisor
 from meshnet.service.supervisor.unwrap_rules import Rules, spec_name
 from meshnet.service.supervisor.unwrap_sessions import carried_over, fill_sessions
 from meshnet.service.supervisor.unwrap_warnings import target_warnings
-from meshnet.service.watch.forked_job import run_apart
+from meshnet.service.watch.forked_job import Failed, ForkRunner, run_apart
+from meshnet.service.watch.readings import is_gone
 
 REPAIR_RETRY_SECONDS = 10.0
+ADDRESS_POLL_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +84,17 @@ class UnwrapService(Service):
         self.drain_seconds = unwrap.drain_seconds
         self.has_connections = unwrap.transport == "tcp"
         self._wanted = unwrap
-        self._sockets: dict[Endpoint, socket.socket] = {}
-        self._is_listening = self._has_other_ports = False
+        self.name = spec_name(unwrap)
+        self._listeners = ListenerSet(self._listen)
+        self._is_listening = False
+        self._has_other_ports = False
+        self._is_serving = False
+        self._lost_addresses: list[str] = []
+        self._addresses_due = 0.0
         self._listening = contextlib.ExitStack()
         self._serving = contextlib.ExitStack()
-        self._repair_at = 0.0
-
-    @property
-    def _listeners(self) -> list[socket.socket]:
-        return list(self._sockets.values())
+        self._repairs = Goal(None, self._clock, REPAIR_RETRY_SECONDS)
+        self._engine = ForkRunner()
 
     def use(self, unwrap: Unwrap) -> None:
         """Change to other settings of the same transport, from the next ``step`` on.
@@ -94,120 +102,164 @@ class UnwrapService(Service):
         Running workers take a new list of senders. For anything else they give way to new ones, on the same listeners.
         """
         self._wanted = unwrap
-        if unwrap.trusted != self._unwrap.trusted:
-            for workers in self.all_workers:
-                send_trust(workers, unwrap.trusted)
-            if self.workers is not None:
-                self._worker.trust(unwrap.trusted)
-            earlier = self._unwrap
-            self._unwrap = replace(self._unwrap, trusted=unwrap.trusted)
-            self._has_other_ports |= not set(_implied_endpoints(self._unwrap)) <= set(_implied_endpoints(earlier))
+        if unwrap.trusted == self._unwrap.trusted:
+            return
+        for workers in self.all_workers:
+            send_trust(workers, unwrap.trusted)
+        if self.workers is not None:
+            self._worker.trust(unwrap.trusted)
+        implied_before = set(_implied_endpoints(self._unwrap))
+        self._unwrap = replace(self._unwrap, trusted=unwrap.trusted)
+        if not implied_before.issuperset(_implied_endpoints(self._unwrap)):
+            self._has_other_ports = True
 
     def start(self) -> Workers:
-        if self._is_outdated:
-            self._switch()
-        if not self._is_listening:
+        if self._is_outdated or not self._is_listening:
             self._open_listeners()
         try:
-            ref = self._application
-            if self._place.container:
-                self._application = None
-            return self._serve(ref or namespace_ref(pid=container_pid(self._place.container)))
-        except BaseException:
-            self._set_accepting(accepts=False)
+            return self._serve(self._find_application())
+        except (MeshnetError, OSError):
+            self._lose_application()
             raise
 
-    @property
-    def _is_outdated(self) -> bool:
-        return self._has_other_ports or self._wanted != self._unwrap
-
-    def _switch(self) -> None:
-        """Take the wanted settings, and close the listeners that they lack."""
-        self._listening.close()
-        self._unwrap = self._wanted
-        self._has_other_ports = False
-        self._is_listening = False
-        for endpoint in self._sockets.keys() - {*self._unwrap.listen, *_implied_endpoints(self._unwrap)}:
-            self._sockets.pop(endpoint).close()
-
-    def _can_switch(self) -> bool:
-        """While an added address is missing, the others go on as they were."""
-        if not set(self._unwrap.listen) <= set(self._wanted.listen):
-            return True
-        try:
-            with open_namespace(self._place.listeners) as outer, outer.entered():
-                for endpoint in set(self._wanted.listen).difference(self._sockets):
-                    listen(endpoint, self._wanted.transport).close()
-        except MeshnetError as error:
-            self.report(f"waiting: {error.message}")
-            return False
-        return True
-
     def maintain(self) -> None:
-        if _is_gone(self._namespace):
-            self._log(f"{self._namespace.ref} is gone")
-            self.is_finished = not self._place.container
-            self._set_accepting(accepts=False)
-            self.stop_workers()
-            self._serving.close()
+        if is_gone(self._namespace):
+            self._leave_namespace()
             return
-        if self._is_outdated and self._can_switch():
+        if self._listeners.open_missing():
+            self._has_other_ports = True
+        if self._is_outdated:
+            self._require_unlocked(self._namespace)  # the present workers serve until new ones can start
             self.retire_workers()
             return
-        try:
-            if time.monotonic() >= self._repair_at:
-                self._rules.repair()
-        except MeshnetError as error:
-            self.report(f"warning: cannot restore the rules: {error.message}")
-            self._repair_at = time.monotonic() + REPAIR_RETRY_SECONDS
+        self._check_addresses()
+        self._repair_rules()
+
+    def problems(self) -> list[str]:
+        problems = super().problems()
+        problems += (error.message for error in self._listeners.errors.values())
+        problems += (f"it listens on {host}, which this host no longer has" for host in self._lost_addresses)
+        if self._repairs.problem:
+            problems.append(f"cannot restore the rules: {self._repairs.problem}")
+        return problems
 
     def before_restart(self) -> None:
         """Mark the senders' open sockets, so that their next datagram doesn't pass for their first."""
         if self._unwrap.transport == "udp":
             with open_namespace(self._place.listeners) as outer:
-                fill_sessions(self._unwrap, outer, self._listeners, self._sessions)
+                fill_sessions(self._unwrap, outer, self._listeners.sockets, self._sessions)
 
     def close_listeners(self) -> None:
-        for listener in self._listeners:
-            listener.close()
-        self._sockets = {}
+        self._listeners.close()
         self._is_listening = False
+
+    def can_release(self) -> bool:
+        return not (self._is_serving and is_locked(self._namespace))
 
     def release(self) -> None:
         self.close_listeners()
+        self._engine.close()
         with self._serving:
             self._listening.close()
 
+    @property
+    def _is_outdated(self) -> bool:
+        return self._has_other_ports or self._wanted != self._unwrap
+
+    def _require_unlocked(self, namespace: Namespace) -> None:
+        if not self._may_wait and is_locked(namespace):
+            raise NotYet
+
+    def _find_application(self) -> NamespaceRef:
+        """Return the application's namespace. Raises NotYet while the container engine is being asked."""
+        if self._application is None and not self._engine.is_busy:
+            self._engine.start(lambda: namespace_ref(pid=container_pid(self._place.container)), self._on_container)
+        if self._may_wait or await_readable(self._engine.readers(), 0):
+            self._engine.finish()
+        if self._application is None:
+            raise NotYet
+        return self._application
+
+    def _on_container(self, result: NamespaceRef | Failed) -> None:
+        if isinstance(result, Failed):
+            raise NamespaceError(result.message)
+        self._application = result
+
+    def _lose_application(self) -> None:
+        self._set_accepting(accepts=False)
+        if self._place.container:
+            self._application = None
+
+    def _leave_namespace(self) -> None:
+        self._log(f"{self._namespace.ref} is gone")
+        self.is_finished = not self._place.container
+        self._lose_application()
+        self.stop_workers()
+        self._is_serving = False
+        self._serving.close()
+
+    def _repair_rules(self) -> None:
+        if not self._rules.needs_repair():
+            self._repairs.succeed(None)
+            return
+        if self._repairs.is_retry and not self._repairs.is_due:
+            return
+        self._require_unlocked(self._namespace)
+        try:
+            self._rules.repair()
+        except MeshnetError as error:
+            self._repairs.fail(None, error.message)
+        else:
+            self._repairs.succeed(None)
+
+    def _check_addresses(self) -> None:
+        """Note the listeners whose address is gone, as after `tailscale down`. They work again when it returns."""
+        if self._clock() < self._addresses_due:
+            return
+        self._addresses_due = self._clock() + ADDRESS_POLL_SECONDS
+        addresses = {endpoint._replace(port=0) for endpoint in self._listeners.by_key}
+        with open_namespace(self._place.listeners) as outer, outer.entered():
+            self._lost_addresses = sorted(address.host for address in addresses if _is_missing(address))
+
     def _open_listeners(self) -> None:
-        require_files(len(self._unwrap.listen) + len(_implied_endpoints(self._unwrap)) + self._unwrap.workers)
+        """Take the wanted settings, and open their listeners. A patient service makes do with some of them."""
+        self._listening.close()
+        self._is_listening = False
+        self._has_other_ports = False
+        self._unwrap = self._wanted
+        self.name = spec_name(self._unwrap)
+        endpoints = [*self._unwrap.listen, *_implied_endpoints(self._unwrap)]
+        require_files(len(endpoints) + self._unwrap.workers)
+        self._listeners.want(endpoints)
+        self._listeners.open_missing(awaits_predecessor=self._may_wait)
+        self._give_up_implied(endpoints)
+        if not self._is_patient or not self._listeners.by_key:
+            self._listeners.require_all()
         with contextlib.ExitStack() as stack:
             self._sessions = stack.enter_context(open(libc.memfd_create("sessions"), "r+b", buffering=0))
             with open_namespace(self._place.listeners) as self._outer, self._outer.entered():
-                try:
-                    self._listen()
-                except BaseException:
-                    self.close_listeners()
-                    raise
-                stack.enter_context(carried_over(self._unwrap, self._outer, self._listeners, self._sessions))
+                stack.enter_context(carried_over(self._unwrap, self._outer, self._listeners.sockets, self._sessions))
             self._listening = stack.pop_all()
-            self._is_listening = True
+        self._is_listening = True
 
-    def _listen(self) -> None:
-        implied = _implied_endpoints(self._unwrap)
-        for endpoint in (*self._unwrap.listen, *implied):
-            try:
-                if endpoint not in self._sockets:
-                    self._sockets[endpoint] = self.open_when_free(partial(listen, endpoint, self._unwrap.transport))
-            except ToolError as error:
-                if endpoint not in implied:
-                    raise
-                self._log(f"warning: {error.message}, so only IPv6 senders are served")
+    def _give_up_implied(self, endpoints: list[Endpoint]) -> None:
+        """Leave an IPv4 port that only [::] asks for to the program that has it."""
+        errors = self._listeners.errors
+        if any(endpoint in errors for endpoint in self._unwrap.listen):
+            return
+        for error in errors.values():
+            self._log(f"warning: {error.message}, so only IPv6 senders are served")
+        self._listeners.want(endpoint for endpoint in endpoints if endpoint not in errors)
+
+    def _listen(self, endpoint: Endpoint) -> list[socket.socket]:
+        with open_namespace(self._place.listeners) as outer, outer.entered():
+            return [listen(endpoint, self._unwrap.transport)]
 
     def _set_accepting(self, *, accepts: bool) -> None:
         """Without an application, refuse connections, so that a health check fails. The port stays bound."""
         if self._unwrap.transport != "tcp":
             return
-        for listener in self._listeners:
+        for listener in self._listeners.sockets:
             if accepts:
                 listener.listen(BACKLOG)
             else:
@@ -216,42 +268,49 @@ class UnwrapService(Service):
 
     def _serve(self, ref: NamespaceRef) -> Workers:
         with contextlib.ExitStack() as stack:
-            namespace = self._namespace = stack.enter_context(open_namespace(ref))
+            namespace = stack.enter_context(open_namespace(ref))
+            self._require_unlocked(namespace)
             unwrap = self._fit_to(namespace)
-            name = spec_name(self._unwrap)
             self._set_accepting(accepts=True)
-            self._rules = stack.enter_context(Rules(namespace, name, self._backend, self._log))
-            for warning in run_apart(partial(guard_warnings, namespace), private_fd=-1):  # keeps workers small
+            self._rules = stack.enter_context(Rules(namespace, self.name, self._backend, self._log))
+            for warning in run_apart(partial(guard_warnings, namespace)):  # keeps workers small
                 self._log(f"warning: {warning}")
             # The earlier rules go only now, so that open connections never lack them.
             earlier = self._serving
             self._serving = stack.pop_all()
+        self._namespace = namespace
+        self._is_serving = True
         try:
             earlier.close()
         finally:
             self._serving.enter_context(self._noted(namespace))
-        listeners = _describe_endpoints(Endpoint(*listener.getsockname()[:2]) for listener in self._listeners)
+        self._announce(unwrap)
+        worker = Worker(unwrap, self.name, self._listeners.sockets, self._outlet, self._sessions)
+        self._worker = worker
+        return Workers(unwrap.workers, lambda _: worker.start(namespace))
+
+    def _announce(self, unwrap: Unwrap) -> None:
+        listeners = _describe_endpoints(Endpoint(*listener.getsockname()[:2]) for listener in self._listeners.sockets)
         targets = _describe_endpoints(
             target._replace(port=unwrap.target_port(target, listener.port))
             for target in unwrap.targets
             for listener in unwrap.listen
         )
-        self._log(f"{unwrap.transport.upper()} from {listeners} to {targets} in {namespace.ref}, with the spec {name}")
-        worker = self._worker = Worker(unwrap, name, self._listeners, self._outlet, self._sessions)
-        return Workers(unwrap.workers, lambda _: worker.start(namespace))
+        route = f"{unwrap.transport.upper()} from {listeners} to {targets}"
+        self._log(f"{route} in {self._namespace.ref}, with the spec {self.name}")
 
     def _noted(self, namespace: Namespace) -> contextlib.AbstractContextManager[None]:
         """Let ``status`` in the listeners' namespace find the container."""
         if not self._place.container or namespace.inode == self._outer.inode:
             return contextlib.nullcontext()
-        note = Note(spec_name(self._unwrap), self._place.container, int(namespace.ref.text), namespace.inode)
+        note = Note(self.name, self._place.container, int(namespace.ref.text), namespace.inode)
         with open_namespace(self._place.listeners) as host:
             return noted(identify(host), note)
 
     def _fit_to(self, namespace: Namespace) -> Unwrap:
         """Return the settings without the targets that the namespace can't reach. Raises UsageError for a loop."""
         shares_namespace = (namespace.device, namespace.inode) == (self._outer.device, self._outer.inode)
-        bound = {listener.getsockname()[:2] for listener in self._listeners} if shares_namespace else set()
+        bound = {listener.getsockname()[:2] for listener in self._listeners.sockets} if shares_namespace else set()
         targets = []
         with namespace.entered():
             for target in self._unwrap.targets:
@@ -305,10 +364,11 @@ def _describe_endpoints(endpoints: Iterable[Endpoint]) -> str:
     )
 
 
-def _is_gone(namespace: Namespace) -> bool:
-    """The open handle keeps a deleted namespace alive, so ask its name or process again."""
-    try:
-        with open_namespace(namespace.ref) as current:
-            return current.inode != namespace.inode
-    except MeshnetError as error:
-        return isinstance(error, NamespaceError)
+def _is_missing(address: Endpoint) -> bool:
+    """Return whether an address can't be bound. With ip_nonlocal_bind, a standby's address doesn't count as missing."""
+    with socket.socket(socket.AF_INET if address.family == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.bind(address.sockaddr)
+        except OSError as error:
+            return error.errno == errno.EADDRNOTAVAIL
+    return False

@@ -39,7 +39,8 @@ class Rules:
         self._nft_reader = event_filter.NftReader()
         self._interest = Interest()
         self._readings: Readings = {}
-        self._is_stored = self._is_damaged = False
+        self._is_stored = False
+        self._is_damaged = False
 
     def __enter__(self) -> Rules:
         with contextlib.ExitStack() as stack:
@@ -70,15 +71,17 @@ class Rules:
                 before = replace(before, rule_ids=before.rule_ids | applied_specs.rule_ids(session.compile(self._spec)))
                 applied_specs.Update(session, before, kept, gone=self._spec.name).apply()
 
-    def repair(self) -> None:
-        """Restore the rules if another program has changed them. If `meshnet remove` did, they stay away."""
+    def needs_repair(self) -> bool:
+        """Return whether another program may have changed the rules."""
         for event in self._nft_events.read():
             self._is_damaged |= self._nft_reader.cause(event, self._interest) is not None
         readings = self._read()
         self._is_damaged |= readings != self._readings
         self._readings = readings
-        if not (self._is_damaged and self._interest.names):
-            return
+        return self._is_damaged and bool(self._interest.names)
+
+    def repair(self) -> None:
+        """Restore the rules. If `meshnet remove` has removed them, they stay away."""
         with Session(self._ref, self._backend) as session:
             if self._is_stored and not self._is_in_store():
                 self._log(f"warning: the spec {self._spec.name} was removed, so clients may get no replies; restart")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -28,16 +26,16 @@ from meshnet.proxy.events.learning import LearnedPolicy
 from meshnet.proxy.policy.access import AccessRules, RuleIndex, build_access_rules
 from meshnet.proxy.runtime.limits import require_files
 from meshnet.service.kernel_refusals import KernelRefusals
+from meshnet.service.reloads import Reloads
 from meshnet.service.spec_set import apply_set
 from meshnet.service.supervisor.events import EventHub, open_log, say
 from meshnet.service.supervisor.followers import await_followers
 from meshnet.service.supervisor.services import Supervisor
 from meshnet.service.supervisor.stored_proxies import Options, StoredProxies
-from meshnet.service.task import Task
 from meshnet.service.watch import list_files
+from meshnet.service.watch.forked_job import Failed, ForkRunner
 from meshnet.service.watch.log import Entry, Log, failed_reload, warn_to
 from meshnet.service.watch.loop import Watcher
-from meshnet.service.watch.schedule import retry_pause
 
 
 class SpecArguments:
@@ -48,13 +46,18 @@ class SpecArguments:
         self._flags = flags
         self.passwords: Passwords = flags.passwords if flags else {}
         self.policy = flags.policy if flags else None
+        self.paths = [self.policy] if self.policy else files
         self._policy_state: object = None
-        self._access = build_access_rules()
+        self.access = build_access_rules()
 
-    def read(self) -> list[AnySpec]:
+    def read(self, *, warns: bool = True) -> list[AnySpec]:
         """Return the specs. Raises a MeshnetError if one is invalid, or a password can't be read."""
-        self._policy_state = self.policy and list_files.signature(self.policy)
-        specs: list[AnySpec] = [self._read_flags(self._flags)] if self._flags else list(map(as_spec, self._files))
+        self.note_policy()
+        specs: list[AnySpec]
+        if self._flags:
+            specs = [self._read_flags(self._flags, warns=warns)]
+        else:
+            specs = [as_spec(file) for file in self._files]
         if len({spec.name for spec in specs}) < len(specs):
             raise UsageError("two of the specs have the same name", hint="give each its own `name`")
         for spec in specs:
@@ -63,12 +66,13 @@ class SpecArguments:
                     upstream_address(upstream, spec_directory(spec.source.file), self.passwords)
         return specs
 
-    def _read_flags(self, flags: flag_spec.Flags) -> HostSpec:
+    def _read_flags(self, flags: flag_spec.Flags, *, warns: bool) -> HostSpec:
         allow, deny = patterns = flag_spec.read_patterns(flags)
         spec = flag_spec.build_spec(flags, patterns)
-        for warning in flag_spec.flag_warnings(flags, patterns):
-            say(f"warning: {warning}")
-        self._access = AccessRules(RuleIndex(allow), RuleIndex(deny), flags.is_confined)
+        if warns:
+            for warning in flag_spec.flag_warnings(flags, patterns):
+                say(f"warning: {warning}")
+        self.access = AccessRules(RuleIndex(allow), RuleIndex(deny), flags.is_confined)
         return spec
 
     def open_events(self, specs: Sequence[AnySpec], log_path: str | None, learn_path: str | None) -> EventHub:
@@ -77,7 +81,7 @@ class SpecArguments:
         for_ping = None
         if flags is not None and not flags.proxy:
             for_ping = "" if flags.real_addresses else "--real-addresses"
-        advice = FlagAdvice(lambda: self._access, self.policy, for_ping)
+        advice = FlagAdvice(lambda: self.access, self.policy, for_ping)
         learned = None
         if learn_path is not None:
             rules = [rule for spec in specs if isinstance(spec, HostSpec) for rule in spec.rules]
@@ -88,9 +92,16 @@ class SpecArguments:
             learned = LearnedPolicy(learn_path, say, advice.is_undecided if has_allowlist else None, others)
         return EventHub(open_log(log_path), learned, advice.advise if flags else advise_for_spec, is_attended=True)
 
+    def note_policy(self) -> None:
+        """Remember the state of the policy file, which is about to be read."""
+        if self.policy:
+            self._policy_state = list_files.signature(self.policy)
+
     def has_new_policy(self) -> bool:
         """Return whether the policy file has changed, and is no longer being written."""
-        state = list_files.state(self.policy, self._policy_state) if self.policy else None
+        if not self.policy:
+            return False
+        state = list_files.state(self.policy, self._policy_state)
         return isinstance(state, list_files.Signature) and state.is_regular and state != self._policy_state
 
 
@@ -127,7 +138,7 @@ class Up:
         events = self.source.open_events(specs, log_path, self.learn_path)
         supervisor = Supervisor(warn_to(self.log), events, needs_proxies=True)
         with open_namespace() as namespace, supervisor, KernelRefusals(namespace, events, names) as refusals:
-            events.show_losses_in(namespace)
+            supervisor.report_in(namespace)
             proxies = StoredProxies(supervisor, namespace, lambda entry: entry.name in names, self.log, options)
             with contextlib.closing(proxies):
                 with NamespaceLock(namespace):  # which creates the folder of the other locks
@@ -136,7 +147,7 @@ class Up:
                 self.change(specs)
                 del specs  # their lists can be long
                 watcher = Watcher(namespace, self.log, None, self.apply, waits=True)
-                tasks = [_Reloads(self, names), watcher, proxies, refusals]
+                tasks = [_Reloads(self, names, proxies), watcher, proxies, refusals]
                 supervisor.run(tasks, partial(self._announce, namespace, on_ready))
             self._remove(names)
         if events.has_failed:
@@ -168,64 +179,54 @@ class Up:
             self.log(Entry("stopped", f"removed {name}"))
 
 
-class _Reloads(Task):
-    """Applies the specs again on SIGHUP, and when the policy file changes. A change that fails is retried."""
+class _Reloads(Reloads[AccessRules]):
+    """Applies the specs again on SIGHUP, and when the policy file changes."""
 
-    def __init__(self, up: Up, names: Sequence[str]) -> None:
+    def __init__(self, up: Up, names: Sequence[str], proxies: StoredProxies) -> None:
+        super().__init__(names, up.source.paths, ForkRunner())
         self._up = up
-        self._names = names
-        self._is_reset_due = False
-        self._pending: Sequence[AnySpec] = ()
-        self._retry_at = math.inf
-        self._failures = 0
+        self._proxies = proxies
+        self._awaits_proxies = False
 
-    @property
-    def due(self) -> float:
-        return self._retry_at
+    def step(self) -> None:
+        if self._up.source.has_new_policy():
+            self.reload()
+        super().step()
+
+    def reload(self) -> None:
+        self._up.source.note_policy()
+        super().reload()
+
+    def attempt(self) -> AccessRules:
+        specs = self._up.source.read(warns=not self._goal.is_retry)
+        if {spec.name for spec in specs} != set(self._names):
+            raise UsageError("the name of a spec has changed", hint="restart meshnet up")
+        self._up.change(specs)
+        return self._up.source.access
+
+    def log_failure(self, failure: Failed, /) -> None:
+        self._up.log(failed_reload(failure))
+
+    def on_success(self, access: AccessRules, /) -> None:
+        self._up.source.access = access
+        self._awaits_proxies = True
 
     def after_step(self) -> None:
-        """Reset the relayed connections only now that the workers have the new rules."""
-        if not self._is_reset_due:
+        """Finish a reload once the workers have the new rules."""
+        if not (self._awaits_proxies and self._proxies.is_current):
             return
-        self._is_reset_due = False
+        self._awaits_proxies = False
+        self._up.log(Entry("applied", f"reloaded {', '.join(self._names)}"))
+        if self._up.resets_connections:
+            self._reset_relayed()
+
+    def _reset_relayed(self) -> None:
         try:
             with open_namespace() as namespace:
                 if ended := reset_relayed(namespace):
                     self._up.log(Entry("applied", describe_reset(ended)))
         except MeshnetError as error:
             self._up.log(Entry("warning", error.message))
-
-    def step(self) -> None:
-        if self._up.source.has_new_policy():
-            self.reload()
-        elif self._retry_at <= time.monotonic():
-            self._apply_pending()
-
-    def reload(self) -> None:
-        try:
-            specs = self._up.source.read()
-            if {spec.name for spec in specs} != set(self._names):
-                raise UsageError("the name of a spec has changed", hint="restart meshnet up")
-        except (MeshnetError, OSError) as error:
-            self._up.log(failed_reload(error))
-            return
-        self._pending = specs
-        self._failures = 0
-        self._apply_pending()
-
-    def _apply_pending(self) -> None:
-        try:
-            self._up.change(self._pending)
-        except (MeshnetError, OSError) as error:
-            if not self._failures:
-                self._up.log(failed_reload(error))
-            self._retry_at = time.monotonic() + retry_pause(self._failures)
-            self._failures += 1
-            return
-        self._pending = ()
-        self._retry_at = math.inf
-        self._is_reset_due = self._up.resets_connections
-        self._up.log(Entry("applied", f"reloaded {', '.join(self._names)}"))
 
 
 Source = SpecArguments  # deprecated

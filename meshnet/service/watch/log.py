@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from meshnet.core.model.errors import MeshnetError, describe_error
+from meshnet.core.model.errors import MeshnetError
+from meshnet.service.watch.forked_job import Failed
 
 Kind = Literal[
     "watching", "waiting", "applied", "repaired", "backing-off", "warning", "error", "stopped", "proxy", "ready"
@@ -30,9 +31,9 @@ def warn_to(log: Log) -> Callable[[str], None]:
     return lambda message: log(Entry("warning", message))
 
 
-def failed_reload(error: MeshnetError | OSError) -> Entry:
-    message, *details = error.lines() if isinstance(error, MeshnetError) else [describe_error(error)]
-    return Entry("error", f"keeping the previous rules: {message}", details=details)
+def failed_reload(error: MeshnetError | OSError | Failed) -> Entry:
+    failure = error if isinstance(error, Failed) else Failed.of(error)
+    return Entry("error", f"keeping the previous rules: {failure.message}", details=failure.details)
 
 
 def count(number: int, noun: str) -> str:

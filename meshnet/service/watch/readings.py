@@ -16,9 +16,9 @@ from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.attached import read_attached
 from meshnet.core.kernel.netlink.interfaces import bridged_veths
 from meshnet.core.kernel.netlink.reply_links import read_reply_link
-from meshnet.core.kernel.netns import Namespace
+from meshnet.core.kernel.netns import Namespace, open_namespace
 from meshnet.core.model.cidr import Cidr
-from meshnet.core.model.errors import MeshnetError
+from meshnet.core.model.errors import MeshnetError, NamespaceError
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.names import EARLY_DEMUX, NFT_TABLE, ROUTE_PROTOCOL
 from meshnet.core.reconciler import requirements
@@ -102,6 +102,17 @@ def survey(namespace: Namespace, interest: Interest, last: Readings, select: Cal
 
 def store_signature(namespace: Namespace) -> object:
     return lists.signature(store.store_path(namespace))
+
+
+def is_gone(namespace: Namespace) -> bool:
+    """Return whether a namespace's name or process is gone. The open handle would keep the namespace itself alive."""
+    if namespace.ref.kind == "current":
+        return False
+    try:
+        with open_namespace(namespace.ref) as current:
+            return current.inode != namespace.inode
+    except MeshnetError as error:
+        return isinstance(error, NamespaceError)
 
 
 def watched_paths(namespace: Namespace, interest: Interest) -> Iterator[tuple[str, int]]:

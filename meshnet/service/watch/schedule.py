@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+from meshnet.service.goal import FIRST_PAUSE_SECONDS as FIRST_PAUSE_SECONDS
+from meshnet.service.goal import backoff
 from meshnet.service.watch.event_filter import Urgency
 
 SETTLE_SECONDS = 0.01
@@ -13,7 +15,6 @@ HOLD_SECONDS = 1.0
 FREE_ROUNDS = 10
 """A firewall's reload may remove the rules several times."""
 
-FIRST_PAUSE_SECONDS = 0.25
 MAX_FIGHT_SECONDS = 8.0
 MAX_RETRY_SECONDS = 30.0
 DOUBT_FACTOR = 5
@@ -35,7 +36,8 @@ class Pace:
         self._not_before: dict[Urgency, float] = {"input": 0, "damage": 0, "doubt": 0}
         self._damaged_at = math.inf
         self._repaired_at = -math.inf
-        self._rounds = self._failures = 0
+        self._rounds = 0
+        self._failures = 0
 
     def request(self, now: float, cause: str, urgency: Urgency) -> None:
         if cause not in self.causes and len(self.causes) < MAX_CAUSES:
@@ -64,7 +66,7 @@ class Pace:
         self._repaired_at = now
         self._rounds = self._rounds + 1 if is_undone_soon else 0
         excess = self._rounds - FREE_ROUNDS
-        self._pause(now + _doubled(excess, MAX_FIGHT_SECONDS) if excess >= 0 else now)
+        self._pause(now + backoff(excess, MAX_FIGHT_SECONDS) if excess >= 0 else now)
         return excess == 0
 
     def _pause(self, until: float) -> None:
@@ -73,8 +75,4 @@ class Pace:
 
 def retry_pause(failures: int) -> float:
     """Return the seconds until the next attempt, after this many earlier failures."""
-    return _doubled(failures, MAX_RETRY_SECONDS)
-
-
-def _doubled(times: int, limit: float) -> float:
-    return min(FIRST_PAUSE_SECONDS * (1 << min(times, 16)), limit)
+    return backoff(failures, MAX_RETRY_SECONDS)

@@ -18,6 +18,7 @@ FaultKind = Literal[
     "resolver-failing",
     "worker-hung",
     "names-full",
+    "not-in-force",
 ]
 FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
 MAX_PROXIES = 256
