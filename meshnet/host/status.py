@@ -40,6 +40,7 @@ from meshnet.host.health.lookup_services import read_bypasses
 from meshnet.host.health.proxies import read_health
 from meshnet.host.health.senders import missing_cgroup, missing_containers
 from meshnet.host.health.supervised import RuleNames, read_counts, read_names
+from meshnet.host.locks import is_claimed
 from meshnet.host.lost_events import read_lost_events
 from meshnet.host.proxy_listeners import NO_PROXY, proxy_problem
 from meshnet.host.status_report import NameCount, ProxyStatus, RuleStatus, SealStatus, SpecStatus, Status, UnstoredRules
@@ -207,6 +208,8 @@ def _spec_status(
 def _with_names(update: applied_specs.Update, spec: HostSpec, compiled: list[RuleStatus]) -> Iterator[RuleStatus]:
     """Yield the rules as they were written. Only the proxy knows which of them took a connection to a name."""
     seen = read_names(update.session.namespace, spec.name, update.combined.hosts)
+    # While a worker is being replaced, the kernel's part alone would look like a counter that has fallen.
+    is_partial = seen is None and is_claimed(update.session.namespace, spec.name)
     by_address = {status.origin: status for status in reversed(compiled)}  # for ``proxy``, the redirect comes first
     for index, rule in enumerate(spec.rules):
         origin = f"rules[{index}]"
@@ -214,6 +217,8 @@ def _with_names(update: applied_specs.Update, spec: HostSpec, compiled: list[Rul
         count = by_address[origin].connections if origin in by_address else None
         if seen is not None and (count is not None or rule.to.has_domains):
             count = (count or 0) + names.by_name
+        elif is_partial:
+            count = None
         lists = (tuple(NameCount(*pair) for pair in some.most_common()) for some in (names.allowed, names.refused))
         busiest, refused = lists
         first = next(iter(rule.upstreams), None)

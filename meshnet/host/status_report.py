@@ -14,7 +14,7 @@ from meshnet.core.model.prometheus import Kind, Sample, format_metric
 from meshnet.core.model.text import printable
 from meshnet.host.backlog import Unmet
 from meshnet.host.change_results import Difference
-from meshnet.host.proxy_counts import ProxyCounts, format_counts
+from meshnet.host.proxy_counts import ProxyCounts, Routes, format_counts
 
 MAX_DIFFERENCES = 5
 MAX_BUSIEST = 10
@@ -215,7 +215,17 @@ class Status:
             ("events_lost_total", "counter", "Events that were not recorded."): [({}, self.lost_events)],
         }
         text = "".join(format_metric(*metric, samples) for metric, samples in families.items())
-        return text + format_counts(self.counts)
+        return text + format_counts(self.counts, {spec.name: _routes(spec) for spec in self.specs})
+
+
+def _routes(spec: SpecStatus) -> Routes:
+    routes: dict[str, tuple[str, ...]] = {}
+    for rule in spec.rules:
+        if rule.action == "proxy":
+            routes[rule.origin] = (rule.via or "", *rule.fallbacks)
+        elif rule.action == "reject":
+            routes[rule.origin] = ()
+    return routes
 
 
 def _proxy_lines(proxies: tuple[ProxyStatus, ...]) -> Iterator[str]:

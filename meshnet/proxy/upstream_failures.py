@@ -6,7 +6,15 @@ from typing import Literal
 
 from meshnet.core.model.errors import TunnelRefused
 
-FailureKind = Literal["unreachable", "silent", "closed", "login", "certificate", "protocol", "unusable"]
+FailureKind = Literal["unreachable", "silent", "closed", "login", "certificate", "protocol", "unusable", "uplink"]
+
+
+class SiteUnreachable(TunnelRefused):
+    """The upstream has tried to connect to a destination, and failed."""
+
+
+class ClosedAfterGreeting(EOFError):
+    """A SOCKS server has answered the greeting, and hung up. That is how ``ssh -D`` refuses a destination."""
 
 
 class LoginFailed(ConnectionRefusedError):
@@ -27,6 +35,7 @@ class UnusableUpstream(ConnectionError):
 
 KINDS: tuple[tuple[type[BaseException], FailureKind | None], ...] = (
     (TunnelRefused, None),
+    (ClosedAfterGreeting, None),
     (LoginFailed, "login"),
     (UntrustedCertificate, "certificate"),
     (WrongProtocol, "protocol"),
@@ -48,3 +57,8 @@ def failure_kind(error: BaseException | None) -> FailureKind | None:
                 return kind
         cause = cause.__cause__
     return "unreachable"
+
+
+def is_missed_site(error: BaseException) -> bool:
+    """Return whether an error is one that every site would get if the upstream had lost its own uplink."""
+    return isinstance(error.__cause__ or error, SiteUnreachable | EOFError | ConnectionResetError | TimeoutError)

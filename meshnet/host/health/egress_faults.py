@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 from meshnet.core.model.name_policy import NameRule
 from meshnet.core.model.observed.health import Fault
 from meshnet.core.model.own_proxy import Upstream
 from meshnet.core.model.text import printable
+from meshnet.host.health.egress_reports import EgressReport
 from meshnet.host.health.faults import MIN_FAILURES, RECENT_SECONDS
-from meshnet.proxy.egress.usage import MAX_REASON_LENGTH
-from meshnet.proxy.upstream_failures import FailureKind
+from meshnet.host.proxy_counts import UpstreamHealth
 
-UPSTREAM_FIXES: Mapping[FailureKind | None, str] = {
+UPSTREAM_FIXES: Mapping[str | None, str] = {
     "unreachable": "check that {url} runs, and that this host can reach it",
     "silent": "{url} doesn't answer: check the network on the way to it and behind it, or restart it",
-    "closed": "{url} closes connections at once: check the URL's scheme and port, and that it accepts this host",
+    "closed": "{url} closes connections at once: check its scheme (http or socks5) and port, and who may use it",
+    "uplink": "{url} answers, but reaches no site: check its own connection, its DNS and its next proxy",
     "login": "check the user and password for {url}",
     "certificate": (
         "to trust the CA of {url}, add it to the system's store, or start meshnet with SSL_CERT_FILE set to a file "
@@ -43,21 +43,31 @@ FULL_TABLE = Fault(
 )
 
 
-def upstream_faults(upstreams: Mapping[str, Upstream], reports: Sequence[Any]) -> dict[str, Fault]:
+def upstream_faults(upstreams: Mapping[str, Upstream], reports: Sequence[EgressReport]) -> dict[str, Fault]:
     """Return the fault of each upstream that no worker has used since its last failure."""
     faults = {}
     for name, upstream in upstreams.items():
-        entries = [report["upstreams"].get(name, {}) for report in reports]
-        limit = min([RECENT_SECONDS, *(float(entry["success"]) for entry in entries if "success" in entry)])
-        failures = [(age, entry) for entry in entries for age in map(float, entry.get("failures", ())) if age < limit]
+        entries = [report.upstreams[name] for report in reports if name in report.upstreams]
+        limit = min([RECENT_SECONDS, *(entry.success for entry in entries if entry.success is not None)])
+        failures = [(age, entry) for entry in entries for age in entry.failures if age < limit]
         if not failures:
             continue
         _, latest = min(failures, key=lambda failure: failure[0])
-        if not latest["timed_out"] or len(failures) >= MIN_FAILURES:  # one timeout may be the destination's
-            detail = f"its last attempt failed: {printable(latest['reason'], MAX_REASON_LENGTH)}"
-            fix = UPSTREAM_FIXES.get(latest.get("kind"), UPSTREAM_FIXES[None]).format(url=upstream.url)
+        if not latest.timed_out or len(failures) >= MIN_FAILURES:  # one timeout may be the destination's
+            detail = f"its last attempt failed: {latest.reason}"
+            fix = UPSTREAM_FIXES.get(latest.kind, UPSTREAM_FIXES[None]).format(url=upstream.url)
             faults[name] = Fault("upstream-failing", "tcp", f"can't connect through {name}", detail, fix)
     return faults
+
+
+def upstream_states(reports: Sequence[EgressReport]) -> Iterator[UpstreamHealth]:
+    """Yield the state of each upstream, which is the newest result that any worker has."""
+    for name in sorted({name for report in reports for name in report.upstreams}):
+        entries = [report.upstreams[name] for report in reports if name in report.upstreams]
+        results = [(entry.success, "working") for entry in entries if entry.success is not None]
+        results += ((age, "failing") for entry in entries for age in entry.failures if age < RECENT_SECONDS)
+        _, state = min(results, default=(0, "untested"))
+        yield UpstreamHealth(printable(name), state)
 
 
 def without_replacement(
@@ -74,19 +84,18 @@ def without_replacement(
     return needed
 
 
-def lookup_faults(reports: Sequence[Any], failing_upstreams: Iterable[str]) -> Iterator[Fault]:
+def lookup_faults(reports: Sequence[EgressReport], failing_upstreams: Iterable[str]) -> Iterator[Fault]:
     """Yield the resolvers that fail, unless their upstream is the cause, and a full table of names."""
     down = set(failing_upstreams)
     faults = {}
-    for entry in (entry for report in reports for entry in report.get("resolvers", ())):
-        if down.isdisjoint(entry["via"]):
-            servers = printable(" or ".join(entry["servers"]), MAX_REASON_LENGTH)
-            through = f" through {printable(entry['via'][0])}" if entry["via"] else ""
-            summary = f"can't look names up at the resolver {servers}{through}"
-            detail = f"its last attempt failed: {printable(entry['reason'], MAX_REASON_LENGTH)}"
+    for entry in (entry for report in reports for entry in report.resolvers):
+        if down.isdisjoint(entry.via):
+            through = f" through {entry.via[0]}" if entry.via else ""
+            summary = f"can't look names up at the resolver {entry.servers}{through}"
+            detail = f"its last attempt failed: {entry.reason}"
             setting = "names.resolver or --resolver" if through else "/etc/resolv.conf"
             fix = f"check that the resolver runs and can be reached, or name another one in {setting}"
             faults[summary] = Fault("resolver-failing", "udp", summary, detail, fix)
     yield from faults.values()
-    if any(report.get("names_full") for report in reports):
+    if any(report.names_full for report in reports):
         yield FULL_TABLE

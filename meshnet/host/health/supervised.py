@@ -9,21 +9,29 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
 from meshnet.core.compiler.intent.policy import Policy
+from meshnet.core.kernel import debug
 from meshnet.core.kernel.abstract_sockets import abstract_names, connect_abstract
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.errors import MeshnetError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.name_policy import unqualified
-from meshnet.core.model.observed.health import MAX_FAULTS, Fault, LimitedClient, ProxyHealth, State
+from meshnet.core.model.observed.health import MAX_FAULTS, Fault, LimitedClient, ProxyHealth
 from meshnet.core.model.ports import Transport
-from meshnet.core.model.text import printable
-from meshnet.host.health.egress_faults import HUNG_WORKER, lookup_faults, upstream_faults, without_replacement
-from meshnet.host.health.faults import RECENT_SECONDS
+from meshnet.host.health.egress_faults import (
+    HUNG_WORKER,
+    lookup_faults,
+    upstream_faults,
+    upstream_states,
+    without_replacement,
+)
+from meshnet.host.health.egress_reports import MAX_NAME_LENGTH as MAX_NAME_LENGTH
+from meshnet.host.health.egress_reports import EgressReport, parse_egress_report
+from meshnet.host.health.egress_reports import RuleNames as RuleNames
 from meshnet.host.health.reports import MAX_REPORT_BYTES
 from meshnet.host.locks import has_supervisor
 from meshnet.host.proxy_counts import ProxyCounts, sum_reports
@@ -35,17 +43,7 @@ from meshnet.proxy.health.server import PREFIX, REPORT_VERSION
 from meshnet.proxy.unwrap.settings import Unwrap
 
 TIMEOUT_SECONDS = 3.0
-MAX_NAME_LENGTH = 253
 START = "start it with `meshnet up SPEC`, or put the spec in /etc/meshnet and see `meshnet systemd`"
-
-
-@dataclass(slots=True)
-class RuleNames:
-    """What the proxy did for one rule since it started, or since the rules changed."""
-
-    by_name: int = 0
-    allowed: Counter[str] = field(default_factory=Counter)
-    refused: Counter[str] = field(default_factory=Counter)
 
 
 def read_supervised_health(
@@ -59,7 +57,9 @@ def read_supervised_health(
         if not isinstance(spec, HostSpec):
             continue
         if spec.uses_own_proxy:
-            yield from _egress_health(namespace, policy(), spec)
+            groups = policy().proxies[spec.name].groups()
+            if groups:  # otherwise no rule can reach it
+                yield _egress_health(namespace, policy(), spec, tuple(sorted(group.port for group in groups)))
         for unwrap in spec.unwrap:
             for transport in unwrap.transports:
                 settings = Unwrap.from_entry(unwrap, transport, 0)
@@ -74,80 +74,75 @@ def read_supervised_health(
 def read_names(namespace: Namespace, name: str, specs: Iterable[str] = ()) -> dict[str, RuleNames] | None:
     """Return the names that a spec's rules have taken, also in the proxies of other ``specs``.
 
-    Return None if no proxy can be asked.
+    Return None if no proxy can be asked, or a worker is missing.
     """
+    try:
+        by_server = {server: _ask(namespace, server) for server in {name, *specs}}
+    except (OSError, ValueError) as error:
+        debug.log_discarded(error)
+        return None
     rules: dict[str, RuleNames] = {}
-    with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):
-        reports = [(server, report) for server in {name, *specs} for report in _ask(namespace, server)]
-        counted = ((server, item) for server, report in reports for item in report["rules"].items())
-        for server, (label, usage) in counted:
+    for server, reports in by_server.items():
+        if not _is_complete(reports):
+            return None
+        for label, names in (item for report in reports for item in report.rules.items()):
             origin, owner = unqualified(label)
-            if (owner or server) != name:
-                continue
-            total = rules.setdefault(origin, RuleNames())
-            total.by_name += int(usage["by_name"])
-            for counter, counts in ((total.allowed, usage["allowed"]), (total.refused, usage["refused"])):
-                counter.update({printable(host, MAX_NAME_LENGTH): int(count) for host, count in counts.items()})
-        return rules if rules or name in dict(reports) else None
-    return None
+            if (owner or server) == name:
+                rules.setdefault(origin, RuleNames()).add(names)
+    return rules if rules or by_server[name] else None
 
 
 def read_counts(namespace: Namespace, proxies: Iterable[ProxyHealth]) -> Iterator[ProxyCounts]:
     """Yield the counts of each spec's proxy whose workers all answer."""
     for proxy in proxies:
         answers = proxy.state in ("healthy", "unhealthy") and HUNG_WORKER not in proxy.faults
-        if proxy.program == "proxy" and answers:
-            with contextlib.suppress(OSError, ValueError, TypeError, LookupError, OverflowError):
-                yield sum_reports(proxy.name, _ask(namespace, proxy.name))
+        if proxy.program != "proxy" or not answers:
+            continue
+        try:
+            reports = _ask(namespace, proxy.name)
+        except (OSError, ValueError) as error:
+            debug.log_discarded(error)
+            continue
+        counts = [report.counts for report in reports if report.counts]
+        if counts and _is_complete(reports):
+            yield replace(sum_reports(proxy.name, counts), upstreams=tuple(upstream_states(reports)))
 
 
-def _egress_health(namespace: Namespace, policy: Policy, spec: HostSpec) -> Iterator[ProxyHealth]:
-    ports = tuple(sorted(group.port for group in policy.proxies[spec.name].groups()))
-    if not ports:  # no rule can reach it
-        return
-    state: State
+def _is_complete(reports: Sequence[EgressReport]) -> bool:
+    """Return whether there is one report from each worker. While one is being replaced, their sum would be too low."""
+    return all(report.workers in (None, len(reports)) for report in reports)
+
+
+def _egress_health(namespace: Namespace, policy: Policy, spec: HostSpec, ports: tuple[int, ...]) -> ProxyHealth:
     try:
         reports = _ask(namespace, spec.name)
-        faults, replaced = (
-            _find_faults(policy, spec, reports) if reports else ((_not_running(namespace, spec, "tcp"),), ())
-        )
-        if not reports:
-            state = "stopped"
-        elif faults:
-            state = "unhealthy"
-        else:
-            state = "healthy"
-        limited = _limited_clients(reports)
-        validating = _validating_clients(reports)
     except TimeoutError:
-        yield ProxyHealth("proxy", spec.name, ports, "unhealthy", (HUNG_WORKER,))
-    except (OSError, MeshnetError, ValueError, TypeError, LookupError, AttributeError) as error:
-        reason = describe_error(error) if isinstance(error, OSError | MeshnetError) else "its answer is invalid"
-        yield ProxyHealth("proxy", spec.name, ports, "unknown", reason=f"it can't be asked: {reason}")
-    else:
-        yield ProxyHealth(
-            "proxy",
-            spec.name,
-            ports,
-            state,
-            faults[:MAX_FAULTS],
-            limited_clients=limited,
-            replaced_upstreams=replaced,
-            validating_clients=validating,
-        )
+        return ProxyHealth("proxy", spec.name, ports, "unhealthy", (HUNG_WORKER,))
+    except (OSError, MeshnetError) as error:
+        return ProxyHealth("proxy", spec.name, ports, "unknown", reason=f"it can't be asked: {describe_error(error)}")
+    except ValueError:
+        return ProxyHealth("proxy", spec.name, ports, "unknown", reason="it can't be asked: its answer is invalid")
+    if not reports:
+        return ProxyHealth("proxy", spec.name, ports, "stopped", (_not_running(namespace, spec, "tcp"),))
+    faults, replaced = _find_faults(policy, spec, reports)
+    return ProxyHealth(
+        "proxy",
+        spec.name,
+        ports,
+        "unhealthy" if faults else "healthy",
+        faults[:MAX_FAULTS],
+        limited_clients=_limited_clients(reports),
+        replaced_upstreams=replaced,
+        validating_clients=tuple(sorted({client for report in reports for client in report.validating})),
+    )
 
 
-def _limited_clients(reports: Sequence[Any]) -> tuple[LimitedClient, ...]:
+def _limited_clients(reports: Sequence[EgressReport]) -> tuple[LimitedClient, ...]:
     counts: Counter[tuple[str, str]] = Counter()
-    for client, resource, count, age in (entry for report in reports for entry in report.get("limited", ())):
-        if age < RECENT_SECONDS:
-            counts[printable(client), printable(resource)] += int(count)
+    for report in reports:
+        for limited in report.limited:
+            counts[limited.client, limited.resource] += limited.count
     return tuple(LimitedClient(*key, count) for key, count in counts.most_common(MAX_LIMITED_CLIENTS))
-
-
-def _validating_clients(reports: Sequence[Any]) -> tuple[str, ...]:
-    ages = (entry for report in reports for entry in report.get("validating", {}).items())
-    return tuple(sorted({printable(client) for client, age in ages if age < RECENT_SECONDS}))
 
 
 def _not_running(namespace: Namespace, spec: HostSpec, transport: Transport) -> Fault:
@@ -160,7 +155,9 @@ def _not_running(namespace: Namespace, spec: HostSpec, transport: Transport) -> 
     return Fault("not-running", transport, "is not running", detail, fix)
 
 
-def _find_faults(policy: Policy, spec: HostSpec, reports: Sequence[Any]) -> tuple[tuple[Fault, ...], tuple[Fault, ...]]:
+def _find_faults(
+    policy: Policy, spec: HostSpec, reports: Sequence[EgressReport]
+) -> tuple[tuple[Fault, ...], tuple[Fault, ...]]:
     """Return the faults that clients meet, and those of the upstreams that others have replaced."""
     upstreams = {name: upstream for name, (_, upstream) in policy.upstreams(spec.name).items()}
     failing = upstream_faults(upstreams, reports)
@@ -170,10 +167,10 @@ def _find_faults(policy: Policy, spec: HostSpec, reports: Sequence[Any]) -> tupl
     return faults, tuple(fault for name, fault in failing.items() if name not in needed)
 
 
-def _ask(namespace: Namespace, name: str) -> list[Any]:
+def _ask(namespace: Namespace, name: str) -> list[EgressReport]:
     """Return the report of each worker. Raises OSError or ValueError."""
     with connect_workers(namespace, name) as reports:
-        return list(reports.values())
+        return [parse_egress_report(document) for document in reports.values()]
 
 
 @contextlib.contextmanager
@@ -192,6 +189,6 @@ def connect_workers(namespace: Namespace, name: str) -> Iterator[dict[socket.soc
             if uid == 0:
                 connection.settimeout(max(0.0, deadline - time.monotonic()))
                 reports[connection] = json.loads(connection.recv(MAX_REPORT_BYTES))
-        if any(report["version"] != REPORT_VERSION for report in reports.values()):
+        if not all(isinstance(report, dict) and report.get("version") == REPORT_VERSION for report in reports.values()):
             raise ValueError("unknown version")
         yield reports

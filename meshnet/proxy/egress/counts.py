@@ -1,16 +1,53 @@
-"""The numbers in a worker's report. Open connections and tables are read only when ``status`` asks."""
+"""The numbers in a worker's report. Open connections and tables are read only for a report."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.egress.datagrams import EgressRelay
 from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.egress.usage import OpenEvent
+from meshnet.proxy.runtime.board import Board
 from meshnet.proxy.tcp.server import Proxy
 from meshnet.proxy.wire.dns_message import NO_ERROR, NO_SUCH_NAME
+
+SAVE_SECONDS = 10.0
+
+
+class LastingCounts:
+    """One worker's counts, which its replacement continues. Prometheus would take a falling sum for a restart.
+
+    Each report is saved before it is sent, so no number that a reader has seen is lost.
+    """
+
+    def __init__(self, router: Router, count: Callable[[], dict[str, Any]], board: Board, index: int) -> None:
+        self._router = router
+        self._count = count
+        self._board = board
+        self._index = index
+        self._earlier_lookups: Counter[str] = Counter()
+        if saved := board.read(index):
+            earlier = json.loads(saved)
+            router.usage.resume(earlier, has_same_rules=earlier["revision"] == router.plan.revision)
+            self._earlier_lookups.update(dict(earlier["lookups"]))
+
+    def report(self) -> dict[str, Any]:
+        report = self._count()
+        report["lookups"] = [(result, count + self._earlier_lookups[result]) for result, count in report["lookups"]]
+        report["revision"] = self._router.plan.revision
+        report["workers"] = self._board.count
+        self._board.post(self._index, json.dumps(report).encode())
+        return report
+
+    async def save_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(SAVE_SECONDS)
+            self.report()
 
 
 def report_counts(router: Router, answerer: Answerer, proxy: Proxy, relay: EgressRelay | None) -> dict[str, Any]:

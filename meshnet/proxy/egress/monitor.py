@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,7 +22,8 @@ from meshnet.proxy.dns.through_upstream import Upstream
 from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.egress.upstream_states import UpstreamState
 from meshnet.proxy.egress.usage import MAX_REASON_LENGTH
-from meshnet.proxy.upstream.liveness import check_upstream
+from meshnet.proxy.upstream.liveness import check_site, check_upstream
+from meshnet.proxy.upstream.reach import Site
 from meshnet.proxy.upstream_failures import failure_kind
 from meshnet.proxy.wire import dns_message as wire
 
@@ -32,8 +33,17 @@ PATIENCE_SECONDS = 2.0
 
 TEST_SECONDS = 5.0
 PAUSE_SECONDS = 2.0
+SITE_SECONDS = 8.0
+SITE_STAGGER_SECONDS = 0.25
+HOLD_SECONDS = 6.0
+"""How long a test's tunnel must stay open if the upstream confirms early. It may take five seconds to give up."""
+
+MIN_LOGIN_PAUSE_SECONDS = 30.0
 MAX_LOGIN_PAUSE_SECONDS = 300.0
 """A refused login is repeated ever more rarely, because the upstream may lock the account."""
+
+RESOLVERS = "the resolvers"
+"""The name under which all resolvers behind an upstream count as one site."""
 
 FORGET_SECONDS = 600.0
 MAX_RESOLVERS = 32
@@ -53,7 +63,10 @@ class _Trouble:
 
 
 class Monitor:
-    def __init__(self, router: Router, resolver: Resolver) -> None:
+    """Runs one worker's tests. ``share`` exchanges the upstreams' states with the other workers."""
+
+    def __init__(self, router: Router, resolver: Resolver, share: Callable[[], None] = lambda: None) -> None:
+        self._share = share
         self._router = router
         self._resolver = resolver
         self._troubles: dict[ServerGroup, _Trouble] = {}
@@ -66,6 +79,7 @@ class Monitor:
         try:
             while True:
                 await asyncio.sleep(TICK_SECONDS)
+                self._share()
                 self._start_tests(time.monotonic())
         finally:
             for task in list(self._tests.values()):
@@ -73,6 +87,7 @@ class Monitor:
 
     def report(self) -> dict[str, Any]:
         """Return the state of each upstream, the resolvers that fail, and whether the table of names is full."""
+        self._share()
         now = time.monotonic()
         upstreams = self._router.upstreams
         resolvers = [
@@ -92,8 +107,12 @@ class Monitor:
 
     def _start_tests(self, now: float) -> None:
         for name, state in self._router.upstreams.items():
+            state.reach.miss_overdue(now - PATIENCE_SECONDS)
+            state.review()
             if state not in self._tests and _needs_test(state, now):
                 self._start(state, self._test_upstream(name, state))
+            if (state, "uplink") not in self._tests and _needs_uplink_test(state, now):
+                self._start((state, "uplink"), self._test_uplink(name, state))
         for source, trouble in list(self._troubles.items()):
             if not self._is_troubled(source, now):
                 del self._troubles[source]
@@ -124,7 +143,44 @@ class Monitor:
             has_new_login_failure = not checks_login and state.failure is not None and state.failure.kind == "login"
             if not has_new_login_failure:
                 state.succeed()
+        self._share()
         await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _test_uplink(self, name: str, state: UpstreamState) -> None:
+        """Ask an upstream for the sites that clients have lately used. It is out if it reaches none of them."""
+        started = time.monotonic()
+        reach = state.reach
+        sites = [site for site in reach.sites_to_test() if self._may_test(site, name)]
+        if not reach.are_enough(sites):
+            if state.lacks_uplink:  # the rules have changed, so only clients can tell
+                reach.passed_at = started
+            return
+        try:
+            error = await _try_sites(state, sites)
+        except NotAllowed:  # the sender may not reach the upstream now
+            pass
+        else:
+            if error is None:
+                reach.passed_at = started
+                state.review()
+            elif reach.passed_at < started and self._router.upstreams.get(name) is state:
+                self._note_outage(name, state, len(sites), error)
+        self._share()
+        await asyncio.sleep(PAUSE_SECONDS)
+
+    def _may_test(self, site: Site, via: str) -> bool:
+        is_resolver = site.name == RESOLVERS
+        return is_resolver or self._router.still_relays(site, via)
+
+    def _note_outage(self, name: str, state: UpstreamState, site_count: int, error: OSError) -> None:
+        if failure_kind(error) not in (None, "silent", "closed"):  # the upstream itself is at fault
+            self._router.note_attempt(name, error)
+            return
+        outage = ConnectionError(f"it reached none of {site_count} sites: {error}")
+        if state.failure is None:
+            self._router.log_upstream_failure(name, outage)
+        if state.failure is None or state.lacks_uplink:
+            state.fail("uplink", outage)
 
     def _note_trouble(self, source: ServerGroup, message: bytes, result: Result | None) -> None:
         """Note a query that has failed, or with None one that is overdue."""
@@ -139,6 +195,9 @@ class Monitor:
                 state.is_suspect = True
                 if isinstance(cause, UpstreamDown):
                     self._router.note_attempt(name, cause)
+                elif source.heard_at:  # while lookups fail, clients that use names never get as far as a site
+                    server = next(iter(source.heard_at))
+                    state.reach.missed.add(Site(RESOLVERS, server.host, server.port), time.monotonic())
         if not self._is_relied_on(source):
             return
         now = time.monotonic()
@@ -201,7 +260,46 @@ class Monitor:
 def _needs_test(state: UpstreamState, now: float) -> bool:
     if state.way is None or isinstance(state.address, str):
         return False
-    if failure := state.failure:
-        pause = min(failure.last - failure.first, MAX_LOGIN_PAUSE_SECONDS) if failure.kind == "login" else 0.0
-        return now - failure.last >= pause
-    return state.is_suspect or 0 < state.waiting_since <= now - PATIENCE_SECONDS
+    failure = state.failure
+    if failure is None or state.lacks_uplink:
+        return state.is_suspect or 0 < state.waiting_since <= now - PATIENCE_SECONDS
+    if failure.kind != "login" or not state.address.user:
+        return True
+    pause = min(max(failure.last - failure.first, MIN_LOGIN_PAUSE_SECONDS), MAX_LOGIN_PAUSE_SECONDS)
+    return now - failure.last >= pause
+
+
+def _needs_uplink_test(state: UpstreamState, now: float) -> bool:
+    if state.way is None or isinstance(state.address, str):
+        return False
+    if state.failure is None:
+        return state.reach.are_enough(state.reach.sites_to_test())
+    return state.lacks_uplink and now - state.failure.last >= PAUSE_SECONDS
+
+
+async def _try_sites(state: UpstreamState, sites: list[Site]) -> OSError | None:
+    """Return None as soon as the upstream reaches one of the sites, or else the last error. Raises NotAllowed."""
+    hold_seconds = HOLD_SECONDS if state.reach.confirms_early else 0.0
+
+    async def attempt(position: int, site: Site) -> OSError | NotAllowed | None:
+        assert state.way is not None and not isinstance(state.address, str)
+        await asyncio.sleep(position * SITE_STAGGER_SECONDS)  # the first one usually works
+        try:
+            await check_site(state.address, state.way, site, SITE_SECONDS, hold_seconds)
+        except (OSError, NotAllowed) as error:
+            return error
+        return None
+
+    attempts = [asyncio.create_task(attempt(position, site)) for position, site in enumerate(sites)]
+    result = None
+    try:
+        for finished in asyncio.as_completed(attempts):
+            result = await finished
+            if not isinstance(result, OSError):
+                break
+    finally:
+        for task in attempts:
+            task.cancel()
+    if isinstance(result, NotAllowed):
+        raise result
+    return result

@@ -23,6 +23,7 @@ from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender
 from meshnet.proxy.tcp.connections import Connection
 from meshnet.proxy.upstream.connect import connect, sockets_needed
+from meshnet.proxy.upstream_failures import SiteUnreachable
 from meshnet.proxy.way_out import WayOut
 from meshnet.proxy.wire.socks import is_name
 
@@ -173,10 +174,16 @@ class BaseRouter(RoutingState, abc.ABC):
         port = route.destination.port
         reserve(sockets_needed(upstream, port, addresses))
         may_name = partial(self.has_same_upstream, route)
-        on_failure = partial(self.note_attempt, route.via)
+        on_failure = partial(self._note_late_failure, route)
         return await connect(
             upstream, route.host, port, addresses, CONNECT_TIMEOUT_SECONDS, on_failure, route.way, may_name
         )
+
+    def _note_late_failure(self, route: Route, error: OSError) -> None:
+        if isinstance(error, SiteUnreachable):
+            self.note_reply(route, error)
+        else:
+            self.note_attempt(route.via, error)
 
     def repeat(self, route: Route, group: SenderGroup) -> Route | None:
         """Return the final route of an open flow under the present rules, or None if they treat it otherwise.

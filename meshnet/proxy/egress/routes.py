@@ -13,6 +13,7 @@ from meshnet.proxy.egress.router import BaseRouter
 from meshnet.proxy.egress.state import LOOK_UP as LOOK_UP
 from meshnet.proxy.egress.state import REJECT as REJECT
 from meshnet.proxy.egress.state import Route as Route
+from meshnet.proxy.egress.state import upstreams_of
 from meshnet.proxy.events.stream import EventStream
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.local_addresses import BROADCAST as BROADCAST
@@ -20,7 +21,9 @@ from meshnet.proxy.local_addresses import as_remote
 from meshnet.proxy.local_addresses import locate as locate
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.tcp.hello_filter import describe_site, is_short_form
+from meshnet.proxy.upstream.reach import Site
 from meshnet.proxy.way_out import WayOut
+from meshnet.proxy.wire.socks import is_name
 
 KERNEL = Verdict.KERNEL
 NO_RULE = "no rule sends it to the proxy"
@@ -91,6 +94,17 @@ class Router(BaseRouter):
         port = route.destination.port
         transport = route.transport
         return decide(route.group, route.name, locate(host), port, transport, route.destination.family)
+
+    def still_relays(self, site: Site, via: str) -> bool:
+        """Return whether the present rules let some client reach a site through an upstream."""
+        name = site.name if is_name(site.name) else None
+        address = None if is_name(site.host) else as_remote(site.host)
+        family = Endpoint(site.host, site.port).family
+        for group in self.plan.groups.values():
+            decision = decide(group, name, address, site.port, "tcp", family)
+            if decision.verdict is not REJECT and via in upstreams_of(decision):
+                return True
+        return False
 
     def checks_server_names(self, group: SenderGroup) -> bool:
         return group.port in self._rejects_names

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import NamedTuple
 
 from meshnet.core.model.confinement import confinement
@@ -20,9 +21,11 @@ from meshnet.proxy.events.stream import EventStream
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.original_destination import Endpoint
 from meshnet.proxy.sender_routing import Sender, SenderRouting
+from meshnet.proxy.upstream.reach import Site
 from meshnet.proxy.upstream_failures import (
     UnusableUpstream,
     failure_kind,
+    is_missed_site,
 )
 from meshnet.proxy.way_out import OWN_WAY, WayOut
 
@@ -55,6 +58,10 @@ class Route(NamedTuple):
     @property
     def upstreams(self) -> tuple[str, ...]:
         return upstreams_of(self.decision)
+
+    @property
+    def site(self) -> Site:
+        return Site(self.name or self.host, self.host, self.destination.port)
 
     def describe(self, event: Event) -> None:
         """Give an event the route's name, rule and upstream."""
@@ -136,12 +143,34 @@ class RoutingState:
             return False
         if not blames_upstream(error):
             return False
-        if kind in ("silent", "closed") and state.failure is None:  # the destination may be the cause
+        answers = state.failure is None or state.lacks_uplink
+        if kind in ("silent", "closed") and answers:  # the destination may be the cause
             state.is_suspect = True
             return False
         state.fail(kind, error)
         self.log_upstream_failure(via, error)
         return True
+
+    def note_request(self, route: Route) -> None:
+        """Record that a TCP connection asks its upstream for a site."""
+        if state := self.upstreams.get(route.via):
+            state.expect_answer(route.way)
+            state.reach.waiting.setdefault(route.site, time.monotonic())
+
+    def note_reply(self, route: Route, error: BaseException | None) -> None:
+        """Record what the upstream has said about the site of a TCP connection."""
+        state = self.upstreams.get(route.via)
+        if state is None:
+            return
+        site = route.site
+        now = time.monotonic()
+        state.reach.waiting.pop(site, None)
+        if error is None:
+            for name in route.upstreams:  # one that is being skipped needs live sites to show that it has recovered
+                if name in self.upstreams:
+                    self.upstreams[name].reach.accepted.add(site, now)
+        elif is_missed_site(error):
+            state.reach.missed.add(site, now)
 
     def log_upstream_failure(self, via: str, error: BaseException) -> None:
         effect = "use the next upstream" if via in self._replaceable else "are refused"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from functools import partial
 
 from meshnet.core.model.errors import NotAllowed
@@ -34,7 +35,8 @@ class EgressAdmitter(Admitter):
         self._quick = QuickConnects(CONNECT_TIMEOUT_SECONDS)
         self._pool = connections.pools["outbound"]
         self._pool.on_limit = lambda client: router.usage.note_limit(client.host, "connections")
-        connections.on_close = self._quick.cancel
+        self._tunnels: dict[Connection, Route] = {}
+        connections.on_close = self._on_close
 
     async def run(self) -> None:
         await self._quick.expire_periodically()
@@ -95,8 +97,8 @@ class EgressAdmitter(Admitter):
             target = literal_endpoint(upstream.host, upstream.port)
             steps = start_handshake(upstream, route.host, route.destination.port)
         if target is not None:
-            if state := self._router.upstreams.get(via):
-                state.expect_answer(route.way)
+            if via:
+                self._router.note_request(route)
             done = partial(self._on_connected, route)
             self._quick.start(self._open.relay.poller, connection, target, steps, done, route.way)
         return target is not None
@@ -106,11 +108,13 @@ class EgressAdmitter(Admitter):
             upstream = self._router.plan.upstreams.get(route.via)
             failure = with_description(error, None if isinstance(upstream, str) else upstream, CONNECT_TIMEOUT_SECONDS)
             self._router.note_attempt(route.via, failure)
+            self._router.note_reply(route, failure)
             self._log_failure(connection, route, failure)
             self._open.fail(connection, failure)
             return
         if state := self._router.upstreams.get(route.decision.via):
             state.succeed()
+            self._note_tunnel(route, connection)
         try:
             self._open.relay.add(connection)
         except OSError as failure:
@@ -129,17 +133,45 @@ class EgressAdmitter(Admitter):
             nonlocal route
             route = final
             final.describe(connection)
-            return await self._router.connect(final, addresses, partial(self._reserve, connection))
+            self._router.note_request(final)
+            try:
+                return await self._router.connect(final, addresses, partial(self._reserve, connection))
+            except (OSError, NotAllowed) as error:
+                self._router.note_reply(final, error)
+                raise
 
         try:
             onward = await self._router.open(route, connect)
         except OSError as error:
             self._log_failure(connection, route, error)
             raise
-        if not route.via:
+        if route.via:
+            self._note_tunnel(route, connection)
+        else:
             self._pool.resize(connection, 2)
             note_server_address(connection, onward)
         return onward
+
+    def _note_tunnel(self, route: Route, connection: Connection) -> None:
+        self._router.note_reply(route, None)
+        self._tunnels[connection] = route
+
+    def _on_close(self, connection: Connection) -> None:
+        """End any attempt to connect. For a tunnel, record whether data came back, which alone proves that it works."""
+        route = self._tunnels.pop(connection, None)
+        if route is None:
+            self._quick.cancel(connection)
+            return
+        state = self._router.upstreams.get(route.via)
+        if state is None or connection.refusal_reason is not None:
+            return
+        sent, received = self._open.relay.byte_counts(connection)
+        was_unused = connection.upload_finished and not sent
+        if received:
+            state.reach.note_data(route.site, connection.started)
+        elif not was_unused:
+            state.reach.confirms_early = True
+            state.reach.missed.add(route.site, time.monotonic())
 
     def _reserve(self, connection: Connection, onward_sockets: int) -> None:
         if not self._pool.resize(connection, 1 + onward_sockets):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.core.model.text import printable
 from meshnet.proxy.egress.usage import MAX_REASON_LENGTH
+from meshnet.proxy.upstream.reach import Reach
 from meshnet.proxy.upstream_failures import FailureKind
 from meshnet.proxy.way_out import WayOut
 
@@ -40,7 +41,9 @@ class UpstreamState:
         self.address = address
         self.way: WayOut | None = None
         self.failure: Failure | None = None
-        self.reached_at = self.waiting_since = 0.0
+        self.reach = Reach()
+        self.reached_at = 0.0
+        self.waiting_since = 0.0
         self.is_suspect = False
         self._deadlines: set[asyncio.Timeout] = set()
 
@@ -48,21 +51,44 @@ class UpstreamState:
     def carries_udp(self) -> bool:
         return isinstance(self.address, str) or self.address.scheme == "socks5"
 
+    @property
+    def lacks_uplink(self) -> bool:
+        return self.failure is not None and self.failure.kind == "uplink"
+
     def expect_answer(self, way: WayOut) -> None:
         self.way = way
         if not self.waiting_since:
             self.waiting_since = time.monotonic()
 
     def succeed(self) -> None:
+        """Record that the upstream itself has answered."""
         self.reached_at = time.monotonic()
         self.waiting_since = 0.0
         self.is_suspect = False
-        self.failure = None
+        if not self.lacks_uplink:
+            self.failure = None
 
     def fail(self, kind: FailureKind, error: BaseException) -> None:
         now = time.monotonic()
-        first = self.failure.first if self.failure else now
-        self.failure = Failure(kind, printable(str(error), MAX_REASON_LENGTH), first, now)
+        first = self.failure.first if self.failure and self.failure.kind == kind else now
+        self._set_failure(Failure(kind, printable(str(error), MAX_REASON_LENGTH), first, now))
+
+    def review(self, other: Failure | None = None) -> None:
+        """Forget a failure that a later success has ended. Take another worker's failure if it is newer and lasts."""
+        if self.failure and self._has_ended(self.failure):
+            self.failure = None
+        if other is None or self._has_ended(other):
+            return
+        if self.failure is None or self.failure.last < other.last:
+            self._set_failure(other)
+
+    def _has_ended(self, failure: Failure) -> bool:
+        if failure.kind == "uplink":
+            return self.reach.passed_at > failure.first
+        return self.reached_at > failure.last
+
+    def _set_failure(self, failure: Failure) -> None:
+        self.failure = failure
         self.waiting_since = 0.0
         self.is_suspect = False
         while self._deadlines:
@@ -79,12 +105,15 @@ class UpstreamState:
                 self._deadlines.discard(deadline)
 
     def report(self, now: float) -> dict[str, Any]:
-        entry: dict[str, Any] = {"success": now - self.reached_at} if self.reached_at else {}
         if failure := self.failure:
             # A timeout counts only once a test has confirmed it, so the reader needn't wait for more.
-            entry |= {"failures": [now - failure.last], "timed_out": False}
-            entry |= {"reason": failure.reason, "kind": failure.kind}
-        return entry
+            return {
+                "failures": [now - failure.last],
+                "timed_out": False,
+                "reason": failure.reason,
+                "kind": failure.kind,
+            }
+        return {"success": now - self.reached_at} if self.reached_at else {}
 
 
 class UpstreamStates(dict[str, UpstreamState]):

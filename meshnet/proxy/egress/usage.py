@@ -60,6 +60,18 @@ class Usage:
         self._limited: dict[tuple[str, str], tuple[int, float]] = {}  # the count and the last time, oldest first
         self._validating: dict[str, float] = {}
 
+    def resume(self, report: dict[str, Any], *, has_same_rules: bool) -> None:
+        """Go on counting from the last ``report`` of the worker that this one replaces."""
+        for rule, via, *numbers in report["traffic"]:
+            self._traffic[rule, via] = Traffic(*numbers)
+        if not has_same_rules:
+            return
+        for label, counts in report["rules"].items():
+            usage = self.rules[label]
+            usage.by_name = counts["by_name"]
+            usage.allowed.update(counts["allowed"])
+            usage.refused.update(counts["refused"])
+
     def forget_names(self) -> None:
         """Start again for new rules, in which a label may mean another rule."""
         self.rules.clear()

@@ -22,18 +22,20 @@ from meshnet.proxy.dns.answerer import Answerer
 from meshnet.proxy.dns.real_answers import RealAnswers
 from meshnet.proxy.dns.resolver import running_resolver
 from meshnet.proxy.dns.synthetic_addresses import HOLD_MINUTES, NameTable
-from meshnet.proxy.egress.counts import report_counts
+from meshnet.proxy.egress.counts import LastingCounts, report_counts
 from meshnet.proxy.egress.datagrams import EgressRelay
 from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION, DryRuns
 from meshnet.proxy.egress.monitor import Monitor
 from meshnet.proxy.egress.outdated import reset_outdated
 from meshnet.proxy.egress.plan import EgressPlan
 from meshnet.proxy.egress.routes import Router
+from meshnet.proxy.egress.shared_states import exchange
 from meshnet.proxy.egress.streams import EgressAdmitter
 from meshnet.proxy.events.outlet import Outlet
 from meshnet.proxy.health.server import REPORT_VERSION, PrivateReports
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.listener import Listener
+from meshnet.proxy.runtime.board import Board
 from meshnet.proxy.runtime.limits import claim_resources, fit_limits
 from meshnet.proxy.runtime.privilege import CAP_NET_ADMIN, drop_privileges, forbid_new_privileges
 from meshnet.proxy.runtime.workers import MAX_FDS_PER_MESSAGE, Commands, obey
@@ -66,6 +68,8 @@ class Worker:
     health_socket: socket.socket | None
     outlet: Outlet
     spec: str
+    counts_board: Board
+    upstreams_board: Board
 
     async def serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         for name in LATE_IMPORTS:
@@ -88,9 +92,12 @@ class Worker:
         del first  # its lists can be long
         answerer = Answerer(router.lookups)
         answerer.resolver.on_share_reached = lambda client: router.usage.note_limit(client, "lookups")
-        monitor = Monitor(router, answerer.resolver)
+        share = partial(exchange, router.upstreams, self.upstreams_board, self.index)
+        monitor = Monitor(router, answerer.resolver, share)
         proxy = Proxy(settings, report=events, log=log, admitter=partial(EgressAdmitter, router, answerer))
         relay = EgressRelay(settings.max_flows, router, answerer, unreachable, events) if unreachable else None
+        count = partial(report_counts, router, answerer, proxy, relay)
+        counts = LastingCounts(router, count, self.counts_board, self.index)
 
         def follow_admissions() -> None:
             lookups = router.lookups
@@ -113,15 +120,14 @@ class Worker:
                     sock.close()
 
         async def serve_all() -> None:
-            await asyncio.gather(
-                monitor.run(), proxy.serve(updates.streams()), *([relay.serve(updates.datagrams())] if relay else [])
-            )
+            work = [monitor.run(), counts.save_periodically(), proxy.serve(updates.streams())]
+            if relay is not None:
+                work.append(relay.serve(updates.datagrams()))
+            await asyncio.gather(*work)
 
         def build_report() -> bytes:
-            usage = report_counts(router, answerer, proxy, relay)
-            return json.dumps(
-                {"version": REPORT_VERSION, "dry_runs": DRY_RUN_VERSION, **usage, **monitor.report()}
-            ).encode()
+            versions = {"version": REPORT_VERSION, "dry_runs": DRY_RUN_VERSION}
+            return json.dumps(versions | counts.report() | monitor.report()).encode()
 
         follow_admissions()
         PrivateReports(

@@ -15,6 +15,7 @@ import select
 import signal
 import socket
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -62,7 +63,41 @@ def default_worker_count() -> int:
 
 
 @dataclass(slots=True)
+class Stats:
+    """A worker's counters, and its last failure."""
+
+    counters: Counter[str] = field(default_factory=Counter)
+    last_failure: str = ""
+
+    @staticmethod
+    def parse(data: bytes) -> Stats:
+        """Return what is valid in a worker's answer. A worker isn't trusted."""
+        try:
+            document = json.loads(data)
+        except (ValueError, RecursionError):
+            return Stats()
+        if not isinstance(document, dict):
+            return Stats()
+        counters = Counter({name: value for name, value in document.items() if isinstance(value, int)})
+        return Stats(counters, str(document.get("last_failure", "")))
+
+
+class Processes:
+    """The operations on the workers' processes."""
+
+    def exit_code(self, pid: int, *, waits: bool = False) -> int | None:
+        """Return a child's exit code, -N if signal N has killed it, or None while it runs."""
+        ended, status = os.waitpid(pid, 0 if waits else os.WNOHANG)
+        return os.waitstatus_to_exitcode(status) if ended else None
+
+    def kill(self, pid: int) -> None:
+        kill_child(pid)
+
+
+@dataclass(slots=True)
 class _Slot:
+    """The place of one worker. It has no ``control`` socket while no process fills it."""
+
     pid: int = 0
     control: socket.socket | None = None
     started: float = 0.0
@@ -70,7 +105,7 @@ class _Slot:
     asked: float = 0.0
     unanswered: int = 0
     silent_seconds: float = 0.0
-    stats: dict[str, Any] = field(default_factory=dict)
+    stats: Stats = field(default_factory=Stats)
 
     @property
     def is_hung(self) -> bool:
@@ -89,8 +124,7 @@ class _Slot:
                 return False
             self.unanswered = max(0, self.unanswered - 1)
             self.silent_seconds = 0.0
-            with contextlib.suppress(ValueError, TypeError, RecursionError):  # a worker isn't trusted
-                self.stats = dict(json.loads(data))
+            self.stats = Stats.parse(data)
         return True
 
     def await_answer(self, deadline: float) -> bool:
@@ -114,10 +148,18 @@ class _Slot:
 class Workers:
     """The supervisor's view of ``count`` workers. ``start`` takes a worker's index, and calls ``start_worker``."""
 
-    def __init__(self, count: int, start: Callable[[int], tuple[int, socket.socket]]) -> None:
+    def __init__(
+        self,
+        count: int,
+        start: Callable[[int], tuple[int, socket.socket]],
+        clock: Callable[[], float] = time.monotonic,
+        processes: Processes | None = None,
+    ) -> None:
+        self._clock = clock
+        self._processes = processes or Processes()
         self._slots = [_Slot() for _ in range(count)]
         self._start = start
-        self._checked = time.monotonic()
+        self._checked = clock()
 
     @property
     def controls(self) -> list[socket.socket]:
@@ -131,11 +173,12 @@ class Workers:
         """Start the workers that don't run and needn't wait. Return their control sockets."""
         started = []
         for index, slot in enumerate(self._slots):
-            if slot.control is None and time.monotonic() >= slot.started + slot.pause:
-                slot.started = slot.asked = time.monotonic()
+            if slot.control is None and self._clock() >= slot.started + slot.pause:
+                slot.started = self._clock()
+                slot.asked = slot.started
                 slot.unanswered = 0
                 slot.silent_seconds = 0.0
-                slot.stats = {}
+                slot.stats = Stats()
                 slot.pid, slot.control = self._start(index)
                 started.append(slot.control)
         return started
@@ -144,20 +187,26 @@ class Workers:
         """Forget the workers that have ended. Return how each one did, such as "was killed by signal 9"."""
         endings = []
         for slot in self._slots:
-            pid, status = os.waitpid(slot.pid, os.WNOHANG) if slot.control else (0, 0)
-            if pid and slot.control:
-                slot.control.close()
-                is_stable = time.monotonic() - slot.started > STABLE_SECONDS
-                slot.control = None
-                slot.pause = 0 if is_stable else min(2 * slot.pause + 0.25, MAX_PAUSE_SECONDS)
-                code = os.waitstatus_to_exitcode(status)
-                ending = f"was killed by signal {-code}" if code < 0 else f"ended with status {code}"
-                endings.append(f"has not answered for {HANG_SECONDS:g} s" if slot.is_hung else ending)
+            if slot.control is None:
+                continue
+            code = self._processes.exit_code(slot.pid)
+            if code is None:
+                continue
+            slot.control.close()
+            slot.control = None
+            is_stable = self._clock() - slot.started > STABLE_SECONDS
+            slot.pause = 0 if is_stable else min(2 * slot.pause + 0.25, MAX_PAUSE_SECONDS)
+            if slot.is_hung:
+                endings.append(f"has not answered for {HANG_SECONDS:g} s")
+            elif code < 0:
+                endings.append(f"was killed by signal {-code}")
+            else:
+                endings.append(f"ended with status {code}")
         return endings
 
     def kill_hung(self) -> None:
         """Ask each worker for a sign of life, and kill those that give none. Call this about once a second."""
-        now = time.monotonic()
+        now = self._clock()
         # If the supervisor itself was held up or suspended, the workers may have been too.
         elapsed = min(now - self._checked, ASK_SECONDS)
         self._checked = now
@@ -169,7 +218,7 @@ class Workers:
             elif now >= slot.asked + ASK_SECONDS:
                 self._ask(slot)
             if slot.is_hung:
-                kill_child(slot.pid)
+                self._processes.kill(slot.pid)
 
     def await_answers(self, seconds: float = REPLY_SECONDS) -> bool:
         """Wait a while until the workers have obeyed the commands so far. Return False if one has ended."""
@@ -180,8 +229,8 @@ class Workers:
 
     def _ask(self, slot: _Slot) -> None:
         if slot.control:
-            slot.asked = time.monotonic()
-            slot.unanswered = slot.unanswered + 1
+            slot.asked = self._clock()
+            slot.unanswered += 1
             self.send(SEND_STATS, only=[slot.control])
 
     def send(self, command: bytes, fds: Sequence[int] = (), only: Collection[socket.socket] | None = None) -> None:
@@ -191,7 +240,7 @@ class Workers:
                 try:
                     socket.send_fds(slot.control, [command], fds)
                 except OSError:
-                    kill_child(slot.pid)
+                    self._processes.kill(slot.pid)
 
     def replace_fd(self, fd: int) -> None:
         """Give the workers the file that one of their ``shared_fds`` now has in the supervisor."""
@@ -204,19 +253,19 @@ class Workers:
     def stats(self) -> dict[str, Any]:
         """Return the sums of their counters. A worker that doesn't answer in time counts as ended."""
         self.await_answers()
-        total: dict[str, Any] = {}
+        total = Stats()
         for slot in self._slots:
             if not slot.control or slot.unanswered:
                 continue
-            for name, value in slot.stats.items():
-                with contextlib.suppress(TypeError):
-                    total[name] = total.get(name, 0) + value if isinstance(value, int) else value or total.get(name, "")
-        return total
+            total.counters.update(slot.stats.counters)
+            if slot.stats.last_failure:
+                total.last_failure = slot.stats.last_failure
+        return {**total.counters, "last_failure": total.last_failure}
 
     def are_busy(self, seconds: float) -> bool:
         """Return whether a worker has an open connection, or doesn't say in time that it has none."""
         self.await_answers(seconds)
-        return any(slot.control and (slot.unanswered or slot.stats.get("open")) for slot in self._slots)
+        return any(slot.control and (slot.unanswered or slot.stats.counters["open"]) for slot in self._slots)
 
     def stop(self) -> None:
         deadline = time.monotonic() + REPLY_SECONDS
@@ -226,8 +275,8 @@ class Workers:
             if slot.control:
                 with slot.control:
                     if not slot.await_end(deadline):
-                        kill_child(slot.pid)
-                os.waitpid(slot.pid, 0)
+                        self._processes.kill(slot.pid)
+                self._processes.exit_code(slot.pid, waits=True)
                 slot.control = None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections import OrderedDict
 from dataclasses import astuple, dataclass
+from typing import Any
 
 from meshnet.core.model.errors import NotAllowed
 from meshnet.proxy.original_destination import Endpoint
@@ -121,8 +122,14 @@ class Framing:
         return json.dumps({"time": now, "sessions": sessions, "lost": lost}).encode()
 
     def load(self, data: bytes, now: float = 0.0) -> None:
-        """Take over from ``dump``. A client may have kept its socket open meanwhile, with unread datagrams."""
-        state = json.loads(data)
+        """Take over from ``dump``. Raises ValueError if the data is damaged."""
+        try:
+            self._restore(json.loads(data), now)
+        except (TypeError, LookupError, RecursionError) as error:
+            raise ValueError("invalid sessions") from error
+
+    def _restore(self, state: dict[str, Any], now: float) -> None:
+        # A client may have kept its socket open meanwhile, with unread datagrams.
         for sender, local, seconds in state["lost"]:
             self._lost.add((Endpoint(*sender), Endpoint(*local)), now, seconds, now)
         for sender, local, client, dialled, *pin in state["sessions"]:

@@ -14,6 +14,7 @@ from meshnet.core.model.text import printable
 from meshnet.proxy.receive import wait_readable
 from meshnet.proxy.upstream_failures import (
     LoginFailed,
+    SiteUnreachable,
     WrongProtocol,
 )
 
@@ -24,6 +25,9 @@ HEAD_END = re.compile(rb"\n\r?\n")
 
 STATUS_LINE = re.compile(rb"HTTP/1\.\d ++\d{3}\s")
 INTERIM_STATUS = re.compile(rb"HTTP/1\.[01] 1(?!01)\d\d(?!\S)")
+GATEWAY_ERROR = re.compile(rb"HTTP/1\.[01] 50[0234]")
+"""What a proxy answers to a plain request if it can't reach the site. tinyproxy uses 500."""
+
 CHALLENGES = re.compile(rb"\nproxy-authenticate:([^\r\n]*)", re.IGNORECASE)
 QUOTED = re.compile(rb'"(?:[^"\\]|\\.)*+"?')
 SCHEME = re.compile(rb"(?:^|,)\s*+([\w-]++)(?!\s*[=*])")
@@ -37,6 +41,9 @@ async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str
     target = join_host_port(host, port)
     lines = [f"CONNECT {target} HTTP/1.1".encode(), f"Host: {target}".encode(), *auth_headers(proxy)]
     await asyncio.get_running_loop().sock_sendall(tunnel, b"\r\n".join(lines) + END_OF_HEADERS)
+    await wait_readable(tunnel)
+    if not tunnel.recv(1, socket.MSG_PEEK):
+        raise ConnectionResetError("the proxy hung up without an answer (a SOCKS server's URL starts with socks5://)")
     while INTERIM_STATUS.match(head := await receive_head(tunnel)):
         pass
     status_line = head.splitlines()[0].decode("latin-1")
@@ -51,6 +58,8 @@ async def open_http_tunnel(tunnel: socket.socket, proxy: ProxyAddress, host: str
     if status.startswith(("403", "405")):
         advice = "" if port == 443 else " (many proxies allow CONNECT to port 443 only)"
         raise TunnelForbidden(refusal + advice)
+    if status.startswith("5"):
+        raise SiteUnreachable(refusal)
     raise TunnelRefused(refusal)
 
 

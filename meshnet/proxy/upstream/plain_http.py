@@ -16,6 +16,7 @@ from meshnet.proxy.tcp import tcp_socket
 from meshnet.proxy.tcp.bridge import CHUNK_BYTES, open_bridge
 from meshnet.proxy.upstream.http_tunnel import (
     END_OF_HEADERS,
+    GATEWAY_ERROR,
     INTERIM_STATUS,
     MAX_HEAD_BYTES,
     auth_headers,
@@ -24,6 +25,7 @@ from meshnet.proxy.upstream.http_tunnel import (
 )
 from meshnet.proxy.upstream_failures import (
     LoginFailed,
+    SiteUnreachable,
 )
 from meshnet.proxy.wire.http import RequestBody
 from meshnet.proxy.wire.request_hosts import host_name
@@ -53,7 +55,7 @@ def forward_request(
 ) -> socket.socket:
     """Return a socket that forwards one HTTP request to ``host`` via the proxy. Takes ownership of ``proxy_socket``.
 
-    ``on_failure`` is called if the proxy refuses the credentials, which shows only in its response.
+    ``on_failure`` is called if the proxy refuses the credentials or misses the site, which only its response shows.
     """
 
     async def send_request(client: socket.socket) -> None:
@@ -73,6 +75,8 @@ def forward_request(
         if LOGIN_STATUS.match(start) and on_failure:
             advice = login_advice(proxy, start.partition(END_OF_HEADERS)[0])
             on_failure(LoginFailed(f"{proxy}: the proxy answered with status 407 ({advice})"))
+        elif GATEWAY_ERROR.match(start) and on_failure:
+            on_failure(SiteUnreachable(f"{proxy}: the proxy answered with a server error"))
         while data := await tcp_socket.receive(proxy_socket, CHUNK_BYTES):
             await tcp_socket.send(client, data)
         client.shutdown(socket.SHUT_WR)

@@ -7,6 +7,7 @@ import socket
 
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.proxy.receive import receive_exactly
+from meshnet.proxy.upstream_failures import ClosedAfterGreeting
 from meshnet.proxy.wire import socks
 
 
@@ -26,10 +27,17 @@ async def run_handshake(tunnel: socket.socket, steps: socks.Handshake) -> tuple[
     """Exchange the messages of a handshake, and return its result. Raises OSError or EOFError."""
     loop = asyncio.get_running_loop()
     message, reply_size = next(steps)
+    is_greeted = False
     while True:
         if message:
             await loop.sock_sendall(tunnel, message)
-        reply = await receive_exactly(tunnel, reply_size)
+        try:
+            reply = await receive_exactly(tunnel, reply_size)
+        except EOFError as error:
+            if is_greeted:
+                raise ClosedAfterGreeting(str(error)) from None
+            raise
+        is_greeted = True
         try:
             message, reply_size = steps.send(reply)
         except StopIteration as end:

@@ -11,6 +11,7 @@ from meshnet.core.model.hostname import join_host_port
 from meshnet.core.model.proxy_address import FLAG_HINTS, Hints
 from meshnet.proxy.upstream_failures import (
     LoginFailed,
+    SiteUnreachable,
     WrongProtocol,
 )
 
@@ -34,6 +35,7 @@ GREETING_WITH_PASSWORD = bytes((VERSION, 2, AUTH_NONE, AUTH_PASSWORD))
 
 NO_UDP = "the proxy doesn't carry UDP"
 
+UNREACHABLE_REPLIES = (1, 3, 4, 5, 6)
 REPLY_ERRORS = {
     1: "general failure",
     2: "not allowed by the proxy's rules",
@@ -72,7 +74,8 @@ def handshake(
     if version != VERSION or (reply == SUCCESS and address_type not in (IPV4, DOMAIN_NAME, IPV6)):
         raise WrongProtocol("the proxy's reply to CONNECT is not SOCKS5")  # its end would be unknown
     if reply != SUCCESS:
-        raise TunnelRefused(_describe_refusal(command, reply, host, port))
+        error_type = SiteUnreachable if command == CONNECT and reply in UNREACHABLE_REPLIES else TunnelRefused
+        raise error_type(_describe_refusal(command, reply, host, port))
     if address_type == DOMAIN_NAME:
         (address_size,) = yield b"", 1
     else:

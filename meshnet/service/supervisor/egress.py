@@ -17,6 +17,7 @@ from meshnet.proxy.egress.usage import HEALTH_PREFIX
 from meshnet.proxy.egress.worker import ADD_LISTENERS, USE_PLAN, Worker
 from meshnet.proxy.events.outlet import Outlet
 from meshnet.proxy.health.server import open_health_socket
+from meshnet.proxy.runtime.board import Board
 from meshnet.proxy.runtime.limits import require_files
 from meshnet.proxy.runtime.workers import MAX_FDS_PER_MESSAGE, Workers, default_worker_count, start_worker
 from meshnet.service.supervisor.early_listeners import FAMILIES as FAMILIES
@@ -50,8 +51,10 @@ class EgressService(Service):
         self._inbox = inbox or Inbox(namespace)
         self._count = worker_count or default_worker_count()
         self._plan = _outline(plan)
-        self._plan_fd = _plan_file(plan)
+        self._plan_fd = open_plan_file(plan)
         self._is_sent = False
+        self._counts_board = Board(self._count)
+        self._upstreams_board = Board(self._count)
         self._journal_fds: list[int] = []
         self._listeners = ListenerSet(self._open_port)
         self._tables: dict[tuple[Cidr, Cidr], int] = {}
@@ -60,7 +63,7 @@ class EgressService(Service):
         """Let the workers decide by another plan, from the next ``step`` on."""
         if (outline := _outline(plan)) != self._plan:
             old_fd = self._plan_fd
-            self._plan_fd = _plan_file(plan)
+            self._plan_fd = open_plan_file(plan)
             self._plan = outline
             self._is_sent = False
             os.close(old_fd)
@@ -88,6 +91,8 @@ class EgressService(Service):
 
     def release(self) -> None:
         self.close_listeners()
+        self._counts_board.close()
+        self._upstreams_board.close()
         for fd in (self._plan_fd, *self._tables.values(), *self._journal_fds):
             os.close(fd)
 
@@ -108,11 +113,13 @@ class EgressService(Service):
         # The parent opens it, so that it exists before `ready` is printed, and shows the parent's uid to its clients.
         with self._namespace.entered():
             health = open_health_socket(HEALTH_PREFIX + self.name)
-        worker = Worker(index, self._count, table_key(), health, self._outlet, self.name)
+        boards = self._counts_board, self._upstreams_board
+        worker = Worker(index, self._count, table_key(), health, self._outlet, self.name, *boards)
+        shared_fds = [*self._outlet.fds(), *(board.fd for board in boards)]
+        if health:
+            shared_fds.append(health.fileno())
         with health or contextlib.nullcontext():
-            return start_worker(
-                self._namespace, self._outlet.fds() + ([health.fileno()] if health else []), worker.serve
-            )
+            return start_worker(self._namespace, shared_fds, worker.serve)
 
     def _move_full_tables(self) -> None:
         """Move the tables of names to memory if their file system is full. Workers get them with the next plan."""
@@ -145,7 +152,7 @@ def _outline(plan: PackedPlan) -> PackedPlan:
     return dataclasses.replace(plan, data=hashlib.sha256(plan.data).digest())
 
 
-def _plan_file(plan: PackedPlan) -> int:
+def open_plan_file(plan: PackedPlan) -> int:
     """Return a read-only descriptor, so that no worker can change what the others have mapped."""
     with open(libc.memfd_create("plan"), "wb") as file:
         file.write(plan.data)

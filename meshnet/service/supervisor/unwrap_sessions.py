@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from meshnet.core.kernel import netns_life
+from meshnet.core.kernel import debug, netns_life
 from meshnet.core.kernel.netlink.sockets import read_connections
 from meshnet.core.kernel.netns import Namespace
 from meshnet.host import store
@@ -54,8 +54,9 @@ def fill_sessions(
     """Replace the content of ``sessions`` with the ``earlier`` ones, and the senders' sockets that are open now."""
     framing = Framing(unwrap.udp_headers, 2 * MAX_LINKS)
     now = time.monotonic()
-    with contextlib.suppress(ValueError, TypeError, LookupError):  # there are none, or they are damaged
-        framing.load(earlier, now)
+    if earlier:
+        with debug.suppress(ValueError):
+            framing.load(earlier, now)
     if unwrap.udp_headers == "first":  # in the other modes, one socket may serve all clients for ever
         for link in _local_links(namespace, listeners):
             framing.lose(link, now)

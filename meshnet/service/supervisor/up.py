@@ -53,11 +53,9 @@ class SpecArguments:
     def read(self, *, warns: bool = True) -> list[AnySpec]:
         """Return the specs. Raises a MeshnetError if one is invalid, or a password can't be read."""
         self.note_policy()
-        specs: list[AnySpec]
+        specs = [as_spec(file) for file in self._files]
         if self._flags:
-            specs = [self._read_flags(self._flags, warns=warns)]
-        else:
-            specs = [as_spec(file) for file in self._files]
+            specs.append(self._read_flags(self._flags, warns=warns))
         if len({spec.name for spec in specs}) < len(specs):
             raise UsageError("two of the specs have the same name", hint="give each its own `name`")
         for spec in specs:

@@ -10,6 +10,7 @@ from meshnet.core.model.name_policy import FAMILIES, NameRule, SenderGroup
 from meshnet.core.model.own_proxy import SYNTHETIC_CIDRS, Upstream
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.host.health.egress_faults import FULL_TABLE, lookup_faults, upstream_faults, without_replacement
+from meshnet.host.health.egress_reports import parse_egress_report
 from meshnet.proxy.dns import synthetic_addresses
 from meshnet.proxy.dns.choice import Asker
 from meshnet.proxy.dns.resolver import running_resolver
@@ -19,8 +20,9 @@ from meshnet.proxy.egress.plan import EgressPlan
 from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.original_destination import Endpoint
-from meshnet.proxy.upstream.liveness import check_upstream
-from meshnet.proxy.upstream_failures import failure_kind
+from meshnet.proxy.upstream.liveness import check_site, check_upstream
+from meshnet.proxy.upstream.reach import Site
+from meshnet.proxy.upstream_failures import failure_kind, is_missed_site
 from meshnet.proxy.way_out import OWN_WAY
 from tests.unit.proxy.servers import reply_with, serving
 
@@ -49,6 +51,10 @@ def new_router(ports=None, names=None):
     via, *fallbacks = upstreams or [""]
     group = SenderGroup(1, True, (NameRule("rules[0]", "proxy", ANY, via=via, fallbacks=tuple(fallbacks)),))
     return Router(EgressPlan({1: group}, upstreams, SYNTHETIC_CIDRS), names or NameTable(), LimitedLog(lambda _: None))
+
+
+def report_of(watcher):
+    return parse_egress_report(json.loads(json.dumps(watcher.report())))
 
 
 async def connect(router):
@@ -87,6 +93,22 @@ def test_a_check_tells_a_broken_upstream_from_a_refusal(scheme, handler, kind):
     assert asyncio.run(check()) == kind
 
 
+@pytest.mark.parametrize(
+    ("reply", "is_missed"),
+    [(b"200 OK\r\n\r\nhello", None), (b"200 OK\r\n\r\n", True), (b"503 No\r\n\r\n", True), (b"403 No\r\n\r\n", False)],
+)
+def test_a_site_is_missed_after_a_server_error_or_a_success_without_data(reply, is_missed):
+    async def check():
+        async with serving(reply_with(b"HTTP/1.1 " + reply)) as port:
+            try:
+                await check_site(ProxyAddress("http", "127.0.0.1", port), OWN_WAY, Site("a", "a", 443), 60, 60)
+            except OSError as error:
+                return is_missed_site(error)
+        return None
+
+    assert asyncio.run(check()) is is_missed
+
+
 def test_a_destination_that_one_upstream_refuses_is_not_tried_at_the_next():
     requests = []
 
@@ -118,12 +140,12 @@ def test_a_refused_login_is_skipped_and_tested_until_it_works(monkeypatch):
             watcher = monitor.Monitor(router, running_resolver())
             task = asyncio.create_task(watcher.run())
             assert await connect(router) == "b"
-            faults = upstream_faults(URLS, [json.loads(json.dumps(watcher.report()))])
+            faults = upstream_faults(URLS, [report_of(watcher)])
             assert {name: fault.fix for name, fault in faults.items()} == {
                 "a": "check the user and password for socks5://a.test:1"
             }
             status[0] = b"200"
-            while upstream_faults(URLS, [watcher.report()]):
+            while upstream_faults(URLS, [report_of(watcher)]):
                 await asyncio.sleep(0.01)
             assert await connect(router) == "a"
             task.cancel()
@@ -148,9 +170,9 @@ def test_a_full_table_is_reported_until_it_has_room(monkeypatch):
             router.names.assign_addresses(f"{number}.test")
         with pytest.raises(TableFull):
             router.lookups.assign(Asker(router.plan.groups[1], "127.0.0.1", None, "udp"), "new.test")
-        assert list(lookup_faults([watcher.report()], ())) == [FULL_TABLE]
+        assert list(lookup_faults([report_of(watcher)], ())) == [FULL_TABLE]
         later = time.time() + 2 * 3600
         monkeypatch.setattr(synthetic_addresses, "time", SimpleNamespace(time=lambda: later))
-        assert list(lookup_faults([watcher.report()], ())) == []
+        assert list(lookup_faults([report_of(watcher)], ())) == []
 
     asyncio.run(run())
