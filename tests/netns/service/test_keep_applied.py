@@ -333,6 +333,34 @@ def test_a_start_beside_a_broken_file_only_adds(pod, start, tmp_path):
     assert [landing(pod, uid) for uid in (1001, 1002, 1003)] == [REFUSED, DIRECT, REFUSED]
 
 
+def test_a_rejected_reload_is_retried_without_undoing_a_removal_or_adding_a_draft(pod, start, tmp_path):
+    for name, uid in (("a", 1001), ("b", 1002)):
+        (tmp_path / f"{name}.yaml").write_text(rejecting(name, uid))
+    start("--dir", tmp_path)
+    (tmp_path / "a.yaml").write_text("rules: [")
+    assert commands.meshnet("watch", "--once", "--netns", pod.name, "--dir", str(tmp_path)).code == 2
+    assert "a.yaml" in meshnet.status(netns=pod.name).specs[0].problems[0]
+    meshnet.remove(netns=pod.name, name="b")
+    (tmp_path / "draft.yaml").write_text(rejecting("draft", 1004))
+    (tmp_path / "a.yaml").write_text(rejecting("a", 1003))
+    wait_until(lambda: landing(pod, 1003) == REFUSED and not meshnet.status(netns=pod.name).has_faults)
+    assert stored_names(pod) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_defeated"),
+    [
+        ("rules: [{from: {interfaces: [eth0]}, action: tproxy, port: 15001}]", True),
+        ("routing: {returnPath: true}", False),
+    ],
+)
+def test_status_names_a_sysctl_that_defeats_the_rules(pod, text, is_defeated):
+    meshnet.apply(host(text), netns=pod.name)
+    assert "src_valid_mark" not in str(meshnet.status(netns=pod.name).unmet)
+    sh(pod.pod, "sysctl -qw net.ipv4.conf.all.src_valid_mark=1")
+    assert ("src_valid_mark" in str(meshnet.status(netns=pod.name).unmet)) == is_defeated
+
+
 def test_folder_before_a_service_exists(pod, tmp_path):
     text = "apiVersion: meshnet/v1\nkind: Interception\ninbound: {mode: none}\noutbound: {cgroups: [no/such]}\n"
     (tmp_path / "service.yaml").write_text(text)
@@ -340,6 +368,7 @@ def test_folder_before_a_service_exists(pod, tmp_path):
     assert result.code == 0 and "left out" in result.err and landing(pod, 0) == DIRECT
 
 
+@pytest.mark.long
 def test_backs_off(pod, start):
     meshnet.apply(host(JAIL), netns=pod.name)
     watch = start()

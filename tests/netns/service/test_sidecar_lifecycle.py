@@ -90,7 +90,7 @@ def test_it_names_exactly_the_missing_capabilities(pod, fields, granted, missing
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
 def test_a_worker_is_replaced_while_clients_wait(pod, number):
     pod.load(4, rules(4, "redirect"))
     command = sidecar_command(RESTRICTED)

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from meshnet.cli.main import run_command_line
+from meshnet.core.kernel.process.locks import NamespaceLock
 from meshnet.proxy.runtime.launch import module_command
 from tests.netns.rigging import egress
 from tests.netns.rigging.egress import office as office
@@ -144,6 +145,21 @@ def test_a_sender_that_is_no_longer_trusted_loses_its_connections(office):
     wait_for_value(lambda: len(up.workers()), 3)  # two for TCP and one for UDP
 
 
+def test_a_missing_address_fails_only_its_own_listener(office):
+    entry = "unwrap: [{listen: ['127.0.0.1:2525', '%s:2525'], to: '127.0.0.1:8025', trust: [127.0.0.1]}]"
+    up = office.up(office.spec(entry % "127.0.0.2"))
+    office.spec(entry % "10.7.7.7")
+    up.process.send_signal(signal.SIGHUP)
+    up.expect("reloaded office")
+    through_unwrap(office, listen(office, office.router, "127.0.0.1", 8025, TCP)).check()
+    assert "cannot listen on 10.7.7.7" in str(office.status()["health"])
+    sh(office.router, "ip addr add 10.7.7.7/32 dev lo")
+    wait_until(lambda: not office.status()["has_faults"])
+    sh(office.router, "ip addr del 10.7.7.7/32 dev lo")
+    up.expect("no longer has")
+    wait_until(lambda: office.status()["has_faults"])
+
+
 def test_new_listeners_are_open_before_the_rules_lead_to_them(office, monkeypatch):
     up = office.up("--dir", office.folder, command="watch")
     up.process.send_signal(signal.SIGSTOP)
@@ -160,12 +176,18 @@ def test_new_listeners_are_open_before_the_rules_lead_to_them(office, monkeypatc
     assert [client.recv(99).decode().rpartition("\n")[2] for client in clients] == [WAN[4]] * 2
 
 
-def test_a_hung_worker_is_replaced_by_one_without_privileges(office):
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
+def test_a_worker_is_replaced_by_one_without_privileges_beside_a_held_lock(office, number):
     up = office.up(office.spec(UNWRAP % (2525, "127.0.0.1", 1) + LAN_RULES), "--workers", 1)
     address, hung = office.resolve("a.test"), up.workers()
-    for pid in hung:
-        os.kill(pid, signal.SIGSTOP)
-    up.expect("has not answered", 3)
+    with NamespaceLock(office.router):
+        sh(office.router, "nft add chain inet meshnet stray")
+        up.process.send_signal(signal.SIGHUP)
+        for pid in hung:
+            os.kill(pid, number)
+        up.expect("so another one starts", 3)
+        assert number == signal.SIGSTOP or "holds the lock" not in up.output
+    up.expect("reloaded office")
     assert office.fetch(address) in WAN.values()
     through_unwrap(office, listen(office, office.router, "127.0.0.1", 8025, TCP)).check()
     wait_for_value(lambda: len({*up.workers()} - {*hung}), 3)

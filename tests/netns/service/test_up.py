@@ -252,12 +252,21 @@ def test_a_policy_file_is_reloaded(office):
     assert office.visit("b.test") == "refused"
 
 
+def test_a_finished_lookup_is_no_open_connection(office):
+    up = office.up("--from-user", USER, "--policy", office.write("policy", "allow a.test\n"))
+    office.curl("b.test", uid=USER)
+    office.write("policy", "allow a.test b.test\n")
+    up.expect("reloaded")
+    assert "may hang" not in up.output
+
+
 def test_a_policy_edit_is_retried_after_another_change_is_confirmed(office):
     up = office.up("--from-interface", "br-lan", "--policy", office.write("policy", "allow a.test b.test\n"))
     other = office.spec(f"rules: [{{from: {{users: [{USER}]}}, to: {{ports: [9]}}, action: reject}}]")
     assert office.meshnet("apply", str(other), "--confirm-within", "120").code == 0
     office.write("policy", "allow a.test\n")
     up.expect("waiting for confirmation")
+    wait_until(lambda: office.status()["has_faults"])
     assert office.meshnet("confirm").code == 0
     wait_until(lambda: office.visit("b.test") == "refused")
     assert office.visit("a.test") in WAN.values()

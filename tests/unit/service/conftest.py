@@ -1,0 +1,19 @@
+from types import SimpleNamespace
+
+import pytest
+
+from meshnet.host import store
+from tests.unit.service.fakes import Clock
+
+
+@pytest.fixture
+def clock():
+    return Clock()
+
+
+@pytest.fixture
+def namespace(tmp_path, monkeypatch):
+    """Stands for a namespace whose files are in a temporary /run/meshnet."""
+    (tmp_path / "run").mkdir(0o700)
+    monkeypatch.setattr(store, "DIRECTORY", tmp_path / "run" / "specs")
+    return SimpleNamespace(device=4, inode=7)
