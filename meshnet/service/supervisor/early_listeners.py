@@ -29,7 +29,7 @@ FAMILIES: tuple[Family, ...] = (4, 6)
 SOCKETS_PER_PORT = 2 * len(FAMILIES)
 PORTS_PER_MESSAGE = 50
 KEEP_SECONDS = 60.0
-"""No rule leads to the listeners of a change that has failed."""
+"""How long an unused listener stays open after a failed reload."""
 
 
 class Port(NamedTuple):
@@ -47,11 +47,12 @@ def open_port(port: Port) -> list[socket.socket]:
             host = LOOPBACK[family] if port.is_local else ""  # REDIRECT sends arriving traffic to its interface
             try:
                 listeners.append(stack.enter_context(create_listener(family, port.number, host, free_bind=True)))
-                listeners.append(stack.enter_context(sockets.create_socket(family, None)))
-                listeners[-1].setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
-                sockets.enlarge_buffers(listeners[-1])
-                sockets.report_destinations(listeners[-1])
-                listeners[-1].bind((host, port.number))
+                udp = stack.enter_context(sockets.create_socket(family, None))
+                udp.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)  # ::1 may not exist yet
+                sockets.enlarge_buffers(udp)
+                sockets.report_destinations(udp)
+                udp.bind((host, port.number))
+                listeners.append(udp)
             except OSError as error:
                 if error.errno != errno.EAFNOSUPPORT:
                     remedy = "stop the program that `ss -lntup` shows there, or set proxy.ports in the spec"
@@ -67,7 +68,9 @@ def listen_early(update: Update) -> None:
     namespace = update.session.namespace
     files = {entry.name: entry.path for entry in update.kept} | {spec.name: spec.source.file for spec in update.new}
     for name, proxy in update.combined.policy.proxies.items():
-        owners: list[str | Path] = [name, *([Path(files[name]).parent] if files.get(name) else [])]
+        owners: list[str | Path] = [name]
+        if files.get(name):
+            owners.append(Path(files[name]).parent)
         ports = [Port(group.port, group.is_local) for group in proxy.groups()]
         with contextlib.suppress(OSError), _datagram_socket() as sender:
             if store.is_private(store.DIRECTORY.parent) and any(_connect(sender, namespace, owner) for owner in owners):
@@ -91,7 +94,8 @@ class Inbox:
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
         self._sockets: dict[Path, socket.socket] = {}
-        self._waiting: dict[Port, tuple[float, list[socket.socket]]] = {}
+        self._waiting: dict[Port, list[socket.socket]] = {}
+        self._deadlines: dict[Port, float] = {}
 
     def open_for(self, owner: str | Path) -> None:
         """Receive for the spec of this name, or for those in this folder, unless another supervisor does."""
@@ -119,16 +123,18 @@ class Inbox:
         """Return the listeners that have arrived for a port, which may be none."""
         self.collect()
         self._discard(Port(port.number, not port.is_local))  # they would be in the way
-        return self._waiting.pop(port, (0, []))[1]
+        return self._pop(port)
 
     def collect(self) -> None:
         """Receive what has arrived, and close what nobody has taken in time."""
         for receiver in self._sockets.values():
             with contextlib.suppress(OSError):  # until it is empty
                 while True:
-                    self._keep(*socket.recv_fds(receiver, 1, PORTS_PER_MESSAGE * SOCKETS_PER_PORT)[1:3])
-        for port in [port for port, (until, _) in self._waiting.items() if until < time.monotonic()]:
-            self._discard(port)
+                    _, fds, flags, _ = socket.recv_fds(receiver, 1, PORTS_PER_MESSAGE * SOCKETS_PER_PORT)
+                    self._keep(fds, flags)
+        for port, deadline in list(self._deadlines.items()):
+            if deadline < time.monotonic():
+                self._discard(port)
 
     def _keep(self, fds: list[int], flags: int) -> None:
         for fd in fds:
@@ -140,10 +146,15 @@ class Inbox:
             listener.setblocking(False)
             host, number = listener.getsockname()[:2]
             port = Port(number, host in LOOPBACK.values())
-            self._waiting.setdefault(port, (time.monotonic() + KEEP_SECONDS, []))[1].append(listener)
+            self._waiting.setdefault(port, []).append(listener)
+            self._deadlines.setdefault(port, time.monotonic() + KEEP_SECONDS)
+
+    def _pop(self, port: Port) -> list[socket.socket]:
+        self._deadlines.pop(port, None)
+        return self._waiting.pop(port, [])
 
     def _discard(self, port: Port) -> None:
-        for listener in self._waiting.pop(port, (0, []))[1]:
+        for listener in self._pop(port):
             listener.close()
 
     def discard_all(self) -> None:
@@ -168,7 +179,7 @@ def _connect(sock: socket.socket, namespace: Namespace, owner: str | Path) -> bo
 
 
 def _inbox_path(namespace: Namespace, owner: str | Path) -> Path:
-    """A socket's path must be short. A folder's starts with a slash, which no spec's name does."""
+    """Return the path of the inbox for a spec or a folder. It has a digest, because a socket's path must be short."""
     text = os.path.realpath(owner) if isinstance(owner, Path) else owner
     digest = hashlib.sha256(os.fsencode(text)).hexdigest()[:24]
     return store.DIRECTORY.with_name(f"inbox.{namespace.device}.{namespace.inode}.{digest}")

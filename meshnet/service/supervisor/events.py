@@ -137,7 +137,8 @@ class EventHub(Task):
             file.close()
 
     def _report_losses(self) -> None:
-        lost = self._reported_losses = self.lost
+        lost = self.lost
+        self._reported_losses = lost
         self._report_at = time.monotonic() + INTERVAL_SECONDS
         cause = "the log was full or refusals came too fast" if self.writer else "refusals came too fast"
         noun = "events" if lost > 1 else "event"

@@ -311,30 +311,28 @@ class UnwrapService(Service):
         """Return the settings without the targets that the namespace can't reach. Raises UsageError for a loop."""
         shares_namespace = (namespace.device, namespace.inode) == (self._outer.device, self._outer.inode)
         bound = {listener.getsockname()[:2] for listener in self._listeners.sockets} if shares_namespace else set()
-        targets = []
         with namespace.entered():
-            for target in self._unwrap.targets:
-                if not rtnetlink.addresses(target.family):
-                    text = f"{namespace.ref} has no IPv{target.family} address"
-                    self._log(f"warning: {text}, so {_describe_target(target)} is unreachable")
-                    continue
-                ports = {self._unwrap.target_port(target, listener.port) for listener in self._unwrap.listen}
-                if any(port in ports and _has_address(target, host) for host, port in bound):
-                    raise UsageError(
-                        f"--to {_describe_target(target)} is the address of --listen", hint="give them different ports"
-                    )
-                targets.append(target)
-                has_route = rtnetlink.route_to(target.family, REMOTE_CLIENTS[target.family]) is not None
-                if not (has_route or target.is_loopback):
-                    text = f"{namespace.ref} has no default route for IPv{target.family}"
-                    self._log(
-                        f"warning: {text}, so {_describe_target(target)} can reply only to clients that have a route"
-                    )
+            targets = [target for target in self._unwrap.targets if self._check_target(namespace.ref, target, bound)]
         first_port = self._unwrap.listen[0].port
         examples = [target._replace(port=self._unwrap.target_port(target, first_port)) for target in targets]
         for warning in target_warnings(namespace, self._unwrap.transport, examples):
             self._log(f"warning: {warning}")
         return replace(self._unwrap, targets=tuple(targets) or self._unwrap.targets)
+
+    def _check_target(self, ref: NamespaceRef, target: Endpoint, bound: set[tuple[str, int]]) -> bool:
+        """Return whether the current namespace can reach a target. Raises UsageError if it is one of ``bound``."""
+        name = _describe_target(target)
+        if not rtnetlink.addresses(target.family):
+            self._log(f"warning: {ref} has no IPv{target.family} address, so {name} is unreachable")
+            return False
+        ports = {self._unwrap.target_port(target, listener.port) for listener in self._unwrap.listen}
+        if any(port in ports and _has_address(target, host) for host, port in bound):
+            raise UsageError(f"--to {name} is the address of --listen", hint="give them different ports")
+        has_route = rtnetlink.route_to(target.family, REMOTE_CLIENTS[target.family]) is not None
+        if not (has_route or target.is_loopback):
+            cause = f"{ref} has no default route for IPv{target.family}"
+            self._log(f"warning: {cause}, so {name} can reply only to clients that have a route")
+        return True
 
 
 def _implied_endpoints(unwrap: Unwrap) -> list[Endpoint]:

@@ -63,7 +63,7 @@ def _nft_urgency(event: Event, interest: Interest) -> Urgency | None:
 
 
 def is_relevant_to_routing(event: Event, interest: Interest) -> bool:
-    """A router's daemon changes the main table all the time, which only matters for the way back to a client."""
+    """Return whether an event can concern the specs. Most changes that a routing daemon makes don't."""
     if event.type not in (events.NEW_ROUTE, events.DELETE_ROUTE) or interest.proxies or interest.reply_interfaces:
         return True
     if interest.follows_networks and event.body[rtnetlink.RTM_PROTOCOL_OFFSET] in ON_LINK_PROTOCOLS:

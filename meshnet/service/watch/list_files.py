@@ -19,7 +19,7 @@ from meshnet.host.store_format import StoredSpec
 from meshnet.host.user_files import read_list
 
 QUIET_SECONDS = 0.25
-"""A script that appends line by line closes the file in between."""
+"""How long a file must stay unchanged. A script that appends line by line closes it in between."""
 
 
 class Signature(NamedTuple):
@@ -55,7 +55,7 @@ def state(path: str, last: object) -> Signature | Unfinished | None:
 
 
 def _has_writer(path: str) -> bool:
-    """The kernel refuses a read lease while any process has the file open for writing."""
+    """Return whether a process has the file open for writing, in which case the kernel refuses a read lease."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as file:
             fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # sent if a writer comes now. SIGIO would be fatal
@@ -68,7 +68,7 @@ def _has_writer(path: str) -> bool:
 
 
 def _is_on_local_file_system(path: str) -> bool:
-    """NFS and SMB refuse a lease in the same way for a file that nobody writes."""
+    """Return False for NFS and SMB, which refuse a lease even for a file that nobody writes."""
     device = Path(path).stat().st_dev
     mounts = (line.split() for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines())
     types = {

@@ -22,6 +22,7 @@ from meshnet.host.user_files import is_unchanged
 from meshnet.service.watch import list_files
 from meshnet.service.watch.emptied_lists import keeping
 from meshnet.service.watch.escapes import Unchecked, can_escape, end_escapes
+from meshnet.service.watch.forked_job import Failed
 from meshnet.service.watch.log import Entry, Log, count
 from meshnet.service.watch.readings import (
     CONTAINER_LINKS,
@@ -71,6 +72,8 @@ class RepairResult:
 
 
 class Check:
+    """One comparison of a namespace with its stored specs, with the repair and the reloads of lists that it needs."""
+
     def __init__(
         self,
         namespace: Namespace,
@@ -97,8 +100,9 @@ class Check:
             self._end_escapes()
         except (MeshnetError, OSError) as error:
             self._outcome.has_failed = True
-            message, *details = error.lines() if isinstance(error, MeshnetError) else [describe_error(error)]
-            self._report(Entry("error", f"cannot keep the specs applied: {message}", self._causes, details))
+            failure = Failed.of(error)
+            message = f"cannot keep the specs applied: {failure.message}"
+            self._report(Entry("error", message, self._causes, failure.details))
             self._forget_own_changes()  # a rollback is no reason to try again at once
         return self._outcome
 
@@ -108,12 +112,13 @@ class Check:
                 self._repair()
                 return
         # After an apply, there is rarely anything to repair, and the next apply shouldn't have to wait.
-        if not self._seems_true():
+        if not self._is_in_sync():
             with self._lock:
                 self._repair()
 
     def _end_escapes(self) -> None:
-        """A reload or an ``unwrap`` may have restored the rules first, which shows as a new store."""
+        """Reset the connections that opened while the rules were missing."""
+        # A reload or an ``unwrap`` may have restored the rules first, which shows as a new store.
         has_new_store = self._outcome.found_store != self._last.readings.get(STORE)
         if self._outcome.is_undone or not (self._outcome.is_repaired or has_new_store):
             return
@@ -131,7 +136,8 @@ class Check:
         if ended:
             self._log(Entry("warning", f"reset {count(ended, 'connection')} that passed while the rules were missing"))
 
-    def _seems_true(self) -> bool:
+    def _is_in_sync(self) -> bool:
+        """Return whether nothing needs a repair, without taking the lock."""
         try:
             stored = self._read()
             if not stored.specs:
@@ -153,7 +159,8 @@ class Check:
             update = Restore(session, stored, stored.specs)
             if not update.changes().empty:
                 self._restore(update)
-            elif adds_log_rules := update.misses_log_reader():
+            elif update.misses_log_reader():
+                adds_log_rules = True
                 update.repair()
             self._report_warnings(session)
             reloaded = self._reload_lists(session, update)
@@ -186,9 +193,12 @@ class Check:
         """Take all readings before the rules are read, so that no change falls in between."""
         if self._nft_events:
             self._nft_events.discard()
-        signature = self._outcome.found_store = self._state.readings[STORE] = store_signature(self._namespace)
+        signature = store_signature(self._namespace)
+        self._outcome.found_store = signature
+        self._state.readings[STORE] = signature
         stored = store.read_store(self._namespace)
-        self._state.interest = interest = Interest.of(stored)
+        interest = Interest.of(stored)
+        self._state.interest = interest
         self._state.readings = survey(self._namespace, interest, self._last.readings, lambda _: True)
         self._state.readings[STORE] = signature
         known = self._last.list_states if signature == self._last.readings.get(STORE) else {}
@@ -197,7 +207,7 @@ class Check:
         return stored
 
     def _containers(self) -> tuple[NamedSender, ...]:
-        """A repair of flushed rules shouldn't wait for the engines."""
+        """Return the containers. The engines are asked only after a change, so that a repair needn't wait for them."""
         last = self._last.readings
         now = self._state.readings
         subjects = (STORE, CONTAINER_LINKS, DOCKER)
@@ -243,13 +253,15 @@ class Check:
         return reloaded
 
     def _unread_lists(self) -> list[str]:
-        known, current = self._state.list_states, self._state.readings
+        known = self._state.list_states
+        current = self._state.readings
         paths = self._state.interest.lists
         return [path for path in paths if path not in known or known[path] != current.get(list_subject(path))]
 
     def _with_list(self, entries: tuple[StoredSpec, ...], path: str) -> tuple[StoredSpec, ...]:
         """Return the entries with a list's current content, or () if they have it."""
-        state = self._state.list_states[path] = self._state.readings.get(list_subject(path))
+        state = self._state.readings.get(list_subject(path))
+        self._state.list_states[path] = state
         if all(is_unchanged(file, path) for file in list_files.uses(entries, path)):
             return ()
         changed = entries

@@ -10,10 +10,10 @@ from meshnet.service.watch.event_filter import Urgency
 
 SETTLE_SECONDS = 0.01
 HOLD_SECONDS = 1.0
-"""A repair that is undone sooner counts towards a fight."""
+"""A repair that is undone sooner than this suggests a fight with another program."""
 
 FREE_ROUNDS = 10
-"""A firewall's reload may remove the rules several times."""
+"""How many such repairs cause no backoff. A firewall's reload may remove the rules several times."""
 
 MAX_FIGHT_SECONDS = 8.0
 MAX_RETRY_SECONDS = 30.0
