@@ -12,6 +12,7 @@ from meshnet.core.model.layout import table
 from meshnet.core.model.spec import Inbound, Sidecar, Spec
 from meshnet.core.reconciler.session import BackendOption, Session
 from meshnet.lab.runs.predict import simulate_step
+from meshnet.lab.runs.unprivileged import MARKED_SIDECAR
 from meshnet.lab.scenario import APPLICATION_UID, Run, Scenario, Step, Variant
 from meshnet.lab.testbed import servers
 from meshnet.lab.testbed.access import can_switch_users, missing_kernel_support
@@ -27,8 +28,6 @@ from meshnet.proxy.settings import settings_from_spec
 
 CLIENT_ADDRESSES = {f"ipv{family}": ADDRESSES["client"][family] for family in FAMILIES}
 PASSTHROUGH_ADDRESSES = {f"ipv{family}": ADDRESSES["passthrough"][family] for family in FAMILIES}
-MARKED_SIDECAR = Sidecar(uids=(), gids=(), mark=0x700)
-"""Identifies the proxy if it has to share its uid with the application."""
 
 WITHOUT_RULES = "without rules"
 SETUPS: tuple[tuple[str, Inbound | None], ...] = (

@@ -6,12 +6,14 @@ step's *outcome* is a short string: the client address that the application saw,
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import Literal
 
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import InvalidValue
 from meshnet.core.model.host_spec import AnySpec, HostSpec
+from meshnet.core.model.names import SIDECAR_ID
 from meshnet.core.model.spec import ConnectTo
 from meshnet.lab.testbed import redis
 from meshnet.lab.testbed.topology import ADDRESSES, DEVICES, Layout
@@ -47,6 +49,11 @@ Use = Literal["sidecar", "front-proxy", "gateway", "udp", "service"]
 
 PROGRAMS = frozenset(("envoy", "nginx", "zookeeper", "haproxy", "go-mmproxy", "squid", "redis"))
 FRONT_PROXY_KINDS = ("nginx", "haproxy", "go-mmproxy", "envoy", "unwrap")
+CLIENT_STEP = "measured"
+OWN_POD_STEP = "own pod"
+"""The two steps of a historical scenario. Their names are keys of the JSON report."""
+ENVOY_ERROR = "status 503"
+"""Envoy's answer on an HTTP port if it cannot connect to the application."""
 LOOP = "loop"
 LOOP_THRESHOLD = 500
 """A step counts as a loop if the sidecar accepts more connections than this. Must be below its connection limit."""
@@ -105,6 +112,7 @@ class Step:
     ``connection``: a name for a connection that stays open across steps.
     ``tls``: the client's TLS mode. "none" is plain TCP, and "anonymous" is TLS without a client certificate.
     ``cgroup``: the service that connects or is restarted.
+    ``label``: what reports call the step, if not by its name.
     """
 
     name: str
@@ -121,10 +129,15 @@ class Step:
     source_port: int = 0
     tls: ClientTls = "none"
     cgroup: str = ""
+    label: str = ""
 
     def __post_init__(self) -> None:
         if self.do == "restart-service" and not self.cgroup:
             raise InvalidValue(f"step {self.name!r} names no service to restart", "set its cgroup")
+
+    @property
+    def title(self) -> str:
+        return self.label or self.name
 
     def expected(self, family: Family) -> str:
         """Return the expected outcome for one family, such as ``10.244.9.20, inbound``."""
@@ -136,18 +149,23 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class ForeignRules:
-    """A rule set in iptables-save format that meshnet did not compile, with the routing and sidecar settings for it."""
+    """Rules that meshnet did not compile, with the routing and sidecar settings for them.
+
+    ``raw_rules.py`` reads ``text``. With ``policy_routing``, packets with mark 1337 are delivered locally.
+    ``proxy_id`` is the sidecar's uid and gid, or None for the current ones.
+    """
 
     text: str
     policy_routing: bool = True
     route_localnet: bool = False
     mode: Literal["redirect", "tproxy"] = "tproxy"
     mark: int = 0
+    proxy_id: int | None = SIDECAR_ID
 
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """One setup of the pod: with a spec, with ready-made iptables rules, or without rules.
+    """One setup of the pod: with a spec, with raw rules, or without rules.
 
     If ``applied`` is false, the pod starts without the rules, and a step can apply them later. Set ``balancer`` to put
     a load balancer in front of the pod. The value selects how the balancer reports the client's address.
@@ -172,7 +190,7 @@ class Variant:
 
     def __post_init__(self) -> None:
         if self.spec and self.rules is not None:
-            raise InvalidValue("a variant cannot have both a spec and iptables rules", "remove one of them")
+            raise InvalidValue("a variant cannot have both a spec and rules", "remove one of them")
         names = [step.name for step in self.steps]
         if duplicates := [name for name in names if names.count(name) > 1]:
             raise InvalidValue(f"duplicate step name {duplicates[0]!r}", "give each step a unique name")
@@ -203,6 +221,8 @@ class Scenario:
     fix_variant: str = ""
     use: Use = "sidecar"
     cause: str = ""
+    references: tuple[str, ...] = ()  # the URLs of the bug's issues and pull requests
+    old_name: str = ""  # its name in earlier releases, which still selects it
 
     def __post_init__(self) -> None:
         for variant in self.variants:
@@ -263,13 +283,20 @@ class Run:
         variant = self.variant
         backend = self.backend.removeprefix("iptables-")
         family = f"ipv{self.family}"
-        if variant.rules is not None:  # a variant with literal iptables rules has only one run
+        is_only_run = len(variant.backends) == len(variant.families) == 1
+        if variant.rules and variant.name and is_only_run:
             return variant.name
-        # The backend matters only if there is a spec to apply.
-        parts = (variant.name, backend, family) if variant.spec or variant.backend_spec else (variant.name, family)
+        uses_backend = variant.spec or variant.backend_spec or variant.rules
+        parts = (variant.name, backend, family) if uses_backend else (variant.name, family)
         return " ".join(filter(None, parts))
 
     @property
     def expected(self) -> dict[str, str]:
         """The expected outcomes by step name."""
         return {step.name: step.expected(self.family) for step in self.variant.steps if step.expect}
+
+
+def changing_steps(scenario: Scenario) -> set[str]:
+    """Return the names of the steps whose expected outcome depends on the variant."""
+    expectations = {(step.name, step.expect, step.through) for variant in scenario.variants for step in variant.steps}
+    return {name for name, count in Counter(name for name, _, _ in expectations).items() if count > 1}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -85,14 +86,13 @@ def test_up_and_down_leave_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_only_single_user_scenarios_run_without_root() -> None:
-    nobody = (*as_user(65534), "unshare", "-rn")
+def test_scenarios_are_measured_or_predicted_without_root() -> None:
+    nobody = as_user(65534)
     env = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": "/nonexistent", "PYTHONDONTWRITEBYTECODE": "1"}
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         return run_command([*nobody, *LAB, "run", *arguments], env=env)
 
-    result = run("rootless")
+    result = run("rootless", "connmark", "-o", "json")
     assert result.returncode == 0, result.stdout + result.stderr
-    result = run("source-kept")
-    assert result.returncode == 4 and "needs several uids" in result.stderr
+    assert [scenario["mode"] for scenario in json.loads(result.stdout)["scenarios"]] == ["measured", "predicted"]

@@ -18,12 +18,14 @@ from meshnet.core.kernel import debug, netns
 from meshnet.core.model.errors import EXIT_OK, EXIT_UNAVAILABLE
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.layout import table
+from meshnet.lab import demo
 from meshnet.lab.interactive import background, host_trial, trial
 from meshnet.lab.loading import catalog
 from meshnet.lab.loading.catalog import list_scenarios
 from meshnet.lab.report import files as reports
 from meshnet.lab.runs import runner
 from meshnet.lab.scenario import ApplicationKind, LabBackend, SidecarKind
+from meshnet.lab.testbed import access
 from meshnet.lab.testbed.network import kernel_families
 
 REQUIRED_CAPABILITIES = ("CAP_NET_ADMIN", "CAP_SYS_ADMIN", "CAP_NET_RAW")
@@ -39,12 +41,19 @@ def lab() -> None:
 @output_option
 def list_command(output_format: str) -> None:
     """List the scenarios, and report any that cannot run on this machine."""
-    scenarios = list_scenarios()
+    scenarios = list_scenarios(access.check_access())
     lines = [(scenario.name, scenario.runs, scenario.about) for scenario in scenarios]
     output.print_result({"scenarios": scenarios}, output_format, table(("scenario", "runs", "about"), lines))
-    output.print_notes(
-        f"{scenario.name} can't run here: {scenario.skip_reason}" for scenario in scenarios if scenario.skip_reason
-    )
+    names_by_limit: dict[str, list[str]] = {}
+    for scenario in scenarios:
+        if scenario.skip_reason:
+            limit = f"can't run here: {scenario.skip_reason}"
+        elif scenario.missing:
+            limit = f"can only be predicted here: real traffic needs {'; '.join(scenario.missing)}"
+        else:
+            continue
+        names_by_limit.setdefault(limit, []).append(scenario.name)
+    output.print_notes(f"{', '.join(names)} {limit}" for limit, names in names_by_limit.items())
 
 
 @lab.command()
@@ -61,7 +70,7 @@ def list_command(output_format: str) -> None:
     show_default=True,
     help="Number of parallel runs.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Show each cause, the rules that fix it, and all packets.")
+@click.option("-v", "--verbose", is_flag=True, help="Show each cause, the rules that fix it, and the packets.")
 @output_option
 def run(
     names: tuple[str, ...], run_all: bool, report: str | None, at_once: int, verbose: bool, output_format: str
@@ -70,6 +79,8 @@ def run(
 
     A scenario runs once per variant, backend and address family. Each run gets a fresh client, pod and sidecar in
     temporary namespaces. The namespaces disappear when the command exits, even if it is killed.
+
+    Without privileges, a scenario runs in a user namespace, or else the simulator predicts its outcomes.
 
     \b
     Examples:
@@ -81,25 +92,51 @@ def run(
         raise meshnet.UsageError(
             "specify either scenario names or --all", hint="run 'meshnet lab list' to see the scenarios"
         )
-    scenarios, skipped = catalog.select_scenarios(names)
-    output.print_notes(f"skipping {name}: {reason}" for name, reason in skipped.items())
-    if 6 not in kernel_families():
-        output.print_notes(["skipping the IPv6 runs: IPv6 is disabled in this kernel"])
-    netns.require_capabilities(REQUIRED_CAPABILITIES, "the lab")
+    scenarios = catalog.find_scenarios(names)
     directory = _create_report_directory(report) if report is not None else None
+    own_access = _obtain_access()
+    selection = catalog.plan_runs(scenarios, own_access, may_skip=run_all)
+    skipped = selection.skipped
+    _print_limits(selection)
+    # A problem or its fix may belong to another scenario, and the reports show both.
+    referenced_scenarios = catalog.referenced_scenarios(selection.scenarios) if verbose or directory else ()
+    extra = catalog.plan_runs(referenced_scenarios, own_access, may_skip=True)
+    scenarios = (*selection.scenarios, *extra.scenarios)
+    methods = selection.methods | extra.methods
     with _Progress(sum(len(scenario.runs) for scenario in scenarios)) as progress:
-        results = runner.run_scenarios(scenarios, progress.run_finished, workers=at_once, directory=directory)
+        all_results = runner.run_scenarios(
+            scenarios, progress.run_finished, workers=at_once, directory=directory, methods=methods
+        )
+    results = all_results[: len(selection.scenarios)]
+    referenced = all_results[len(selection.scenarios) :]
     if directory is not None:
-        reports.write_report(results, directory)
+        reports.write_report(results, directory, referenced)
         output.print_stderr(f"report written to {directory / 'index.html'}")
     output.print_result(
         reports.report_data(results),
         output_format,
-        reports.format_details(results) if verbose else reports.format_summary(results),
+        reports.format_stories(results, referenced) if verbose else reports.format_summary(results),
         skipped=skipped,
     )
     exit_code = max((result.exit_code for result in results), default=EXIT_OK)
     return EXIT_UNAVAILABLE if exit_code == EXIT_OK and skipped else exit_code
+
+
+def _obtain_access() -> access.Access:
+    """Enter a user namespace if that is necessary, and return what this process may then do."""
+    if missing := access.obtain_access():
+        return access.Access(missing)
+    if access.can_switch_users():
+        return access.FULL_ACCESS
+    return access.Access(demo.missing_support("auto"), has_single_uid=True)
+
+
+def _print_limits(selection: catalog.Selection) -> None:
+    output.print_notes(f"skipping {name}: {reason}" for name, reason in selection.skipped.items())
+    if 6 not in kernel_families():
+        output.print_notes(["skipping the IPv6 runs: IPv6 is disabled in this kernel"])
+    if any(method.has_single_uid for method in selection.methods.values()):
+        output.print_notes(["sending real traffic with a single uid: a spec's rules identify the proxy by its mark"])
 
 
 def _create_report_directory(name: str) -> Path:

@@ -151,7 +151,9 @@ def main(arguments: list[str]) -> int:
     try:
         scenario = _build_scenario(config)
         (variant,) = scenario.variants
-        backend = config["backend"] if variant.rules is None else variant.backends[0]
+        backend = config["backend"]
+        if variant.rules and backend not in variant.backends:
+            backend = variant.backends[0]
         with Testbed(Run(scenario, variant, variant.families[0], backend), prefix=prefix, capture=False) as testbed:
             # For _start_keeper, which doesn't know where the cgroups are.
             print(json.dumps(trial.commands_to_try(variant, prefix, testbed.services)), file=sys.stderr, flush=True)

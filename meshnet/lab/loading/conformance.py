@@ -1,11 +1,13 @@
 """Build the scenarios of ``history.yaml``: past attempts to preserve the client's address, with measured outcomes.
 
-Each scenario connects to the pod twice: once from the client, and once from the pod itself. The outcome is ``loop``
-if either connection causes a redirect loop. See docs/reference/scenarios.md for details.
+Each measurement connects to the pod from the client and from the pod itself, and is ``loop`` if either connection
+loops. The client alone can hide a loop: the proxy's SYN-ACK may leave by eth0, and the client then resets the
+connection. The SYN-ACK for the pod's own address stays on lo.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -13,28 +15,24 @@ from typing import Any
 import yaml
 
 from meshnet.core.model.names import SIDECAR_ID
-from meshnet.lab.scenario import ForeignRules, Scenario, Sidecar, Step, Variant
+from meshnet.lab.scenario import CLIENT_STEP, ENVOY_ERROR, OWN_POD_STEP, ForeignRules, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed.topology import ADDRESSES
 from meshnet.proxy.envoy.bootstrap import DeclaredPort
 
-CLIENT_STEP = "measured"
-OWN_POD_STEP = "own pod"
-WORKING_RULES = "current-plus-nat-mark-return"
-"""The case that the broken ones are compared with. It has the same form, so few rules differ."""
+ISTIO_URL = "https://github.com/istio/istio/"
+CLIENT_ADDRESS = ADDRESSES["client"][4]
 
-FAILURES = {"loop": "the proxy connects to itself in a loop", "reset": "the connection is reset"}
+Case = dict[str, Any]
+PartsByTable = dict[str, dict[str, list[str]]]
 
 
 @cache
 def scenarios() -> tuple[Scenario, ...]:
     history = yaml.safe_load(Path(__file__).with_name("history.yaml").read_text(encoding="utf-8"))
-    return tuple(
-        _build_scenario(name, case, _rules_text(history["parts"], {"always", *case["parts"]}))
-        for name, case in history["cases"].items()
-    )
+    return tuple(_build_scenario(name, case, history["parts"]) for name, case in history["cases"].items())
 
 
-def _rules_text(parts_by_table: dict[str, dict[str, list[str]]], selected: set[str]) -> str:
+def _rules_text(parts_by_table: PartsByTable, selected: set[str]) -> str:
     """Return the selected parts as input for iptables-restore."""
     lines = []
     for table, parts in parts_by_table.items():
@@ -43,60 +41,67 @@ def _rules_text(parts_by_table: dict[str, dict[str, list[str]]], selected: set[s
     return "\n".join(lines) + "\n"
 
 
-def _build_scenario(name: str, case: dict[str, Any], rules_text: str) -> Scenario:
-    """Build the scenario for one rule set, with one variant per measurement."""
-    variants = tuple(
-        _build_variant(case, rules_text, uid, route_localnet, outcome)
+def _build_scenario(name: str, case: Case, parts: PartsByTable) -> Scenario:
+    """Build a scenario with one variant per measurement. A bug also gets a variant with its fix."""
+    setups = [
+        case | {"uid": uid, "routeLocalnet": route_localnet, "outcome": outcome}
         for uid, outcomes in case["measured"].items()
         for route_localnet, outcome in enumerate(outcomes)
-    )
-    # The first step is the client's request. A variant is broken if the application sees anything but the client's IP.
-    broken = [variant.name for variant in variants if variant.steps[0].expect != ADDRESSES["client"][4]]
-    if not broken:
-        return Scenario(name, case["about"], "The application sees its client.", fix="", variants=variants)
-    fix = f"Use the rules of {WORKING_RULES}, or meshnet's with inbound.originalSource."
-    return Scenario(
+    ]
+    scenario = Scenario(
         name,
         case["about"],
-        _describe_symptom(case["measured"]),
-        fix,
-        variants,
-        problem_variant=broken[0],
-        fix_variant=f"{WORKING_RULES}/{broken[0]}",
-        cause=case["cause"],
+        case.get("symptom", "The application sees its client."),
+        case.get("fix", ""),
+        tuple(_build_variant(setup, parts) for setup in setups),
+        cause=case.get("cause", ""),
+        references=tuple(ISTIO_URL + page for page in case.get("istio", ())),
+        old_name=case.get("oldName", ""),
     )
+    broken = next((setup for setup in setups if setup["outcome"] != CLIENT_ADDRESS), None)
+    if broken is None:
+        return scenario
+    if broken["outcome"] == "reset":  # most users met this on an HTTP port
+        broken = broken | {"http": True, "outcome": ENVOY_ERROR}
+    problem = _build_variant(broken, parts)
+    fix = replace(_build_variant(_with_fix(broken), parts), name=f"uid {broken['uid']}, fixed")
+    variants = tuple(dict.fromkeys((*scenario.variants, problem, fix)))
+    return replace(scenario, variants=variants, problem_variant=problem.name, fix_variant=fix.name)
 
 
-def _describe_symptom(outcomes_by_uid: dict[int, list[str]]) -> str:
-    """Say what goes wrong, and for which uid of the proxy if that matters."""
-    symptoms = {}
-    for uid, outcomes in outcomes_by_uid.items():
-        wrong = dict.fromkeys(outcome for outcome in outcomes if outcome != ADDRESSES["client"][4])
-        symptoms[uid] = ", or ".join(FAILURES.get(outcome, f"the application sees {outcome}") for outcome in wrong)
-    if len(set(symptoms.values())) == 1:
-        return f"{symptoms.popitem()[1].capitalize()}."
-    return " ".join(f"If the proxy has uid {uid}, {text}." for uid, text in symptoms.items() if text)
+def _with_fix(setup: Case) -> Case:
+    changes: Case = setup["fixed"]
+    parts = {*setup["parts"], *changes.get("add", ())} - set(changes.get("remove", ()))
+    return setup | {"parts": parts, "outcome": CLIENT_ADDRESS} | changes
 
 
-def _build_variant(case: dict[str, Any], rules_text: str, uid: int, route_localnet: int, outcome: str) -> Variant:
-    connect_to = case.get("connectTo", "original")
+def _build_variant(setup: Case, parts: PartsByTable) -> Variant:
+    name = f"uid {setup['uid']}, route_localnet {setup['routeLocalnet']}"
+    connect_to = setup.get("connectTo", "original")
+    declared = (DeclaredPort(80, "tcp"),) if connect_to == "loopback" else ()
+    steps = [Step(CLIENT_STEP, expect=setup["outcome"], label="request")]
+    if setup.get("http"):
+        name += ", HTTP"
+        declared = (DeclaredPort(80, "http"),)
+    else:
+        steps.append(Step(OWN_POD_STEP, origin="pod", uid=0, label="request from the pod itself"))
     return Variant(
-        f"uid {uid}, route_localnet {route_localnet}",
+        name,
         rules=ForeignRules(
-            rules_text,
-            policy_routing=case.get("policyRouting", True),
-            route_localnet=bool(route_localnet),
-            mode="redirect" if "redirect" in case["parts"] else "tproxy",
-            mark=case.get("mark", 0),
+            _rules_text(parts, {"always", *setup["parts"]}),
+            policy_routing=setup.get("policyRouting", True),
+            route_localnet=bool(setup["routeLocalnet"]),
+            mode="redirect" if "redirect" in setup["parts"] else "tproxy",
+            mark=setup.get("mark", 0),
         ),
         sidecar=Sidecar(
-            declared=(DeclaredPort(80, "tcp"),) if connect_to == "loopback" else (),
+            declared=declared,
             connect_to=connect_to,
-            uid=uid,
+            uid=setup["uid"],
             gid=SIDECAR_ID,
-            original_source=case.get("originalSource", False),
+            original_source=setup.get("originalSource", False),
         ),
         families=(4,),
         backends=("iptables-legacy",),
-        steps=(Step(CLIENT_STEP, expect=outcome), Step(OWN_POD_STEP, origin="pod", uid=0)),
+        steps=tuple(steps),
     )

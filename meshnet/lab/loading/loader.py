@@ -22,7 +22,7 @@ from meshnet.core.spec.nodes import Mapping, to_node
 from meshnet.core.spec.scalars import choice
 from meshnet.core.spec.shapes import Field, ScalarList, ScalarType, Section, SectionList, SingleValue
 from meshnet.core.spec.tree import parse_tree
-from meshnet.lab import scenario
+from meshnet.lab import raw_rules, scenario
 from meshnet.lab.loading import old_format
 from meshnet.lab.scenario import Application, Scenario, Sidecar, Step, Variant
 from meshnet.lab.testbed.topology import ADDRESSES, DEVICES, Device, Layout, Shape
@@ -122,8 +122,10 @@ APPLICATION = _fields(
     trustedHeader=SingleValue(_literal_type(ClientHeader)),
     uid=SingleValue(ID, optional=True),
 )
+RULES = ScalarType("", "a block of text", "rules: |", str, max_length=100_000, is_multiline=True)
 POD_FIELDS = _fields(
     spec=SCENARIO_SPEC,
+    rules=SingleValue(RULES),
     backendSpec=SCENARIO_SPEC,
     masquerade=SingleValue(_literal_type(scenario.Masquerade)),
     applied=SingleValue(BOOL),
@@ -182,8 +184,7 @@ def parse_scenario(text: str, name: str) -> Scenario:
         problem_variant = fields.pop("problem_variant", "")
         fix_variant = fields.pop("fix_variant", "")
         use = fields.pop("use", "sidecar")
-        base = Variant(**fields)
-        variants = tuple(_build_variant(base, dict(variant_fields)) for variant_fields in overrides) or (base,)
+        variants = tuple(_build_variant(fields, dict(variant_fields)) for variant_fields in overrides or [()])
         return Scenario(name, about, symptom, fix, variants, layout, problem_variant, fix_variant, use, cause)
     except InvalidValue as error:
         raise SpecError([f"{name}: {error}"]) from None
@@ -204,14 +205,20 @@ def _decode(text: str, name: str) -> Any:
     return fields
 
 
-def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
-    """Return ``base`` with a variant's overrides applied.
+def _build_variant(base: dict[str, Any], overrides: dict[str, Any]) -> Variant:
+    """Return the variant that has the top-level keys in ``base``, with its own overrides applied.
 
     The ``outcomes`` key changes the expected outcome of the steps that it names. Raises InvalidValue for an unknown
     step name.
     """
     step_overrides = {step.name: step for step in overrides.pop("outcomes", ())}
-    variant = replace(base, **overrides)
+    if "spec" in overrides or "rules" in overrides:  # either one replaces the other
+        base = base | {"spec": None, "rules": None}
+    fields = base | overrides
+    rules_text = fields.pop("rules", None)
+    variant = Variant(**fields)
+    if rules_text is not None:
+        variant = _with_rules(variant, rules_text)
     steps = []
     for step in variant.steps:
         override = step_overrides.pop(step.name, None)
@@ -220,6 +227,26 @@ def _build_variant(base: Variant, overrides: dict[str, Any]) -> Variant:
         message = f"variant {variant.name}: 'outcomes' refers to an unknown step: {', '.join(step_overrides)}"
         raise InvalidValue(message, "use a name that is listed under 'steps'")
     return replace(variant, steps=tuple(steps))
+
+
+def _with_rules(variant: Variant, text: str) -> Variant:
+    """Return the variant with raw rules, limited to the backends and families that they are written for."""
+    place = f"variant {variant.name!r}: rules" if variant.name else "rules"
+    try:
+        rules = raw_rules.parse_rules(text)
+    except InvalidValue as error:
+        raise InvalidValue(f"{place}: {error.message}", error.hint) from None
+    own_backends = raw_rules.tool_inputs(rules).backends
+    backends = tuple(backend for backend in variant.backends if backend in own_backends)
+    if not backends:
+        raise InvalidValue(f"{place}: only {' or '.join(own_backends)} can load them", "change or omit backends")
+    loaded = raw_rules.simulated_rules(text)
+    families = tuple(family for family in variant.families if loaded.ruleset(family).tables)
+    if not families:
+        raise InvalidValue(f"{place}: none is for the listed families", "omit families, or use ip6tables for IPv6")
+    if any(step.do == "remove" for step in variant.steps):
+        raise InvalidValue(f"{place}: a step can remove only a spec", "add a variant without the rules instead")
+    return replace(variant, rules=rules, backends=backends, families=families)
 
 
 def _with_expected_outcome(step: Step, override: Step) -> Step:

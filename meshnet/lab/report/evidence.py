@@ -14,8 +14,8 @@ def lane_names(record: dict[str, Any]) -> dict[str, str]:
     return dict(zip((CLIENT, SIDECAR, APPLICATION), (CLIENT, *names), strict=True))
 
 
-def format_evidence(record: dict[str, Any]) -> list[str]:
-    """Return one run's packets, counters, sockets, conntrack entries and logs as lines of text."""
+def format_packets(record: dict[str, Any]) -> list[str]:
+    """Return the packets of one run's diagram as lines of text."""
     lines: list[str] = []
     names = lane_names(record)
     if record["arrows"]:
@@ -31,6 +31,13 @@ def format_evidence(record: dict[str, Any]) -> list[str]:
             lines.append(f"  {timestamp}  {arrow['interface']:<{width}} {lanes:<24} {arrow['text']}{problem}")
         if record["omitted"]:
             lines.append(f"  ({record['omitted']} packets omitted from the middle)")
+    return lines
+
+
+def format_evidence(record: dict[str, Any]) -> list[str]:
+    """Return one run's packets, counters, sockets, conntrack entries and logs as lines of text."""
+    lines = format_packets(record)
+    names = lane_names(record)
     if decoded := record.get("decoded"):
         lines += [f"first {len(decoded)} frames, decoded by scapy:", *(f"  {line}" for line in decoded)]
     sidecar = record["sidecar"]

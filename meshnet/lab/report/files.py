@@ -11,9 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from meshnet.compat import with_old_keys
-from meshnet.core.model.layout import table
-from meshnet.lab.report.evidence import format_evidence
-from meshnet.lab.report.outcomes import NO_PREDICTION
+from meshnet.core.model.layout import paragraph, table
+from meshnet.lab.report.evidence import format_evidence, format_packets
+from meshnet.lab.report.outcomes import (
+    NO_PREDICTION,
+    VariantResult,
+    find_problem_and_fix,
+    group_by_variant,
+    is_as_expected,
+    measurement_rows,
+    split_outcome,
+)
 from meshnet.lab.report.page import render_page
 from meshnet.lab.report.rule_diff import rule_diff
 from meshnet.lab.runs.runner import ScenarioResult
@@ -21,7 +29,12 @@ from meshnet.lab.runs.runner import ScenarioResult
 
 def report_data(results: Sequence[ScenarioResult]) -> dict[str, Any]:
     """Return the results as JSON-serialisable data."""
-    return {"ok": all(result.ok for result in results), "scenarios": [_scenario_data(result) for result in results]}
+    mode = "predicted" if any(result.missing for result in results) else "measured"
+    return {
+        "ok": all(result.ok for result in results),
+        "mode": mode,
+        "scenarios": [_scenario_data(result) for result in results],
+    }
 
 
 def _scenario_data(result: ScenarioResult) -> dict[str, Any]:
@@ -33,6 +46,10 @@ def _scenario_data(result: ScenarioResult) -> dict[str, Any]:
         "symptom": scenario.symptom,
         "cause": scenario.cause,
         "fix": scenario.fix,
+        "references": scenario.references,
+        "old_name": scenario.old_name,
+        "mode": "predicted" if result.missing else "measured",
+        "missing": result.missing,
         "rule_diff": rule_diff(scenario),
         "ok": result.ok,
         "expected": result.outcomes("expected"),
@@ -49,7 +66,7 @@ def differences(result: ScenarioResult) -> list[tuple[str, ...]]:
         for step_name, expected in record["expected"].items():
             error_summary, _, _ = record["error"].partition("\n")
             measured = record["measured"].get(step_name, error_summary or "not measured")
-            if measured != expected:
+            if not is_as_expected(record, step_name):
                 predicted = record["predicted"].get(step_name, NO_PREDICTION)
                 mismatches.append((result.scenario.name, record["name"], step_name, expected, predicted, measured))
     return mismatches
@@ -60,50 +77,90 @@ def format_summary(results: Sequence[ScenarioResult]) -> str:
     counts = [
         (
             result.scenario.name,
-            f"{sum(record['ok'] for record in result.records)} of {len(result.records)}",
+            f"{sum(record['ok'] for record in result.records)} of {len(result.records)}"
+            + (" (predicted)" if result.missing else ""),
             f"{sum(record['seconds'] for record in result.records):.1f}",
         )
         for result in results
     ]
-    parts = [table(("scenario", "passing runs", "seconds"), counts)]
+    parts = [*_prediction_notice(results), table(("scenario", "passing runs", "seconds"), counts)]
     mismatches = [line for result in results for line in differences(result)]
     if mismatches:
         parts.append(table(("scenario", "run", "step", "expected", "predicted", "measured"), mismatches))
         for result in results:
             for record in result.records:
-                if not record["ok"]:
+                if not (record["ok"] or result.missing):
                     lines = [*record["error"].splitlines(), *format_evidence(record)]
                     heading = f"{result.scenario.name}, {record['name']}:"
                     parts.append("\n  ".join([heading, *lines]))
-    return "\n\n".join([*parts, f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"])
+    total = f"{sum(result.ok for result in results)} of {len(results)} scenarios as expected"
+    if predicted_count := sum(bool(result.missing) for result in results):
+        total += f" ({predicted_count} only predicted)"
+    return "\n\n".join([*parts, total])
 
 
-def write_report(results: Sequence[ScenarioResult], directory: Path) -> None:
+def _prediction_notice(results: Sequence[ScenarioResult]) -> list[str]:
+    missing = dict.fromkeys(entry for result in results for entry in result.missing)
+    if not missing:
+        return []
+    heading = "PREDICTION by meshnet's simulator: the predicted runs sent no traffic. Real traffic needs:"
+    return ["\n  - ".join([heading, *missing])]
+
+
+def write_report(results: Sequence[ScenarioResult], directory: Path, referenced: Sequence[ScenarioResult] = ()) -> None:
     """Write ``index.html``, ``report.json`` and ``report.txt`` to ``directory``."""
     data = report_data(results)
     directory.mkdir(parents=True, exist_ok=True)
-    directory.joinpath("index.html").write_text(render_page(results), encoding="utf-8")
+    directory.joinpath("index.html").write_text(render_page(results, referenced), encoding="utf-8")
     directory.joinpath("report.json").write_text(json.dumps(with_old_keys("lab", data), indent=1), encoding="utf-8")
-    directory.joinpath("report.txt").write_text(format_details(results), encoding="utf-8")
+    directory.joinpath("report.txt").write_text(format_details(results, referenced), encoding="utf-8")
 
 
-def format_details(results: Sequence[ScenarioResult]) -> str:
-    """Return the full text report, with the outcomes and evidence of every run."""
-    lines: list[str] = []
+def format_stories(results: Sequence[ScenarioResult], referenced: Sequence[ScenarioResult] = ()) -> str:
+    """Return each scenario's cause, fix and outcomes, followed by the summary.
+
+    ``referenced`` has the problems and fixes that belong to other scenarios.
+    """
+    variants = [variant for result in (*results, *referenced) for variant in group_by_variant(result)]
+    stories = ("\n".join(_story(result, variants)) for result in results)
+    return "\n\n".join([*stories, format_summary(results)])
+
+
+def _story(result: ScenarioResult, all_variants: list[VariantResult]) -> list[str]:
+    scenario = result.scenario
+    lines = [f"== {scenario.name}: {scenario.about}".removesuffix(": ")]
+    descriptions = {"symptom": scenario.symptom, "cause": scenario.cause, "fix": scenario.fix}
+    lines += [paragraph(text, f"   {key}: ") for key, text in descriptions.items() if text]
+    lines += [f"   see: {url}" for url in scenario.references]
+    if changes := rule_diff(scenario):
+        lines += ["", "   what differs (- only in the problem, + only in the fix):"]
+        lines += [f"   {line}" for line in changes]
+    variants = group_by_variant(result)
+    problem, fix = find_problem_and_fix(result, all_variants)
+    examples = {"problem": problem, "fix": fix} if problem or fix else {"first variant": variants[0]}
+    for role, variant in examples.items():
+        if variant is not None:
+            lines += ["", *_example_run(role, variant)]
+    rows = [(*cells, measured) for variant in variants for cells, measured, _ in measurement_rows(variant)]
+    header = ("variant", "step", "family", "backends", "expected", "predicted", "measured")
+    return [*lines, "", table(header, rows, indent="   ")]
+
+
+def _example_run(role: str, variant: VariantResult) -> list[str]:
+    run, record = variant.shown_run
+    lines = [f"-- the {role}, {record.get('mode', 'measured')} in {variant.scenario_name} ({run.name})"]
+    lines += [f"   {step.title}: {split_outcome(record, step)[0]}" for step in variant.checked_steps]
+    return lines + [f"   {line}" for line in (*record["error"].splitlines(), *format_packets(record))]
+
+
+def format_details(results: Sequence[ScenarioResult], referenced: Sequence[ScenarioResult] = ()) -> str:
+    """Return the full text report, which ends with the evidence of every measured run."""
+    lines = [format_stories(results, referenced)]
     for result in results:
-        scenario = result.scenario
-        lines += [f"== {scenario.name}: {scenario.about}", f"   symptom: {scenario.symptom}"]
-        lines += [f"   cause: {scenario.cause}"] if scenario.cause else []
-        lines += [f"   fix: {scenario.fix}"] if scenario.fix else []
-        if changes := rule_diff(scenario):
-            lines += ["", "   what differs (- only in the problem, + only in the fix):"]
-            lines += [f"   {line}" for line in changes]
+        if result.missing:
+            continue
+        lines += ["", f"== all runs of {result.scenario.name}"]
         for record in result.records:
             lines += ["", f"-- {record['name'] or 'default'}: {'as expected' if record['ok'] else 'NOT as expected'}"]
-            for step_name, expected in record["expected"].items():
-                measured = record["measured"].get(step_name, "not measured")
-                predicted = record["predicted"].get(step_name, NO_PREDICTION)
-                lines.append(f"   {step_name}: expected {expected} | predicted {predicted} | measured {measured}")
             lines += [f"   {line}" for line in (*record["error"].splitlines(), *format_evidence(record))]
-        lines.append("")
-    return "\n".join(lines)
+    return "\n".join([*lines, ""])

@@ -5,13 +5,14 @@ A rating is independent of what the scenario expected: a bug that was reproduced
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from meshnet.core.model.spec import Spec
 from meshnet.lab.runs.runner import ScenarioResult
-from meshnet.lab.scenario import LOOP, Run, Scenario, Step, Variant
+from meshnet.lab.scenario import LOOP, Run, Step, Variant
+from meshnet.lab.scenario import changing_steps as changing_steps
 from meshnet.lab.testbed.redis import ADMITTED, DENIED
 from meshnet.lab.testbed.topology import ADDRESSES, address_name
 
@@ -55,7 +56,7 @@ class VariantResult:
         """Rate a step of one run. Other uses than a sidecar have various goals, so their fix is the measure."""
         outcome, _ = split_outcome(record, step)
         scenario = run.scenario
-        if scenario.use == "sidecar" or is_failure(outcome):
+        if scenario.use == "sidecar" or is_failure(outcome) or is_predicted(record):
             return rate(step, outcome)
         fix_steps = (each for fix in scenario.variants if fix.name == scenario.fix_variant for each in fix.steps)
         goal = next((each for each in fix_steps if each.name == step.name), step)
@@ -81,16 +82,22 @@ def group_by_variant(result: ScenarioResult) -> list[VariantResult]:
     ]
 
 
+def is_predicted(record: dict[str, Any]) -> bool:
+    return record.get("mode") == "predicted"
+
+
+def is_as_expected(record: dict[str, Any], step_name: str) -> bool:
+    if is_predicted(record):
+        return step_name not in record["unexpected"]
+    return bool(record["measured"].get(step_name) == record["expected"][step_name])
+
+
 def split_outcome(record: dict[str, Any], step: Step) -> tuple[str, str]:
     """Return a step's measured outcome and the sidecar listener it went through, such as ("127.0.0.6", "inbound")."""
+    if is_predicted(record):
+        return record["predicted"].get(step.name, "not predicted"), ""
     outcome, _, listener = record["measured"].get(step.name, NOT_MEASURED).partition(", ")
     return outcome, listener
-
-
-def changing_steps(scenario: Scenario) -> set[str]:
-    """Return the names of the steps whose expected outcome depends on the variant."""
-    expectations = {(step.name, step.expect, step.through) for variant in scenario.variants for step in variant.steps}
-    return {name for name, count in Counter(name for name, _, _ in expectations).items() if count > 1}
 
 
 def is_failure(outcome: str) -> bool:
@@ -127,3 +134,20 @@ def find_problem_and_fix(
     by_name = {f"{entry.scenario_name}/{entry.variant.name}": entry for entry in all_variants}
     by_name |= {entry.variant.name: entry for entry in group_by_variant(result) if entry.variant.name}
     return by_name.get(result.scenario.problem_variant), by_name.get(result.scenario.fix_variant)
+
+
+def measurement_rows(result: VariantResult) -> Iterator[tuple[tuple[str, ...], str, bool]]:
+    """Yield (cells, measured, as expected) for each step and family. Backends with the same outcome share a row."""
+    for step in result.checked_steps:
+        backends_by_outcome: dict[tuple[int, str, str, str, bool], list[str]] = {}
+        for run, record in result.runs:
+            expected = record["expected"][step.name]
+            predicted = record["predicted"].get(step.name, NO_PREDICTION)
+            measured = record["measured"].get(step.name, NOT_MEASURED)
+            outcome = (run.family, expected, predicted, measured, is_as_expected(record, step.name))
+            backends_by_outcome.setdefault(outcome, []).append(run.backend)
+        for (family, expected, predicted, measured, ok), backends in backends_by_outcome.items():
+            all_agree = len(backends) > 1 and tuple(backends) == result.variant.backends
+            backend_text = f"all {len(backends)}" if all_agree else ", ".join(backends)
+            cells = (result.variant.name, step.title, f"IPv{family}", backend_text, expected, predicted)
+            yield cells, measured, ok

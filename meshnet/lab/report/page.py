@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from meshnet.lab.diagram.arrows import APPLICATION, STEP
 from meshnet.lab.report.evidence import format_evidence, lane_names
 from meshnet.lab.report.outcomes import (
-    NO_PREDICTION,
-    NOT_MEASURED,
     VariantResult,
     changing_steps,
     find_problem_and_fix,
     group_by_variant,
+    measurement_rows,
     rate,
     split_outcome,
 )
@@ -23,9 +22,9 @@ from meshnet.lab.runs.runner import ScenarioResult
 from meshnet.lab.testbed.topology import ADDRESSES
 
 
-def render_page(results: Sequence[ScenarioResult]) -> str:
-    """Return the complete HTML report."""
-    all_variants = [variant for result in results for variant in group_by_variant(result)]
+def render_page(results: Sequence[ScenarioResult], referenced: Sequence[ScenarioResult] = ()) -> str:
+    """Return the complete HTML report. ``referenced`` has the problems and fixes that belong to other scenarios."""
+    all_variants = [variant for result in (*results, *referenced) for variant in group_by_variant(result)]
     return TEMPLATES.get_template("page.html").render(
         results=results,
         sections=[
@@ -36,7 +35,7 @@ def render_page(results: Sequence[ScenarioResult]) -> str:
         annotate_arrows=_annotate_arrows,
         draw_sequence=draw_sequence,
         format_evidence=format_evidence,
-        measurement_rows=_measurement_rows,
+        measurement_rows=measurement_rows,
         overview_cell=_overview_cell,
         changing_steps=changing_steps,
         lane_names=lane_names,
@@ -77,7 +76,7 @@ def _annotate_arrows(result: VariantResult) -> list[dict[str, Any]]:
     """Return the diagram's arrows, with a warning on each SYN that timed out or has the wrong source address."""
     run, record = result.shown_run
     steps = result.variant.steps
-    steps_by_name = {step.name: step for step in steps}
+    steps_by_name = {step.title: step for step in steps}
     step = steps[0]
     arrows = [dict(arrow) for arrow in record["arrows"]]
     for arrow in arrows:
@@ -96,19 +95,3 @@ def _annotate_arrows(result: VariantResult) -> list[dict[str, Any]]:
 
 def _is_from(arrow: dict[str, Any], address: str) -> bool:
     return bool(arrow["text"].partition(" ")[2].startswith((f"{address}:", f"[{address}]:")))
-
-
-def _measurement_rows(result: VariantResult) -> Iterator[tuple[tuple[str, ...], str, bool]]:
-    """Yield (cells, measured, as expected) for each step and family. Backends with the same outcome share a row."""
-    for step in result.checked_steps:
-        backends_by_outcome: dict[tuple[int, str, str, str], list[str]] = {}
-        for run, record in result.runs:
-            expected = record["expected"][step.name]
-            predicted = record["predicted"].get(step.name, NO_PREDICTION)
-            measured = record["measured"].get(step.name, NOT_MEASURED)
-            backends_by_outcome.setdefault((run.family, expected, predicted, measured), []).append(run.backend)
-        for (family, expected, predicted, measured), backends in backends_by_outcome.items():
-            all_agree = len(backends) > 1 and tuple(backends) == result.variant.backends
-            backend_text = f"all {len(backends)}" if all_agree else ", ".join(backends)
-            cells = (result.variant.name, step.name, f"IPv{family}", backend_text, expected, predicted)
-            yield cells, measured, measured == expected

@@ -15,6 +15,7 @@ from meshnet.core.reconciler.reconcile import steps_for_empty_namespace
 from meshnet.core.render.comments import explained_lines, with_comments
 from meshnet.core.render.plan import render
 from meshnet.lab.loading.catalog import all_scenarios
+from meshnet.lab.raw_rules import tool_inputs
 from meshnet.lab.runs.host_roles import lab_containers
 from meshnet.lab.runs.testbed import sidecar_settings
 from meshnet.lab.scenario import ForeignRules, Run, Scenario
@@ -30,7 +31,7 @@ Setup = dict[str, str]
 def rule_diff(scenario: Scenario) -> list[str]:
     """Return the lines that only the problem has (-), and those that only the fix has (+), with comments.
 
-    Rules are in iptables syntax, for one family. The list is empty unless the scenario names both variants.
+    A spec's rules are in iptables syntax, for one family. The list is empty unless the scenario names both variants.
     """
     problem = _find_run(scenario, scenario.problem_variant)
     fix = _find_run(scenario, scenario.fix_variant)
@@ -45,6 +46,8 @@ def rule_diff(scenario: Scenario) -> list[str]:
     added = [(f"+ {line}", reason) for line, reason in after.items() if line not in before]
     # Lines without a reason come first, so that they don't stand under another line's comment.
     lines = sorted([*removed, *added], key=lambda pair: bool(pair[1]))
+    if not lines and list(before) != list(after):
+        return ["# The rules are the same, but their order differs."]
     return with_comments(lines).splitlines() or [SAME_RULES]
 
 
@@ -57,14 +60,14 @@ def _find_run(scenario: Scenario, reference: str) -> Run | None:
 @cache
 def _bundled_runs() -> dict[str, Run]:
     runs = (run for scenario in all_scenarios() for run in reversed(scenario.runs))
-    return {f"{run.scenario.name}/{run.variant.name}": run for run in runs}
+    return {f"{name}/{run.variant.name}": run for run in runs for name in (run.scenario.name, run.scenario.old_name)}
 
 
 def _setup(run: Run, family: Family) -> Setup:
     variant = run.variant
     lines = dict.fromkeys(_settings(run), "")
     if variant.rules is not None:
-        lines |= dict.fromkeys(_foreign_lines(variant.rules), "")
+        lines |= dict.fromkeys(_foreign_lines(variant.rules, family), "")
     if variant.spec is not None:
         lines |= _spec_lines(variant.spec, run.scenario, family)
     if variant.backend_spec is not None:
@@ -80,15 +83,19 @@ def _settings(run: Run) -> Iterator[str]:
         source = "the client's address" if settings.original_source else "its own address"
         target = "loopback" if settings.connect_to == "loopback" else "the original destination"
         yield f"the proxy connects from {source} to {target}"
+        if settings.original_source and settings.inbound_mark:
+            yield f"the proxy sets mark {settings.inbound_mark} on its connections to the application"
 
 
-def _foreign_lines(rules: ForeignRules) -> Iterator[str]:
-    yield f"sysctl net/ipv4/conf/all/route_localnet={int(rules.route_localnet)}"
-    if rules.mark:
-        yield f"the proxy sets mark {rules.mark} on its connections to the application"
-    if rules.policy_routing:
-        yield "a policy rule delivers packets with mark 1337 locally"
-    yield from _iptables_lines(dict.fromkeys(rules.text.splitlines(), ""))
+def _foreign_lines(rules: ForeignRules, family: Family) -> Iterator[str]:
+    if rules.route_localnet:
+        yield "sysctl net/ipv4/conf/eth0/route_localnet=1"
+    inputs = tool_inputs(rules)
+    for line_family, table, line in inputs.iptables:
+        if line_family == family:
+            yield f"-t {table} {RULE_COMMENT.sub('', line)}"
+    yield from (line for line in inputs.nft if line not in ("", "}"))
+    yield from (" ".join(("ip", *call.arguments)) for call in inputs.ip)
 
 
 def _spec_lines(spec: AnySpec, scenario: Scenario, family: Family) -> Setup:

@@ -10,28 +10,27 @@ from __future__ import annotations
 from meshnet.core.model.cidr import Family, parse_cidr
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.flow import Flow
-from meshnet.core.model.marks import Mark
 from meshnet.core.model.observed.network import Listener
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
 from meshnet.core.rules.conversation import ConversationTrace, ProxyModel
-from meshnet.core.rules.iptables.parse import parse_iptables
 from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.explain.scenario_file import measurable_outcome, sidecar_listeners
 from meshnet.diagnosis.packet import Packet, address_to_int
-from meshnet.diagnosis.pod import PodSettings, bare_network, simulated_network, with_local_delivery
+from meshnet.diagnosis.pod import PodSettings, bare_network, simulated_network, with_loopback_addresses
+from meshnet.diagnosis.script_routes import ScriptRoutes
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
-from meshnet.lab.loading.conformance import CLIENT_STEP, OWN_POD_STEP
+from meshnet.lab.raw_rules import simulated_rules, tool_inputs
 from meshnet.lab.runs.host_roles import front_proxy
 from meshnet.lab.runs.testbed import sidecar_settings
-from meshnet.lab.scenario import LOOP, Run, Step, Variant
+from meshnet.lab.scenario import CLIENT_STEP, ENVOY_ERROR, LOOP, OWN_POD_STEP, Run, Step, Variant
 from meshnet.lab.testbed.topology import ADDRESSES, FAMILIES, PREFIX_LENGTH
+from meshnet.proxy.envoy.bootstrap import DeclaredPort
 from meshnet.simulate.conversation import simulate_connection
 from meshnet.simulate.walk import SimulatedNamespace
 
 NEIGHBOURS = ("client", "node", "second-pod")
-ISTIO_MARK = Mark(1337)
-"""The measured rule sets are used with a policy rule for this mark."""
+LOCALNET_SYSCTLS = ("net/ipv4/conf/all/route_localnet", "net/ipv4/conf/eth0/route_localnet")
 
 
 def predict_outcomes(run: Run) -> dict[str, str]:
@@ -43,11 +42,19 @@ def predict_outcomes(run: Run) -> dict[str, str]:
     behaviour = _sidecar_behaviour(run)
     outcomes = {}
     for step in variant.steps:
+        if step.do == "remove":  # the simulated pod keeps its rules
+            break
         flow = _step_flow(run, step) if step.do == "request" and step.target == "pod" else None
         is_served = step.port in (variant.sidecar.front_port, *variant.application.ports)
         if flow is not None and is_served and step.transport == "tcp":
             rejects_client = variant.sidecar.require_client_certificate and step.tls != "certificate"
             outcomes[step.name] = _predict_outcome(pod, flow, behaviour, run.family, rejects_client=rejects_client)
+            speaks_http = (
+                variant.sidecar.kind == "envoy" and DeclaredPort(step.port, "http") in variant.sidecar.declared
+            )
+            fails_upstream = outcomes[step.name] == "reset" and not rejects_client
+            if speaks_http and fails_upstream and pod.walk(flow).disposition == "inbound-proxy":
+                outcomes[step.name] = ENVOY_ERROR
     # Scenarios with saved rules report their overall result in the client's step. That result is "loop" even if
     # only the pod's connection to itself loops.
     if variant.rules is not None and outcomes.get(OWN_POD_STEP) == LOOP:
@@ -64,6 +71,7 @@ def _can_simulate(variant: Variant) -> bool:
     reads_header = isinstance(spec, Spec) and spec.inbound.client_address != "connection"
     gaps = (
         not starts_with_rules,
+        variant.rules and ScriptRoutes(tool_inputs(variant.rules).ip).unreadable_line,
         has_second_host,
         reads_header,
         sidecar.address_header != "nothing",
@@ -126,14 +134,16 @@ def _simulated_pod(run: Run) -> SimulatedNamespace:
     settings = PodSettings(addresses, forward=False)
     loaded = LoadedRules("", ())
     network = bare_network(settings)
-    if variant.rules is not None:  # iptables-save output instead of a spec
-        loaded = LoadedRules("", (parse_iptables(variant.rules.text, 4, "rules"),))
-        network = bare_network(settings, route_localnet=variant.rules.route_localnet)
-        network = with_local_delivery(network, 4, [ISTIO_MARK] if variant.rules.policy_routing else [])
+    localnet = any(number for key, number in variant.sysctls if key.replace(".", "/") in LOCALNET_SYSCTLS)
+    if variant.rules is not None:
+        loaded = simulated_rules(variant.rules.text)
+        routing = ScriptRoutes(tool_inputs(variant.rules).ip)
+        network = bare_network(settings, route_localnet=localnet or variant.rules.route_localnet)
+        network = replace(network, routes=(*network.routes, *routing.routes), policy_rules=tuple(routing.policy_rules))
+        network = with_loopback_addresses(network, [parse_cidr(ADDRESSES["passthrough"][6])])
     elif variant.spec is not None:
         facts = Facts(node=tuple(map(parse_cidr, ADDRESSES["node"].values())))
         loaded = rules_from_spec(variant.spec, (run.family,), facts=facts)
-        localnet = bool(dict(variant.sysctls).get("net/ipv4/conf/all/route_localnet"))
         network = simulated_network(loaded, Packet(), settings, route_localnet=localnet)
     return SimulatedNamespace(
         loaded.rules, replace(network, listeners=_listeners(run), assume_listeners=False), loaded.proxies

@@ -13,12 +13,11 @@ from meshnet.core.model.errors import EXIT_FAILED, MeshnetError
 from meshnet.lab.diagram.arrows import Arrow, SidecarTraits, build_arrows
 from meshnet.lab.diagram.host_arrows import StepStart, build_leg_arrows
 from meshnet.lab.diagram.packets import TCP, UDP
-from meshnet.lab.loading.conformance import CLIENT_STEP, OWN_POD_STEP
 from meshnet.lab.runs.predict import predict_outcomes
 from meshnet.lab.runs.steps import run_step
 from meshnet.lab.runs.testbed import SEGMENT_SIZES, Testbed, sidecar_settings
 from meshnet.lab.runs.zookeeper import is_inbound_election_handshake
-from meshnet.lab.scenario import LOOP, Run
+from meshnet.lab.scenario import CLIENT_STEP, LOOP, OWN_POD_STEP, Run
 from meshnet.lab.testbed.capture import Frame, write_pcap
 from meshnet.lab.testbed.servers import Counts
 from meshnet.probe.traffic import craft
@@ -48,7 +47,7 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
     try:
         with testbed:
             for step in run.variant.steps:
-                testbed.step_starts.append((time.time_ns(), step.name))
+                testbed.step_starts.append((time.time_ns(), step.title))
                 measured[step.name] = run_step(testbed, step)
             testbed.collect_frames()
             connection_counts = testbed.counts()
@@ -75,10 +74,7 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
         frames = [frame for frame in frames if is_inbound_election_handshake(frame)]
     arrows, omitted = _draw(run, testbed, frames)
     snapshot = testbed.snapshots[0] if testbed.snapshots else None
-    return {
-        "name": run.name,
-        "expected": run.expected,
-        "predicted": predict_outcomes(run),
+    return empty_record(run) | {
         "measured": measured,
         "ok": ok,
         "error": error_text,
@@ -95,11 +91,28 @@ def measure(run: Run, pcap_directory: Path | None = None) -> dict[str, Any]:
         "arrows": [arrow.data for arrow in arrows],
         "decoded": _decode(frames),
         "omitted": omitted,
-        "use": run.scenario.use,
         "sockets": snapshot.sockets if snapshot else (),
         "conntrack": snapshot.conntrack if snapshot else (),
         "counters": rule_counters,
         "logs": {} if ok else {name: text[-MAX_LOG_CHARS:] for name, text in testbed.logs().items() if text.strip()},
+    }
+
+
+def empty_record(run: Run) -> dict[str, Any]:
+    """Return a record with every key, in which nothing is measured yet."""
+    return {
+        "name": run.name,
+        "mode": "measured",
+        "use": run.scenario.use,
+        "expected": run.expected,
+        "predicted": predict_outcomes(run),
+        "measured": {},
+        "ok": False,
+        "error": "",
+        "sidecar": {"kind": "none", "inbound": 0, "outbound": 0, "refused": 0, "failed": 0},
+        "logs": {},
+        **dict.fromkeys(("exit_code", "seconds", "packets", "omitted"), 0),
+        **dict.fromkeys(("arrows", "decoded", "sockets", "conntrack", "counters"), ()),
     }
 
 

@@ -5,14 +5,14 @@ A worker's namespaces and servers disappear when it exits, even if it is killed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
 from multiprocessing import active_children, get_context
 from pathlib import Path
 from typing import Any
 
-from meshnet.lab.runs.record import measure
+from meshnet.lab.runs.unprivileged import Method
 from meshnet.lab.scenario import Scenario
 from meshnet.proxy.runtime.privilege import die_with_parent
 
@@ -29,6 +29,11 @@ class ScenarioResult:
     @property
     def ok(self) -> bool:
         return all(record["ok"] for record in self.records)
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """What real traffic would need, if the outcomes are only predicted."""
+        return tuple(dict.fromkeys(entry for record in self.records for entry in record.get("missing", ())))
 
     @property
     def exit_code(self) -> int:
@@ -50,19 +55,23 @@ def run_scenarios(
     *,
     workers: int = DEFAULT_WORKERS,
     directory: Path | None = None,
+    methods: Mapping[str, Method] | None = None,
 ) -> tuple[ScenarioResult, ...]:
     """Run the scenarios in ``workers`` parallel processes, and return their results.
 
     ``on_run_done`` is called with the scenario name, the run name and whether the run passed. If ``directory`` is
-    given, captured packets are saved there. An interrupt kills the workers.
+    given, captured packets are saved there. An interrupt kills the workers. ``methods`` is keyed by scenario name.
     """
+    methods = methods or {scenario.name: Method() for scenario in scenarios}
     # ZooKeeper scenarios take longest, so start them first.
     slowest_first = sorted(scenarios, key=lambda scenario: "zookeeper" not in scenario.requirements)
     records: dict[tuple[str, str], dict[str, Any]] = {}
     # Use single-threaded processes, so that entering a namespace cannot affect another run.
     with ProcessPoolExecutor(workers, get_context("fork"), die_with_parent) as pool:
         runs_by_future = {
-            pool.submit(measure, run, directory): run for scenario in slowest_first for run in scenario.runs
+            pool.submit(methods[scenario.name].perform, run, directory): run
+            for scenario in slowest_first
+            for run in scenario.runs
         }
         try:
             for future in as_completed(runs_by_future):

@@ -15,6 +15,7 @@ from meshnet.core.model.ports import PortRange
 from meshnet.core.model.value import replace
 from meshnet.core.reconciler.session import Session
 from meshnet.lab.diagram.host_arrows import BACKEND_INTERFACE
+from meshnet.lab.raw_rules import load_rules
 from meshnet.lab.runs import host_roles
 from meshnet.lab.runs.balancer import start_balancer
 from meshnet.lab.runs.evidence import Snapshot, matched_rules, take_snapshot
@@ -126,7 +127,7 @@ class Testbed:
         return self.topology[name.removesuffix("-second")]
 
     def apply(self, pod: str = "pod") -> None:
-        """Install the variant's spec or ready-made iptables rules in a pod."""
+        """Install the variant's spec or raw rules in a pod."""
         if self.variant.spec is not None:
             # Run from the node's namespace, as the CNI plugin does, so that meshnet can find the node's addresses.
             node = self.topology.namespaces.get("node")
@@ -136,7 +137,7 @@ class Testbed:
                 session.apply(host_roles.with_lab_cgroups(self.variant.spec, self.services))
         elif self.variant.rules is not None:
             with self.topology[pod].entered():
-                Xtables("legacy").restore(4, self.variant.rules.text)
+                load_rules(self.variant.rules.text, self.run.backend, self.family)
 
     def remove(self, pod: str = "pod") -> None:
         """Remove meshnet's rules from a pod."""
@@ -214,6 +215,8 @@ class Testbed:
             links.write_sysctl(pod, "net/ipv4/conf/eth0/route_localnet", int(rules.route_localnet))
             if rules.policy_routing:
                 links.add_local_route(pod, "0.0.0.0/0", table=133, mark=1337)
+            if self.family == 6:  # unlike 127.0.0.6, this address isn't local by default
+                links.add_address(pod, "lo", f"{address('passthrough', 6)}/128")
         for key, number in self.variant.sysctls:
             links.write_sysctl(pod, key, number)
         if any(step.target == "service" for step in self.variant.steps):
@@ -328,8 +331,14 @@ def sidecar_settings(run: Run) -> Settings:
         settings = Settings()  # no rule has to send traffic to a proxy
     elif variant.spec is not None:
         settings = settings_from_spec(variant.spec)
-    elif variant.rules is not None:
-        settings = Settings(inbound_mode=variant.rules.mode, inbound_mark=variant.rules.mark, families=(4,))
+    elif rules := variant.rules:
+        settings = Settings(
+            inbound_mode=rules.mode,
+            inbound_mark=rules.mark,
+            families=(run.family,),
+            uid=rules.proxy_id,
+            gid=rules.proxy_id,
+        )
     else:
         settings = Settings()
     identity = {key: number for key, number in (("uid", sidecar.uid), ("gid", sidecar.gid)) if number is not None}

@@ -1,6 +1,6 @@
-"""Find out whether this machine lets the demo send real traffic, if necessary in a user namespace.
+"""Find out whether this machine lets the demo and the lab send real traffic, if necessary in a user namespace.
 
-This is decided before the demo starts, so that a failure of the demo itself is never mistaken for a missing permission.
+This is decided before they start, so that a failure of their own is never mistaken for a missing permission.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import os
 import re
 import signal
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
@@ -42,6 +43,18 @@ KERNEL_LACKS = re.compile(
 """How netlink, iptables and nft report a missing module."""
 
 
+@dataclass(frozen=True, slots=True)
+class Access:
+    """What this process may do. It can send real traffic if nothing is ``missing``."""
+
+    missing: tuple[str, ...] = ()
+    needs_user_namespace: bool = False
+    has_single_uid: bool = False
+
+
+FULL_ACCESS = Access()
+
+
 def can_switch_users() -> bool:
     """Return whether this process can run the proxy and the application as their own users, and stop them."""
     missing = netns.missing_capabilities(("CAP_SETUID", "CAP_SETGID", "CAP_KILL"))
@@ -53,14 +66,23 @@ def obtain_access() -> tuple[str, ...]:
 
     If it lacks privileges, the process moves into a new user namespace for good. It must have only one thread.
     """
+    access = check_access()
+    if access.needs_user_namespace:
+        userns.unshare_as_root()
+    return access.missing
+
+
+def check_access() -> Access:
+    """Return what ``obtain_access`` would achieve, without changing this process."""
     missing = _missing_software()
     direct_problem = _try_namespaces(in_user_namespace=False)
+    if direct_problem and (problem := _try_namespaces(in_user_namespace=True)):
+        missing.append(f"{direct_problem}, or a usable user namespace ({problem})")
+    if missing:
+        return Access(tuple(missing))
     if direct_problem:
-        if problem := _try_namespaces(in_user_namespace=True):
-            missing.append(f"{direct_problem}, or a usable user namespace ({problem})")
-        elif not missing:
-            userns.unshare_as_root()
-    return tuple(missing)
+        return Access(needs_user_namespace=True, has_single_uid=True)
+    return Access(has_single_uid=not can_switch_users())
 
 
 def _missing_software() -> list[str]:

@@ -421,10 +421,9 @@ def test_readme(reader):
 def test_lab(reader):
     with following("lab", reader) as page:
         assert {"source-hidden", "source-kept"} <= set(reader.output(page.code("meshnet lab list")).split())
-        for words in ("Choose scenarios", "Add `-v`"):
-            ((command, lines),) = typed_commands(page.take(words))
-            lab = reader.spawn(command)  # on a busy machine, this outlasts the timeout of the reader's shell
-            assert lab.wait() == 0 and shows(lab.log.read_text(), lines), lab.log.read_text()
+        ((command, lines),) = typed_commands(page.take("Choose a scenario"))
+        lab = reader.spawn(command)  # on a busy machine, this outlasts the timeout of the reader's shell
+        assert lab.wait() == 0 and shows(lab.log.read_text(), lines), lab.log.read_text()
         try:
             page.run("Start a lab with your spec")
             page.run("Send a request")

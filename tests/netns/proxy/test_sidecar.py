@@ -27,7 +27,12 @@ from tests.netns.rigging.sockets import read_all
 from tests.waiting import wait_until
 
 PAYLOAD_BYTES = 5 << 20
-HISTORICAL_RUNS = [run for scenario in conformance.scenarios() for run in scenario.runs]
+HISTORICAL_RUNS = [
+    run
+    for scenario in conformance.scenarios()
+    for run in scenario.runs
+    if run.expected[conformance.CLIENT_STEP] != "status 503" and run.name != scenario.fix_variant
+]
 
 
 def run_id(run: Run) -> str:
@@ -65,11 +70,11 @@ def is_syn_ack_lost(run: Run) -> bool:
     """
     name = run.scenario.name
     if run.variant.sidecar.uid == 0:
-        return name.startswith("first-fix-meets-pod-ip")
+        return name.startswith("pod-address-loop")
     always_lost = ("connmark-no-restore", "connmark-no-save")
     lost_without_localnet = (
-        "first-fix-meets-pod-ip",
-        "first-fix-meets-pod-ip-marked",
+        "pod-address-loop",
+        "pod-address-loop-with-mark",
         "connmark",
         "connmark-no-mark-return",
     )

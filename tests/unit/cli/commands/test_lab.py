@@ -14,7 +14,7 @@ from meshnet.core.model.errors import NamespaceError
 from meshnet.lab.interactive import background
 from meshnet.lab.loading import catalog
 from meshnet.lab.runs import runner
-from meshnet.lab.testbed import servers
+from meshnet.lab.testbed import access, servers
 from tests.unit.cli.invocation import HEAD, parse_json
 from tests.unit.cli.namespaces import FakeNamespace
 from tests.unit.lab.recorded_runs import record, scenario, scenario_result
@@ -42,7 +42,7 @@ class FakeLab:
         return self.reasons.get(item.name, "")
 
     def run(
-        self, scenarios: tuple[Scenario, ...], on_run_done: Callable[..., None], **options: Any
+        self, scenarios: tuple[Scenario, ...], on_run_done: Callable[..., None], methods: object, **options: Any
     ) -> tuple[ScenarioResult, ...]:
         self.run_arguments = {"names": [item.name for item in scenarios], **options}
         result = tuple(self.results.get(item.name, scenario_result(item.name, record("ipv4"))) for item in scenarios)
@@ -56,6 +56,8 @@ class FakeLab:
 def lab(monkeypatch: pytest.MonkeyPatch) -> FakeLab:
     fake = FakeLab()
     monkeypatch.setattr(netns, "require_capabilities", lambda *_: None)
+    monkeypatch.setattr(access, "check_access", lambda: access.FULL_ACCESS)
+    monkeypatch.setattr(access, "can_switch_users", lambda: True)
     monkeypatch.setattr(catalog, "all_scenarios", lambda: ALL)
     monkeypatch.setattr(catalog, "skip_reason", fake.skip_reason)
     monkeypatch.setattr(runner, "run_scenarios", fake.run)
@@ -130,7 +132,7 @@ def test_exit_code_prefers_error_then_mismatch_then_skip(run_cli: Any, lab: Fake
 def test_verbose_shows_every_run(run_cli: Any, lab: FakeLab) -> None:
     out = run_cli("lab", "run", "one", "-v")[1]
     assert "== one: about one" in out
-    assert "expected 10.0.0.1 | predicted 10.0.0.1 | measured 10.0.0.1" in out
+    assert "ipv4 a request IPv4 iptables-nft 10.0.0.1 10.0.0.1 10.0.0.1" in " ".join(out.split())
 
 
 def test_report_directory_is_created(run_cli: Any, lab: FakeLab, tmp_path: Path) -> None:

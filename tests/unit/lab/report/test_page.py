@@ -71,7 +71,7 @@ def test_the_problem_comes_before_the_fix():
 
 
 def test_a_fix_from_a_scenario_that_was_not_run_is_named():
-    hint = "To see the packets, also run the source-kept scenario."
+    hint = "source-kept/tproxy doesn't exist, or can't run on this machine."
     assert hint in parse(expected_result("source-hidden")).texts
     assert hint not in parse(expected_result("source-hidden"), expected_result("source-kept")).texts
 
