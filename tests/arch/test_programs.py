@@ -48,7 +48,13 @@ MODULES_THAT_START_PROGRAMS = {
         f"sandbox/{name}.py" for name in ("python_api", "launch/supervisor", "launch/transparent")
     },
     "the lab": {f"lab/testbed/{name}.py" for name in ("certificate", "installed", "launch", "process")}
-    | {"lab/runs/evidence.py", "lab/runs/host_roles.py", "lab/runs/steps.py", "core/kernel/netns.py"},
+    | {
+        "lab/runs/evidence.py",
+        "lab/raw_rules.py",
+        "lab/runs/host_roles.py",
+        "lab/runs/steps.py",
+        "core/kernel/netns.py",
+    },
     "the kubectl plugin": {"kube/plugin/kubectl.py"},
     "the shared process runner": {"core/kernel/process/run.py"},
 }

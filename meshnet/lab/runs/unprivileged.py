@@ -51,6 +51,8 @@ def fits_single_uid(variant: Variant) -> bool:
     has_plain_proxy = sidecar.kind in ("envoy", "embedded", "none") and not sidecar.front_port
     if not has_plain_proxy or variant.balancer != "none" or variant.application.kind != "echo":
         return False
+    if sidecar.kind == "envoy" and variant.sends_datagrams:  # Envoy can't mark its UDP sockets
+        return False
     if variant.rules:
         return not OWNER_MATCH.search(variant.rules.text)
     spec = variant.spec

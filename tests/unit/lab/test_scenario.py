@@ -55,7 +55,7 @@ def test_requirements():
 
 
 def test_spec_and_rules_are_mutually_exclusive():
-    with pytest.raises(InvalidValue, match="both a spec and iptables rules"):
+    with pytest.raises(InvalidValue, match="both a spec and rules"):
         Variant(spec=Spec(), rules=ForeignRules(""))
 
 

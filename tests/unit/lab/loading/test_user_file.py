@@ -60,7 +60,7 @@ def test_a_variant_of_a_file_can_be_started(save, monkeypatch, suffix, variant):
         (STEPS + "rules: ip netns add x\n", "is not a rule or a route"),
         (STEPS + "rules: '*nat'\n", "add the line COMMIT"),
         (STEPS + "rules: table ip x {\n", "add the closing brace"),
-        (STEPS + "rules: iptables -A INPUT -s 1.2.3.999/99 -j DROP\n", "rules: line 1"),
+        (STEPS + "rules: iptables -A INPUT -p tcp --dport 99999 -j DROP\n", "rules: line 1"),
         (STEPS + "rules: iptables -A INPUT -j DROP\nspec: {}\n", "both a spec and rules"),
         (STEPS + "rules: iptables -A INPUT -j DROP\nbackends: [nftables]\n", "only iptables-legacy or"),
         (STEPS + "rules: iptables -A INPUT -j DROP\nfamilies: [ipv6]\n", "use ip6tables"),
