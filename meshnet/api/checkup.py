@@ -18,9 +18,10 @@ from meshnet.diagnosis.assumed_admission import Admission
 from meshnet.diagnosis.doctor.checks.health import without_server_view
 from meshnet.diagnosis.doctor.examine import diagnose, diagnose_snapshot
 from meshnet.diagnosis.doctor.map.container_ports import with_host_side
-from meshnet.diagnosis.doctor.report import Diagnosis
+from meshnet.diagnosis.doctor.report import Diagnosis, without_contradiction
+from meshnet.diagnosis.observe.attached import read_attached
 from meshnet.diagnosis.observe.container_host import is_container
-from meshnet.diagnosis.observe.namespace import observe_namespace, to_snapshot
+from meshnet.diagnosis.observe.namespace import Observation, observe_namespace, to_attached, to_snapshot
 from meshnet.diagnosis.observe.processes import add_envoy_file
 from meshnet.diagnosis.observe.rule_files import Rules, load_source
 from meshnet.diagnosis.observe.symptom import destination_name, parse_symptom, with_source_mac
@@ -101,16 +102,23 @@ def doctor(
         observation = observe_namespace(namespace, envoy_config, 0 if recording else watch or 0, on_watching)
         observation = replace(observation, recording=recording)
         symptom = with_source_mac(symptom, namespace)
-    if save_path is not None:  # first, so that a failure of the diagnosis can be reported with it
-        from meshnet.diagnosis.observe.saved.file import write_snapshot
-
-        write_snapshot(observation, save_path)
-    snapshot = to_snapshot(observation) if recording else admission.assumed_in(to_snapshot(observation))
+        _save(observation, save_path)  # first, so that a failure of the diagnosis can be reported with it
+        snapshot = to_snapshot(observation) if recording else admission.assumed_in(to_snapshot(observation))
+        if attached := read_attached(namespace, replace(snapshot, symptom=symptom)):
+            _save(replace(observation, attached=attached), save_path)
+            snapshot = replace(snapshot, attached=tuple(map(to_attached, attached)))
     diagnosis = replace(_examine(snapshot, symptom, pod, thorough), question=question)
     if symptom or not is_container(namespace.ref):
         return with_verdict(diagnosis, verdict)
     with open_namespace() as host:
         return with_host_side(diagnosis, to_snapshot(observe_namespace(host)), namespace.inode)
+
+
+def _save(observation: Observation, path: str | None) -> None:
+    if path is not None:
+        from meshnet.diagnosis.observe.saved.file import write_snapshot
+
+        write_snapshot(observation, path)
 
 
 def _examine_saved(
@@ -143,10 +151,11 @@ def _examine(snapshot: Snapshot, symptom: Symptom | None, pod: PodSettings, thor
     recording = snapshot.recording
     if symptom is None or recording is None or recording.symptom != replace(symptom, source_mac=None):
         diagnosis = diagnose_snapshot(replace(snapshot, symptom=symptom), pod, thorough=thorough)
-        return without_server_view(diagnosis, snapshot)
+        diagnosis = without_server_view(diagnosis, snapshot)
+        return without_contradiction(diagnosis) if symptom else diagnosis
     from meshnet.diagnosis.doctor.record.diagnose import diagnose_attempt
 
-    return diagnose_attempt(snapshot, recording, symptom, pod, thorough=thorough)
+    return without_contradiction(diagnose_attempt(snapshot, recording, symptom, pod, thorough=thorough))
 
 
 def _question(source: str | int | None, to: str | None, udp: bool, **namespace: object) -> str:

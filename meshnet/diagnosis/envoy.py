@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Literal
 
+from meshnet.core.model.cidr import Cidr
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.ports import Transport
 from meshnet.core.model.text import printable
@@ -17,6 +18,7 @@ from meshnet.diagnosis.mutual_tls import MutualTls, parse_plain_services, parse_
 
 MAX_LISTENERS = 1000
 MAX_UPSTREAMS = 100
+MAX_SETTINGS = 8
 ORIGINAL_DST = "envoy.filters.listener.original_dst"
 ORIGINAL_SRC = "envoy.filters.listener.original_src"
 
@@ -55,6 +57,8 @@ class EnvoyListener:
     transport: Transport = "tcp"
     mode: ListenerMode = "any"
     mutual_tls: MutualTls | None = None
+    onward_marks: tuple[int, ...] = ()  # those that its other connections can have, if the configuration says
+    fake_ranges: tuple[Cidr, ...] = ()  # the addresses that its resolver gives out for names
 
     @property
     def is_for_captures(self) -> bool:
@@ -100,7 +104,7 @@ def _parse_listeners(document: Any) -> Iterator[EnvoyListener]:
     plain_services = parse_plain_services(_cluster_configs(document), _pod_namespace(document))
     # Istio has an unbound listener for each Service, which must not push the bound ones past the limit.
     for config in sorted(_listener_configs(document), key=lambda config: config.get("bind_to_port") is False):
-        names = dict.fromkeys(name for name in _find(config, "cluster") if isinstance(name, str))
+        names = dict.fromkeys(name for name in find_values(config, "cluster") if isinstance(name, str))
         listener = _parse_listener(config, [clusters[name] for name in names if name in clusters])
         if listener.original_destination and (ports := parse_ports(config)):
             listener = replace(listener, mutual_tls=MutualTls(ports, plain_services))
@@ -135,7 +139,7 @@ class _Cluster:
 def _parse_cluster(config: dict[str, Any]) -> _Cluster:
     bind = config.get("upstream_bind_config", {})
     sources = [bind.get("source_address", {}), *(extra["address"] for extra in bind.get("extra_source_addresses", ()))]
-    endpoints = list(_find(config.get("load_assignment"), "socket_address"))
+    endpoints = list(find_values(config.get("load_assignment"), "socket_address"))
     return _Cluster(_ip_endpoints(sources), _ip_endpoints(endpoints), config.get("type") == "ORIGINAL_DST")
 
 
@@ -152,14 +156,14 @@ def _port(address: dict[str, Any]) -> int:
     return int(address.get("port_value", 0)) & 0xFFFF
 
 
-def _find(node: object, key: str) -> Iterator[Any]:
+def find_values(node: object, key: str) -> Iterator[Any]:
     """Yield the values of ``key`` at any depth."""
     if isinstance(node, dict) and key in node:
         yield node[key]
     elif isinstance(node, dict | list):
         children = node.values() if isinstance(node, dict) else node
         for child in children:
-            yield from _find(child, key)
+            yield from find_values(child, key)
 
 
 def _filter_name(entry: dict[str, Any]) -> object:
@@ -173,14 +177,14 @@ def _parse_listener(config: dict[str, Any], clusters: list[_Cluster]) -> EnvoyLi
     upstreams = dict.fromkeys(endpoint for cluster in clusters for endpoint in cluster.endpoints)
     filters = {_filter_name(entry): entry.get("typed_config", {}) for entry in config.get("listener_filters", ())}
     # An HTTP filter does the same for each request.
-    filters |= {_filter_name(e): e.get("typed_config", {}) for es in _find(config, "http_filters") for e in es}
+    filters |= {_filter_name(e): e.get("typed_config", {}) for es in find_values(config, "http_filters") for e in es}
     return EnvoyListener(
         name=printable(str(config.get("name", ""))),
         address="",
         port=0,
         transparent=bool(config.get("transparent")),
         original_destination=ORIGINAL_DST in filters or bool(config.get("use_original_dst")),
-        original_source=ORIGINAL_SRC in filters or any(_find(filters, "use_original_src_ip")),
+        original_source=ORIGINAL_SRC in filters or any(find_values(filters, "use_original_src_ip")),
         mark=int(filters.get(ORIGINAL_SRC, {}).get("mark", 0)) & 0xFFFFFFFF,
         source_addresses=tuple(sources)[:MAX_UPSTREAMS],
         upstreams=tuple(upstreams)[:MAX_UPSTREAMS],

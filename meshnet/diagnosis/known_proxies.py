@@ -23,24 +23,45 @@ class Traits:
     sets_marks: bool = True
     picks_reply_address: bool = False
     is_resolver: bool = False
+    mark_setting: str = ""  # where its configuration sets the mark of its connections
+    for_tproxy: str = ""  # how to get a transparent listener
 
 
 KNOWN_PROXIES = {
     name: traits
     for names, traits in {
         "squid": Traits(
-            "add an http_port with intercept (for REDIRECT) or tproxy (for TPROXY), and send traffic there"
+            "add an http_port with intercept (for REDIRECT) or tproxy (for TPROXY), and send traffic there",
+            for_tproxy="give its http_port the option tproxy",
         ),
-        "envoy": Traits("add the listener filter envoy.filters.listener.original_dst", picks_reply_address=True),
-        "v2ray xray": Traits("use a dokodemo-door inbound with followRedirect, and a sockopt.tproxy like the rule"),
-        "sing-box": Traits("use an inbound of type redirect (for REDIRECT) or tproxy (for TPROXY)"),
-        "clash mihomo clash-meta": Traits("send traffic to redir-port (for REDIRECT) or tproxy-port (for TPROXY)"),
+        "envoy": Traits(
+            "add the listener filter envoy.filters.listener.original_dst",
+            picks_reply_address=True,
+            for_tproxy="set 'transparent: true' in the listener",
+        ),
+        "v2ray xray": Traits(
+            "use a dokodemo-door inbound with followRedirect, and a sockopt.tproxy like the rule",
+            mark_setting="each outbound's streamSettings.sockopt.mark",
+            for_tproxy="set the inbound's streamSettings.sockopt.tproxy to tproxy",
+        ),
+        "sing-box": Traits(
+            "use an inbound of type redirect (for REDIRECT) or tproxy (for TPROXY)",
+            mark_setting="route.default_mark",
+            for_tproxy="change the inbound's type to tproxy",
+        ),
+        "clash mihomo clash-meta": Traits(
+            "send traffic to redir-port (for REDIRECT) or tproxy-port (for TPROXY)",
+            picks_reply_address=True,
+            mark_setting="routing-mark",
+            for_tproxy="make that port its tproxy-port",
+        ),
         "tor": Traits("add a TransPort, and send traffic there", sets_marks=False),
         "privoxy": Traits("set accept-intercepted-requests 1", sets_marks=False),
-        "ss-redir": Traits("use -T only with TPROXY", udp="tproxy", sets_marks=False),
+        "ss-redir": Traits("use -T only with TPROXY", udp="tproxy", sets_marks=False, for_tproxy="start it with -T"),
         "ss-local": Traits("run ss-redir instead", tcp="explicit", sets_marks=False),
         "microsocks danted sockd": Traits(tcp="explicit", sets_marks=False),
         "ipt2socks hev-socks5-tpro": Traits(udp="tproxy"),
+        "haproxy": Traits(for_tproxy="add transparent to its bind line"),
         "redsocks": Traits(sets_marks=False),
         "nginx": Traits(sets_marks=False, picks_reply_address=True),
         "dnsmasq named systemd-resolve pihole-FTL": Traits(

@@ -11,7 +11,7 @@ from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import LookupBypass
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.passed_rules import PassedRule
-from meshnet.core.model.observed.recording import Recording
+from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
 from meshnet.core.model.observed.sockets import Connection, ListeningSocket, Process
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.model.observed.traffic import Attempt
@@ -37,6 +37,34 @@ class WireGuard:
 
     name: str
     allowed_ips: tuple[Cidr, ...] | None
+
+
+@dataclass(frozen=True, slots=True)
+class InterfaceInfo:
+    """An interface's kind, such as veth, and its MTU, which is 0 if unknown."""
+
+    name: str
+    kind: str
+    mtu: int
+
+
+@dataclass(frozen=True, slots=True)
+class Attached:
+    """A namespace at the other end of a veth. This host's ``links`` lead there, and its ``inner_links`` lead here."""
+
+    name: str
+    links: tuple[str, ...]
+    inner_links: tuple[str, ...]
+    snapshot: Snapshot
+
+    def link_with(self, family: Family, address: int) -> str:
+        """Return the inner link that has an address, or ""."""
+        for link in self.snapshot.network.links:
+            if link.name in self.inner_links and any(
+                (own.family, own.number) == (family, address) for own in link.addresses
+            ):
+                return link.name
+        return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +104,10 @@ class Snapshot:
     passed_rules: tuple[PassedRule, ...] = ()
     lookup_bypasses: tuple[LookupBypass, ...] = ()
     first_bindable_ports: tuple[tuple[int, int], ...] = ()  # (pid, port), for UDP proxies without NET_BIND_SERVICE
+    interfaces: tuple[InterfaceInfo, ...] = ()
+    tun_devices: tuple[TunDevice, ...] = ()
+    silent_neighbours: tuple[Neighbour, ...] = ()
+    attached: tuple[Attached, ...] = ()
 
     @property
     def known_sockets(self) -> tuple[ListeningSocket, ...] | None:

@@ -55,10 +55,12 @@ class Flow:
     mac: str | None = None
     exit: str = ""
 
+    @property
+    def endpoints(self) -> str:
+        return f"{self._format_host(self.source)} > {self._format_host(self.destination)}:{self.port}/{self.transport}"
+
     def __str__(self) -> str:
-        endpoints = (
-            f"{self._format_host(self.source)} > {self._format_host(self.destination)}:{self.port}/{self.transport}"
-        )
+        endpoints = self.endpoints
         if self.direction == "in":
             return f"in via {self.interface}: {endpoints}"
         sender = f"uid {self.uid} gid {self.gid}" + (f" mark {self.mark:#x}" if self.mark else "")

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.core.model.observed.traffic import Attempt
 from meshnet.core.model.value import replace
-from meshnet.diagnosis.conversations.capture_rules import changes_destination
+from meshnet.core.rules.extensions.nat import Translate
+from meshnet.core.rules.trace import Trace
+from meshnet.diagnosis.conversations.capture_rules import changes_destination, of_kind
 from meshnet.diagnosis.conversations.questions import Question, ask, behind_front, front_questions, sent_by
 from meshnet.diagnosis.conversations.system import APPLICATION_ID, System
+
+LOOPED = 100
+"""So many connections to one server are taken for a loop, if the proxy has passed none of them on."""
 
 
 def evidence_questions(system: System) -> Iterator[Question]:
@@ -83,6 +88,54 @@ def _arrival_link(system: System, client: int, server: int) -> str:
 
 def _about_attempt(system: System, attempt: Attempt) -> Question | None:
     """Return None if today's rules don't do what the kernel recorded: they have changed, or the sender is unknown."""
+    question = _attempt_question(system, attempt)
+    is_closed = question.is_for_host and not question.listener and not attempt.is_redirected
+    if is_closed and attempt.transport == "udp" and attempt.is_tracked and not attempt.is_answered:
+        return None  # a scan, unless the entry is outdated
+    is_plausible = _is_reproduced(system, attempt, question.flow) and not _is_stray(system, attempt, question)
+    return replace(question, attempt=attempt) if is_plausible else None
+
+
+def outdated_entries(system: System) -> Iterator[tuple[Attempt, Trace]]:
+    """Yield each UDP flow whose conntrack entry has another translation than a new one would get, with that path."""
+    for attempt in system.snapshot.traffic:
+        if (attempt.family, attempt.transport) != (system.family, "udp") or not (
+            attempt.is_tracked and system.addresses
+        ):
+            continue
+        question = _attempt_question(system, attempt)
+        flow = replace(question.flow, source_port=attempt.source_port)
+        # The rules may treat the real sender differently, and a transparent proxy uses its clients' addresses.
+        is_sender_unknown = flow.direction == "out" and question.sender is None
+        tests_sender = system.owner_ids or system.named_cgroups or (system.matched_marks and system.captures)
+        may_be_proxy = system.has_pass("return-path") or (question.hop and system.return_marks)
+        if (is_sender_unknown and tests_sender) or may_be_proxy or system.has_own_mac_rules:
+            continue
+        system.listen(system.listeners)
+        trace = system.pod.walk(flow)
+        if trace.stop or _is_stray(system, attempt, question):
+            continue  # a new entry would be no better
+        if _translation_differs(attempt, flow, trace):
+            yield attempt, trace
+
+
+def _translation_differs(attempt: Attempt, flow: Flow, trace: Trace) -> bool:
+    translations = of_kind((hop.target for hop in trace.hops), Translate)
+    if any(span and span[0] != span[1] for nat in translations for span in (nat.addresses, nat.ports)):
+        return False  # the kernel chooses within a range
+    port = trace.port if any(map(changes_destination, trace.hops)) else flow.port  # TPROXY changes nothing
+    return (trace.source, trace.destination, port) != (attempt.seen_as, attempt.server, attempt.server_port)
+
+
+def describe_real(question: Question) -> str:
+    """Return a line about a real connection. Conntrack doesn't know its user."""
+    flow = question.flow
+    if flow.direction == "in" or question.sender:
+        return f"real connection: {flow}"
+    return f"real connection: out via {flow.interface}: {flow.endpoints}"
+
+
+def _attempt_question(system: System, attempt: Attempt) -> Question:
     key = (attempt.transport, attempt.source, attempt.source_port)
     sockets = (socket for socket in system.dialled if (socket.transport, socket.address, socket.port) == key)
     socket = next(sockets, None)
@@ -91,13 +144,10 @@ def _about_attempt(system: System, attempt: Attempt) -> Question | None:
         flow = system.outbound_flow(attempt.transport, *server)
         sender = socket.process if socket else None
         flow = replace(sent_by(system, flow, sender), source=attempt.source, mark=socket.mark if socket else 0)
-        question = ask(system, flow, sender=sender)
-    else:
-        is_known = attempt.interface in system.addresses
-        link = attempt.interface if is_known else _arrival_link(system, attempt.source, attempt.destination)
-        question = ask(system, Flow("in", system.family, attempt.transport, attempt.source, *server, link))
-    is_plausible = _is_reproduced(system, attempt, question.flow) and not _is_stray(system, attempt, question)
-    return replace(question, attempt=attempt) if is_plausible else None
+        return ask(system, flow, sender=sender)
+    is_known = attempt.interface in system.addresses
+    link = attempt.interface if is_known else _arrival_link(system, attempt.source, attempt.destination)
+    return ask(system, Flow("in", system.family, attempt.transport, attempt.source, *server, link))
 
 
 def _is_stray(system: System, attempt: Attempt, question: Question) -> bool:
@@ -118,6 +168,16 @@ def _is_reproduced(system: System, attempt: Attempt, flow: Flow) -> bool:
     is_translated &= (trace.destination, trace.port) != (flow.destination, flow.port)
     recorded = (attempt.is_redirected, attempt.seen_as != attempt.source)
     return trace.end in ("delivered", "left", "forwarded") and (is_translated, trace.source != flow.source) == recorded
+
+
+def has_caught_itself(system: System, socket: ListeningSocket, relays: Collection[tuple[int, int]]) -> bool:
+    """Return whether conntrack shows a proxy's own connections redirected to it, and none that got out."""
+    kind = (system.family, socket.transport)
+    attempts = (attempt for attempt in system.snapshot.traffic if (attempt.family, attempt.transport) == kind)
+    local = [attempt for attempt in attempts if system.routing.is_local(attempt.source)]
+    caught = (attempt for attempt in local if attempt.is_redirected and attempt.server_port == socket.port)
+    is_own = any(attempt.count >= LOOPED or (attempt.destination, attempt.port) in relays for attempt in caught)
+    return is_own and all(attempt.is_redirected or not system.is_external(attempt.destination) for attempt in local)
 
 
 def observed_relay(system: System, socket: ListeningSocket) -> tuple[int, int] | None:

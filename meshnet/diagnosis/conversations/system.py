@@ -52,6 +52,8 @@ from meshnet.simulate.stack.routing import Routing, is_loopback
 APPLICATION_ID = 54321
 """The user and group of the simulated application. Rules are unlikely to name it."""
 LOCALHOST = {4: 0x7F000001, 6: 1}
+WIDEST_NETWORK = 8
+"""A shorter prefix is a part of a default route, as VPNs add them."""
 DOCKER_RESOLVER = 0x7F00000B
 """127.0.0.11. In a container, Docker sends DNS queries for this address to its own port, but is no proxy."""
 LINK_LOCAL = parse_cidr("fe80::/10")
@@ -98,6 +100,35 @@ class System:
 
     def is_from_neighbour(self, flow: Flow) -> bool:
         return flow.interface in self.addresses and self.subnet(flow.interface).contains(self.family, flow.source)
+
+    def is_on_link(self, address: int, name: str) -> bool:
+        """Return whether an address is in one of an interface's subnets."""
+        link = self.network.link(name)
+        return link is not None and self.routing.are_neighbours(link, address, address)
+
+    def is_switched(self, flow: Flow, trace: Trace) -> bool:
+        """Return whether a connection stays on one bridge, without being routed."""
+        link = self.network.link(flow.interface)
+        if link is None or not link.is_bridge or flow.direction != "in" or trace.redirected:
+            return False
+        return self.routing.are_neighbours(link, flow.source, flow.destination)
+
+    def has_neighbours(self, link: str) -> bool:
+        """Return whether the hosts on a link must learn each other's MAC addresses."""
+        is_dialled = any((interface.name, interface.kind) == (link, "ppp") for interface in self.snapshot.interfaces)
+        return link in self.addresses and link not in self.snapshot.tunnels and not is_dialled
+
+    def network_of(self, address: int) -> Cidr | None:
+        """Return the subnet or the routed network that has an address, or None if only a default route does."""
+        link = self.egress(address)
+        networks = [self.subnet(link)] if link in self.addresses else []
+        networks += [network for network in self.networks_behind(link) if network.prefix >= WIDEST_NETWORK]
+        return next((network for network in networks if network.contains(self.family, address)), None)
+
+    @cached_property
+    def tun_owners(self) -> dict[str, Process]:
+        """The program behind each TUN device."""
+        return {device.name: device.owner for device in self.snapshot.tun_devices}
 
     def is_answered_directly(self, flow: Flow, trace: Trace) -> bool:
         """Return whether DNAT sends a client to its own neighbour, whose reply then isn't translated back."""
@@ -202,7 +233,9 @@ class System:
 
     @cached_property
     def pod(self) -> RecordingPod:
-        return RecordingPod([self.rules], self.network, proxy_ports(self.snapshot.loaded_rules, self.settings))
+        pod = RecordingPod([self.rules], self.network, proxy_ports(self.snapshot.loaded_rules, self.settings))
+        pod.pass_queues()
+        return pod
 
     def set_source_mac(self, mac: str | None) -> None:
         self.pod.source_mac = mac or ("" if self.has_own_mac_rules else None)
@@ -401,6 +434,10 @@ def live_systems(snapshot: Snapshot, settings: PodSettings) -> list[System]:
     rules = snapshot.loaded_rules
     mesh = detect_mesh(rules, snapshot.processes)
     return [System(snapshot, rules.ruleset(family), snapshot.network, settings, mesh) for family in FAMILIES]
+
+
+def live_system(snapshot: Snapshot, settings: PodSettings, family: Family) -> System:
+    return next(system for system in live_systems(snapshot, settings) if system.family == family)
 
 
 def parse_own_family(system: System, text: str) -> int | None:

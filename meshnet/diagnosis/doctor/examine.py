@@ -11,9 +11,11 @@ from meshnet.core.rules.extensions.nat import Translate
 from meshnet.diagnosis.conversations.assumed_network import assume_systems, localnet_values
 from meshnet.diagnosis.conversations.capture_rules import of_kind, proxy_target
 from meshnet.diagnosis.conversations.proxy_model import describe_proxy
+from meshnet.diagnosis.conversations.roles import is_plain_server
 from meshnet.diagnosis.conversations.system import System, live_systems
 from meshnet.diagnosis.doctor.checks.conntrack_size import check_conntrack_usage
 from meshnet.diagnosis.doctor.checks.docker_dns import check_docker_dns
+from meshnet.diagnosis.doctor.checks.fake_ranges import check_fake_ranges
 from meshnet.diagnosis.doctor.checks.health import check_health, check_senders
 from meshnet.diagnosis.doctor.checks.leftover_rules import check_leftovers
 from meshnet.diagnosis.doctor.checks.lookup_services import check_lookup_services
@@ -30,6 +32,7 @@ from meshnet.diagnosis.doctor.checks.two_backends import check_backends
 from meshnet.diagnosis.doctor.checks.unreachable_rule import check_unreachable_rules
 from meshnet.diagnosis.doctor.findings.causes import running_proxies
 from meshnet.diagnosis.doctor.findings.collect import FindingCollector
+from meshnet.diagnosis.doctor.findings.further import look_further
 from meshnet.diagnosis.doctor.findings.route import check_source_nat, describe_route
 from meshnet.diagnosis.doctor.findings.tunnels import (
     check_client,
@@ -128,12 +131,15 @@ def _family_findings(verdict: FindingCollector, other: FindingCollector) -> list
     own += check_low_ports(system, verdict.answers)
     if not system.snapshot.symptom:
         own += check_spoof_guards(system)
+    own += check_fake_ranges(system, verdict.answers)
+    if not any(finding.severity == "error" for finding in of_kind(tunnels, Finding)):
+        own += look_further(verdict)
     verdict.unseen += of_kind((*cgroups, *tunnels), Unseen)
     return [*stale, *merge_findings(own, of_kind(tunnels, Finding)), *check_marks(system), *notes]
 
 
 def _identity(finding: Finding) -> object:
-    return finding.kind, finding.family, finding.culprit or finding.summary
+    return finding.kind, finding.family, finding.namespace, finding.culprit or finding.summary
 
 
 def _shared_rule(finding: Finding) -> object:
@@ -173,6 +179,7 @@ def _build_diagnosis(
     unseen = [*snapshot.unseen, *(Unseen("rules", entry.what, entry.remedy) for entry in loaded_rules.unread)]
     unseen += [entry for verdict in verdicts for entry in verdict.unseen]
     unseen += of_kind(health, Unseen)
+    unseen += _unrouted_captures([verdict.system for verdict in verdicts])
     return Diagnosis(
         loaded_rules.name,
         tuple(sorted(merged.values(), key=lambda finding: SEVERITIES.index(finding.severity))),
@@ -182,6 +189,13 @@ def _build_diagnosis(
         unseen=tuple(dict.fromkeys(unseen)),
         route=tuple(dict.fromkeys(line for verdict in verdicts for line in _route(verdict))),
     )
+
+
+def _unrouted_captures(systems: Sequence[System]) -> list[Unseen]:
+    if any(system.addresses for system in systems) or not any(system.captures for system in systems):
+        return []
+    summary = "what the rules redirect, because only lo has an address"
+    return [Unseen("paths", summary, "run doctor again once the namespace has an interface and a route")]
 
 
 def _route(verdict: FindingCollector) -> list[str]:
@@ -205,7 +219,13 @@ def _describe_setup(verdicts: Sequence[FindingCollector]) -> str:
     """Return a line such as ``Istio sidecar, REDIRECT, proxy envoy (uid 1337)``, or "" if nothing is proxied."""
     system = verdicts[0].system
     answers = [entry for verdict in verdicts for entry in verdict.answers]
+    captured = [entry for entry in answers if entry.question.hop]
+    if captured and all(is_plain_server(system, entry) for entry in captured):
+        return ""
     targets = [proxy_target(entry.question.rule, entry.first.family) for entry in answers if entry.question.hop]
+    if not answers:  # there is no address to simulate a connection with
+        captures = ((capture, verdict.system.family) for verdict in verdicts for capture in verdict.system.captures)
+        targets = [target for capture, family in captures if (target := proxy_target(capture.last.rule, family))]
     modes = dict.fromkeys(target.kind if isinstance(target, Translate) else "TPROXY" for target in targets)
     processes = [entry.owner for entry in answers if entry.proxy]
     processes += [process for verdict in verdicts for process in running_proxies(verdict.system)]

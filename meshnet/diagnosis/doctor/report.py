@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from meshnet.core.model.cidr import Family
@@ -94,6 +94,7 @@ class Finding:
     ``changes``: what a tried fix changes on the traffic map.
     ``is_timeline``: whether it repeats the end of the diagnosis's timeline.
     ``containers``: the host's containers that it affects, by name or else by address.
+    ``namespace``: the attached namespace that has the problem and the ``culprit``, or "" for the one that was checked.
     """
 
     kind: str
@@ -112,6 +113,7 @@ class Finding:
     basis: Basis = "predicted"
     is_timeline: bool = False
     containers: tuple[str, ...] = ()
+    namespace: str = ""
 
     def __post_init__(self) -> None:
         if self.kind in OBSERVED_KINDS:
@@ -164,7 +166,8 @@ class CheckedPath:
     ``reply_via``: the front proxy that a backend routes its replies through.
     ``backend``: where a front proxy connects to, or the relay of another proxy.
     ``remark``: why a failure is no problem, or what a success takes for granted.
-    ``assumed``: the proxy's onward connection was inferred, not observed.
+    ``assumed``: the proxy's onward connection, or the rest of the path to the server, was inferred.
+    ``tunnel``: the TUN device that takes the connection, and the program behind it.
     ``outcome``: what was seen, if that is no plain success, such as "connected" or "answered with 503".
     ``is_faultless``: nothing went wrong, although no exchange was seen to succeed.
     """
@@ -185,6 +188,7 @@ class CheckedPath:
     basis: Basis = "predicted"
     outcome: str = ""
     is_faultless: bool = False
+    tunnel: str = ""
 
     def is_on_map(self) -> bool:
         return self.result == "works" and not (self.proxy_port or self.reply_via or self.remark)
@@ -205,6 +209,8 @@ class CheckedPath:
             text += f" with replies via {self.reply_via}"
         elif self.backend:
             text += f" via a proxy to {self.backend}"
+        elif self.tunnel:
+            text += f" into {printable(self.tunnel)}"
         elif self.result == "works" and not is_unsure:
             text += " without a proxy"
         if self.outcome and not self.is_faultless:
@@ -333,3 +339,15 @@ class Diagnosis:
             lines.append("no problem found" if self.complete else "the check is incomplete")
         lines += [self.map.covered] if self.map.entries else []
         return "\n".join(lines).rstrip("\n")
+
+
+def without_contradiction(diagnosis: Diagnosis) -> Diagnosis:
+    """Withdraw the prediction that the user's connection is allowed, if an error casts doubt on it."""
+    families = {finding.family for finding in diagnosis.with_severity("error")}
+    if any(path.result == "fails" for path in diagnosis.checked):
+        return diagnosis  # the error belongs to that one, such as one of several backends
+    paths = []
+    for path in diagnosis.checked:
+        is_doubted = (path.result, path.basis) == ("works", "predicted") and families & {None, path.family}
+        paths.append(replace(path, result="unknown", app_sees=None, server_sees=None) if is_doubted else path)
+    return replace(diagnosis, checked=tuple(paths))

@@ -10,6 +10,7 @@ from meshnet.core.model.facts import Facts
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.reconciler.session import Session
+from meshnet.diagnosis.doctor.checks.lost_rules import is_deciding
 from meshnet.diagnosis.observe.active_rules import RuleDumps
 from meshnet.host import applied_specs
 from meshnet.host.store_format import Stored
@@ -32,20 +33,11 @@ def read_lost_rules(namespace: Namespace, stored: Stored, dumps: RuleDumps) -> t
     except MeshnetError as error:
         debug.log_discarded(error)
         return ()
-    if _predates_seal(stored, plan):
-        applied_ids = {rule_id.without_cgroup for rule_id in stored.rule_ids}
-        lost = {(family, rule_id) for family, rule_id in lost if rule_id in applied_ids}
-    return tuple(sorted({str(rule_id) for _, rule_id in lost if _is_deciding(rule_id)}))[:MAX_LOST_RULES]
-
-
-def _is_deciding(rule_id: RuleId) -> bool:
-    """Return whether traffic passes without this rule as if it were meant to. Other losses show in the simulation."""
-    if rule_id.log_group:
-        return False
-    if rule_id.is_seal:
-        # These two are for one family, and their loss lets nothing out.
-        return not rule_id.step.startswith(("discovery", "broadcast"))
-    return rule_id.is_entry or rule_id.is_host_rule or rule_id.has_pass("reject", "select", "otherwise")
+    # An earlier release may never have had some of the plan's rules.
+    applied_ids = {rule_id.without_cgroup for rule_id in stored.rule_ids}
+    is_current = not _predates_seal(stored, plan)
+    ids = {rule_id for _, rule_id in lost if rule_id in applied_ids or (is_current and is_deciding(rule_id))}
+    return tuple(sorted(str(rule_id) for rule_id in ids if not rule_id.log_group))[:MAX_LOST_RULES]
 
 
 def _predates_seal(stored: Stored, plan: Plan) -> bool:
@@ -58,12 +50,12 @@ def _predates_seal(stored: Stored, plan: Plan) -> bool:
 
 def _are_all_listed(stored: Stored, dumps: RuleDumps) -> bool:
     """Nearly always true, and it saves compiling the specs and reading the rules again."""
-    deciding = set(filter(_is_deciding, stored.rule_ids))
-    if not deciding or any(entry.facts.containers for entry in stored.specs):
+    applied = {rule_id for rule_id in stored.rule_ids if not rule_id.log_group}
+    if not applied or any(entry.facts.containers for entry in stored.specs):
         return False
 
     def lists_all(text: str) -> bool:
-        return deciding <= {rule_id.base for rule_id in find_rule_ids(text)}
+        return applied <= {rule_id.base for rule_id in find_rule_ids(text)}
 
     by_family = ("".join(variant.text for variant in state.variants) for state in dumps.iptables)
     return lists_all(dumps.nft_text) or all(map(lists_all, by_family))

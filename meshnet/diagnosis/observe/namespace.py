@@ -8,7 +8,10 @@ from dataclasses import dataclass, field, replace
 
 from meshnet.core.kernel import debug
 from meshnet.core.kernel.links import read_sysctl
+from meshnet.core.kernel.netlink.neighbours import silent_neighbours
 from meshnet.core.kernel.netns import Namespace, NamespaceRef
+from meshnet.core.kernel.tun import find_tun_owners
+from meshnet.core.model.cidr import LOOPBACK
 from meshnet.core.model.errors import MeshnetError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import HostSpec
 from meshnet.core.model.observed.health import MAX_MISSING_SENDERS, MissingSender, ProxyHealth
@@ -16,7 +19,8 @@ from meshnet.core.model.observed.inbound_listener import InboundListener
 from meshnet.core.model.observed.lookup_bypass import MAX_BYPASSES, LookupBypass
 from meshnet.core.model.observed.network import NetworkConfig
 from meshnet.core.model.observed.passed_rules import PassedRule, unchecked
-from meshnet.core.model.observed.recording import Recording
+from meshnet.core.model.observed.recording import Neighbour, Recording, TunDevice
+from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.diagnosis.cgroups import Cgroups, with_stale_cgroups
 from meshnet.diagnosis.containers import ContainerHost
 from meshnet.diagnosis.observe.active_rules import (
@@ -39,7 +43,7 @@ from meshnet.diagnosis.observe.seal_drops import read_seal_drops
 from meshnet.diagnosis.observe.stored_listeners import open_listeners
 from meshnet.diagnosis.observe.traffic import read_activity
 from meshnet.diagnosis.observe.wireguard import read_wireguard
-from meshnet.diagnosis.snapshot import Snapshot, Unseen, WireGuard
+from meshnet.diagnosis.snapshot import Attached, InterfaceInfo, Snapshot, Unseen, WireGuard
 from meshnet.diagnosis.subject import LoadedRules
 from meshnet.host.health.proxies import read_health
 from meshnet.host.health.senders import read_missing_senders
@@ -47,6 +51,8 @@ from meshnet.host.store import read_store
 from meshnet.host.store_format import Stored
 from meshnet.host.user_files import File
 
+MAX_ATTACHED = 8
+MAX_SILENT_NEIGHBOURS = 1000
 COMMAND_PREFIXES = {"current": "", "pid": "nsenter -t {} -n ", "name": "ip netns exec {} ", "path": "nsenter --net={} "}
 
 
@@ -80,6 +86,19 @@ def _loaded_rules(
 
 
 @dataclass(frozen=True, slots=True)
+class AttachedObservation:
+    """An Attached whose rules are still text."""
+
+    ref: NamespaceRef
+    name: str
+    links: tuple[str, ...]
+    inner_links: tuple[str, ...]
+    dumps: RuleDumps
+    network: NetworkConfig
+    programs: Programs
+
+
+@dataclass(frozen=True, slots=True)
 class Observation:
     """A Snapshot whose rules are still text. This is what is saved, so that a later version can understand more."""
 
@@ -101,6 +120,9 @@ class Observation:
     passed_rules: tuple[PassedRule, ...] = ()
     lookup_bypasses: tuple[LookupBypass, ...] = ()
     first_bindable_ports: tuple[tuple[int, int], ...] = ()
+    tun_devices: tuple[TunDevice, ...] = ()
+    silent_neighbours: tuple[Neighbour, ...] = ()
+    attached: tuple[AttachedObservation, ...] = ()
 
 
 def observe_namespace(
@@ -147,8 +169,24 @@ def observe_namespace(
         missing_senders[:MAX_MISSING_SENDERS],
         first_bindable_ports=read_first_bindable_ports(namespace, programs.sockets),
         lookup_bypasses=_lookup_bypasses(namespace, stored),
+        tun_devices=_tun_devices(dumps, programs),
+        silent_neighbours=_silent_neighbours(namespace, programs),
     )
     return replace(observation, passed_rules=_passed_rules(namespace, stored, observation))
+
+
+def _tun_devices(dumps: RuleDumps, programs: Programs) -> tuple[TunDevice, ...]:
+    has_tun = any(interface.kind == "tun" for interface in dumps.interfaces)
+    return tuple(dict.fromkeys(find_tun_owners(programs.processes))) if has_tun else ()
+
+
+def _silent_neighbours(namespace: Namespace, programs: Programs) -> tuple[Neighbour, ...]:
+    families = sorted({attempt.family for attempt in programs.traffic if attempt.has_failed})
+    with debug.suppress(OSError, MeshnetError), namespace.entered():
+        return tuple(neighbour for family in families for neighbour in silent_neighbours(family))[
+            :MAX_SILENT_NEIGHBOURS
+        ]
+    return ()
 
 
 def _passed_rules(namespace: Namespace, stored: Stored, observation: Observation) -> tuple[PassedRule, ...]:
@@ -183,12 +221,31 @@ def _read_store(namespace: Namespace) -> Stored:
         return Stored()
 
 
+def to_attached(observed: AttachedObservation) -> Attached:
+    inner = Observation(observed.ref, observed.dumps, observed.network, observed.programs, (0, 0), False)
+    return Attached(observed.name, observed.links, observed.inner_links, to_snapshot(inner))
+
+
+def _listeners(sockets: tuple[ListeningSocket, ...], network: NetworkConfig) -> tuple[ListeningSocket, ...]:
+    """Leave out the sockets that a UDP proxy binds to other hosts' addresses, only to answer in their names."""
+    own = {(address.family, address.number) for link in network.links for address in link.addresses}
+    transparent = {socket for socket in sockets if socket.transport == "udp" and socket.transparent}
+    foreign = {
+        socket
+        for socket in transparent
+        if socket.address is not None and (socket.family, socket.address) not in own
+        if not LOOPBACK[socket.family].contains(socket.family, socket.address)
+    }
+    proxies = {socket.process for socket in transparent - foreign}
+    return tuple(socket for socket in sockets if socket not in foreign or socket.process not in proxies)
+
+
 def to_snapshot(observation: Observation) -> Snapshot:
     active_rules = parse_rule_dumps(observation.dumps)
     ref, programs = observation.ref, observation.programs
     return Snapshot(
         _loaded_rules(ref, active_rules, observation.network, observation.cgroups),
-        programs.sockets,
+        _listeners(programs.sockets, observation.network),
         programs.connections,
         programs.processes,
         programs.envoy_listeners,
@@ -211,6 +268,12 @@ def to_snapshot(observation: Observation) -> Snapshot:
         passed_rules=observation.passed_rules,
         first_bindable_ports=observation.first_bindable_ports,
         lookup_bypasses=observation.lookup_bypasses,
+        interfaces=tuple(
+            InterfaceInfo(device.name, device.kind, device.mtu) for device in observation.dumps.interfaces
+        ),
+        tun_devices=observation.tun_devices,
+        silent_neighbours=observation.silent_neighbours,
+        attached=tuple(map(to_attached, observation.attached)),
         tunnels=tuple(device.name for device in observation.dumps.interfaces if device.kind in TUNNEL_KINDS),
         is_loopback_down=any(device.name == "lo" and not device.is_up for device in observation.dumps.interfaces),
     )

@@ -130,7 +130,8 @@ def select_attempts(
         )
         # Published ports are translated, but if a firewall drops the packet first, conntrack doesn't show that.
         is_closed = is_to_host and not attempt.is_redirected and (attempt.transport, attempt.port) not in served
-        is_scan = is_closed and attempt.is_tracked and not attempt.is_answered
+        # A UDP flow may have begun before its port was published.
+        is_scan = is_closed and attempt.transport == "tcp" and attempt.is_tracked and not attempt.is_answered
         is_late_reply = attempt.transport == "udp" and attempt.source_port < FIRST_UNPRIVILEGED_PORT <= attempt.port
         if is_scan or is_late_reply or any(cidr.contains(family, attempt.destination) for cidr in NO_REPLY_EXPECTED):
             continue

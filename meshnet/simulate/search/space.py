@@ -193,6 +193,9 @@ class MatchedValues:
     def translate(self, packet: Packet, target: Any) -> tuple[str, str]:
         raise NotImplementedError
 
+    def queue(self, packet: Packet) -> tuple[str, str]:
+        raise NotImplementedError
+
     def socket_for_tproxy(self, packet: Packet, address: int, port: int) -> Sock | None:
         raise NotImplementedError
 

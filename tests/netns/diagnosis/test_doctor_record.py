@@ -313,6 +313,7 @@ def test_data_that_the_host_drops_is_not_blamed_on_the_server(scene, family):
 
 @needs_trace
 @pytest.mark.slow
+@pytest.mark.needs("conntrack")
 @pytest.mark.parametrize(("is_old", "had_nat"), [(True, True), (True, False), (False, True)])
 @both_families
 def test_a_datagram_of_an_older_flow_skips_nat(scene, family, is_old, had_nat):
@@ -331,7 +332,10 @@ def test_a_datagram_of_an_older_flow_skips_nat(scene, family, is_old, had_nat):
     diagnosis = scene.watch(family, server=HOST[family], kind=UDP, source_port=4000)
     assert diagnosis.timeline.end == "refused-here"
     assert ("the NAT rules had no effect" in diagnosis.text()) == is_old
-    assert (f"conntrack -D -p udp -s {CLIENT[family]}" in diagnosis.text()) == is_old
+    assert ("conntrack -D -p udp " in diagnosis.text()) == is_old
+    if is_old:
+        sh(scene.host, diagnosis.findings[0].fix.partition(": ")[2])
+        assert "sport=4000" not in run(scene.host, "conntrack", "-L", "-f", f"ipv{family}")
 
 
 @pytest.mark.slow

@@ -312,7 +312,7 @@ def test_doctor(reader):
         press_ctrl_c(reader, proxy)
         reader.output("meshnet remove && nft delete table inet fw")
         with allowing_only_example_com(reader):
-            page.run("--to example.org:443")
+            assert "[name-rejected]" in reader.output("meshnet doctor --from alice --to example.org:443 || test $? = 1")
 
         create_pod(Page("sidecar", reader))
         start_envoy(Page("envoy", reader), "--admin 127.0.0.1:15999")

@@ -146,7 +146,8 @@ def test_verify_explain_and_doctor(site):
     for namespace, text in ((site.vps, VPS_SPEC), (site.home, HOME_SPEC)):
         result = meshnet.verify(host(text), netns=namespace.ref.text)
         assert result.ok and result.probes, result
-        assert not meshnet.doctor(netns=namespace.ref.text).findings
+        diagnosis = meshnet.doctor(netns=namespace.ref.text)
+        assert diagnosis.healthy and all(finding.namespace for finding in diagnosis)  # the server has unused ports
     run(site.home, "ip", "rule", "del", "pref", "110")
     assert not meshnet.verify(host(HOME_SPEC), netns=site.home.ref.text).ok
 

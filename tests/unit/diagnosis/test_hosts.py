@@ -156,4 +156,4 @@ def test_a_return_path_for_another_user():
 
 def test_a_closed_port_is_explained():
     pod = build_pod(rules_from_text(table("filter", "-A INPUT -j DROP"), "rules"), socket(22, WEBAPP))
-    assert "(taken as deliberate: inbound traffic is dropped by filter INPUT:1)" in str(meshnet.doctor(pod))
+    assert "(no client is known to need it: inbound traffic is dropped by filter INPUT:1)" in str(meshnet.doctor(pod))

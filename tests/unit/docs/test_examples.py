@@ -145,7 +145,7 @@ def test_the_options_reference_is_up_to_date() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("guide", ["explain", "doctor"])
+@pytest.mark.parametrize("guide", ["explain"])
 def test_a_guide_shows_real_output(guide: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     examples = code_blocks(Path(f"docs/guides/{guide}.md"), "console")

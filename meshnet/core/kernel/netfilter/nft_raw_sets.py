@@ -1,6 +1,6 @@
 """Read the nftables sets that nft lists wrongly.
 
-nft notes the byte order of a set's keys in the set's user data. Programs that write over netlink leave that note out, so
+nft notes the byte order of a set's keys in the set's user data. Programs that write over netlink leave it out, so
 nft shows their ids with swapped bytes, and their interface names as "". The kernel only compares bytes.
 """
 

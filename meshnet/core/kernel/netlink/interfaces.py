@@ -14,6 +14,7 @@ GET_LINK = 18
 IFINFOMSG_SIZE = 16
 IFF_UP = 1
 NAME = 3
+MTU = 4
 LINK = 5
 MASTER = 10
 LINK_INFO = 18
@@ -43,6 +44,7 @@ class Interface:
     parent: str = ""
     calls_iptables: tuple[Family, ...] = ()
     hairpin: str = ""  # "off" or "promiscuous" for a bridge without a port in hairpin mode
+    mtu: int = 0
 
 
 def read_interfaces() -> tuple[Interface, ...]:
@@ -66,7 +68,8 @@ def read_interfaces() -> tuple[Interface, ...]:
         hairpin = ""
         if kind == "bridge" and index not in hairpin_bridges:
             hairpin = "promiscuous" if any(attrs.get(PROMISCUITY, b"")) else "off"
-        interfaces.append(Interface(names[index], kind, bool(flags & IFF_UP), master, parent, calls, hairpin))
+        mtu = int.from_bytes(attrs.get(MTU, b""), sys.byteorder)
+        interfaces.append(Interface(names[index], kind, bool(flags & IFF_UP), master, parent, calls, hairpin, mtu))
     return tuple(interfaces)
 
 

@@ -167,6 +167,7 @@ class Place:
     backlogs: tuple[Backlog, ...] = ()
     unaccepted: tuple[tuple[int, int], ...] = ()
     relay_ports: tuple[int, ...] = ()
+    header_ports: tuple[int, ...] = ()  # those whose server is configured to demand a PROXY header
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from meshnet.core.model.observed.network import SRC_VALID_MARK_ORIGINS
+from meshnet.core.model.observed.network import BRIDGE_SYSCTLS, SRC_VALID_MARK_ORIGINS
 from meshnet.core.model.observed.sockets import ListeningSocket, Process
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.mark import HasMark, SetMark
@@ -22,7 +22,8 @@ from meshnet.diagnosis.conversations.questions import is_public_in_other_family
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.fixes import commands, owner_terms, propose
 from meshnet.diagnosis.doctor.fixes.commands import Edit
-from meshnet.diagnosis.doctor.report import Severity
+from meshnet.diagnosis.doctor.fixes.scope import affected_network
+from meshnet.diagnosis.doctor.report import Finding, Severity
 from meshnet.diagnosis.known_proxies import traits_of
 from meshnet.diagnosis.mesh import ADMIN_PORTS, INBOUND_PORT_FOR, ISTIO_KEEP_ADDRESS, PROXY_NAMES
 from meshnet.simulate.stack.route_table import table_name
@@ -47,6 +48,27 @@ class Cause:
     severity: Severity = "error"
     must_capture: bool = False
     needs_decision: bool = False  # only the owner knows which rule is right, so no fix is tried
+
+
+def as_finding(system: System, cause: Cause) -> Finding:
+    """Return the finding for a cause whose candidates have already been tried. The first one is its fix."""
+    culprit = system.locate(cause.hop)
+    finding = Finding(
+        cause.kind, system.family, cause.summary, cause.details, cause.advice, culprit, severity=cause.severity
+    )
+    edit = next(iter(cause.candidates), None)
+    return finding if edit is None else with_fix(finding, edit)
+
+
+def with_fix(finding: Finding, edit: Edit) -> Finding:
+    fix = f"{edit.description}: {'; '.join(edit.commands)}" if edit.commands else edit.description
+    return replace(finding, fix=fix, commands=edit.commands, tried=True, changes=edit.changes)
+
+
+def name_place(hop: Hop) -> str:
+    """Return words such as "filter INPUT:2" or "the policy of filter INPUT"."""
+    chain = f"{hop.table} {hop.chain}"
+    return f"{chain}:{hop.number}" if hop.number else f"the policy of {chain}"
 
 
 def _curable(kind: str, summary: str, details: tuple[str, ...], edit: Edit, severity: Severity = "error") -> Cause:
@@ -87,7 +109,9 @@ def _before_proxy(system: System, failure: Answer) -> Cause | None:
     if miss and miss.stop is Stop.BRIDGE_NETFILTER:
         if not failure.blocker or proxy_target(failure.blocker.rule, system.family):
             summary = f"br_netfilter keeps {question.direction} traffic from reaching the proxy"
-            return Cause("dropped", summary, (miss.text,), "turn off bridge-nf-call-iptables", question.hop)
+            evidence = f"with {BRIDGE_SYSCTLS[system.family]}, {failure.flow.interface} discards TPROXY's socket"
+            advice = commands.disable_bridge_netfilter(system).description
+            return Cause("dropped", summary, (evidence,), advice, question.hop)
     elif miss or failure.first.stop is Stop.NO_LISTENER:
         return _proxy_socket(system, failure, question.hop)
     miss = failure.last_request.tproxy_miss
@@ -174,7 +198,7 @@ def _unsuitable_socket(system: System, direction: str, hop: Hop, socket: Listeni
         return Cause("listener-family", summary, (evidence,), f"bind the listener to {system.endpoint(0, port)}")
     if isinstance(target, Tproxy) and not socket.transparent:
         evidence = f"TPROXY requires IP_TRANSPARENT, which is not set on the socket {socket}"
-        advice = "make the listener transparent (Envoy: 'transparent: true'), and run the proxy with CAP_NET_ADMIN"
+        advice = _make_transparent(socket.process)
         return Cause("not-transparent", f"the proxy's listener on {name} isn't transparent", (evidence,), advice)
     bound = "loopback" if system.is_on_loopback(socket) else socket
     destination = "localhost" if hop.hook == "OUTPUT" else "the address of the incoming interface"
@@ -182,9 +206,18 @@ def _unsuitable_socket(system: System, direction: str, hop: Hop, socket: Listeni
         destination = system.endpoint(target.address, port)
     summary = f"the proxy's listener on {name} is bound to {bound} only"
     advice = f"bind the listener to all addresses: 0.0.0.0:{port} and [::]:{port}"
-    if not system.is_pod:
+    if socket.transport == "udp" and not socket.transparent and not traits_of(socket.process).picks_reply_address:
+        advice = f"keep this socket, and add one on {destination}"  # one for all addresses may reply from a wrong one
+    elif not system.is_pod:
         advice += ", and keep other networks from that port with your firewall"
     return Cause("listener-address", summary, (f"{direction} traffic is redirected to {destination}",), advice)
+
+
+def _make_transparent(process: Process | None) -> str:
+    advice = "make the listener transparent"
+    if process and (setting := traits_of(process).for_tproxy):
+        advice += f": in {process.name}, {setting}"
+    return advice if process and is_privileged(process) else f"{advice}, and run the proxy with CAP_NET_ADMIN"
 
 
 def _absent_socket(system: System, direction: str, needed: ListeningSocket, proxies: list[Process]) -> Cause:
@@ -292,6 +325,10 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
         for gid in behaviour.groups
         if ("gid", gid) in system.owner_ids and gid != behaviour.gid
     ]
+    configured = envoy_listener(system, failure.proxy)
+    if configured and configured.onward_marks and system.matched_marks:
+        mark = configured.onward_marks[0]
+        details.append(f"its configuration sets {f'mark {mark:#x}' if mark else 'no mark'}")
     if not system.owner_ids and system.matched_marks and not is_privileged(process):
         details.append("the proxy lacks CAP_NET_ADMIN, so it cannot set a mark")
     severity = _loop_severity(system, failure, trace)
@@ -354,8 +391,7 @@ def _hop_to_blame(system: System, trace: Trace) -> Hop:
 def _blocked(system: System, failure: Answer, blocker: Hop) -> Cause:
     question = failure.question
     verb = "rejected" if failure.last.end == "rejected" else "dropped"
-    place = f"{blocker.table} {blocker.chain}"
-    place = f"{place}:{blocker.number}" if blocker.number else f"the policy of {place}"
+    place = name_place(blocker)
     kind = "dropped"
     traffic = f"{question.direction} traffic is"
     if failure.is_reply_lost:
@@ -368,6 +404,12 @@ def _blocked(system: System, failure: Answer, blocker: Hop) -> Cause:
         selections = (hop for hop in reversed(failure.last.hops) if hop.rule and hop.rule.id.is_host_rule)
         advice = "if it should work, allow it in the spec and apply that again"
         return Cause(kind, f"{traffic} rejected, as the spec asks", details, advice, next(selections, blocker))
+    if system.is_switched(failure.flow, failure.first):
+        bridge = failure.flow.interface
+        details += (f"it is bridged within {bridge}, and meets the rules only because br_netfilter is on",)
+    if question.is_symptom and failure.is_refused and (network := affected_network(system, failure)):
+        others = f"on {failure.flow.interface}" if network.covers_all else f"in {network}"
+        details += (f"the other clients {others} are stopped too",)
     advice = f"accept this traffic before {place}"
     if not failure.is_reply_lost:
         client = owner_terms.asked_client(failure)

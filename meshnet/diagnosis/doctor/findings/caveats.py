@@ -9,12 +9,11 @@ from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.trace import Hop, Trace
 from meshnet.diagnosis.conversations.answers import Answer, with_plain_udp_replies
-from meshnet.diagnosis.conversations.capture_rules import changes_destination, conditions, source_nat
+from meshnet.diagnosis.conversations.capture_rules import conditions, source_nat
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings.causes import Cause
 from meshnet.diagnosis.doctor.findings.escapes import half_excluded, real_bypass
-from meshnet.diagnosis.doctor.report import Severity
 from meshnet.diagnosis.packet import ECHO_REQUEST
 
 
@@ -24,51 +23,10 @@ def find_caveat(system: System, answer: Answer, answers: Sequence[Answer]) -> Ca
         or _client_address(system, answer)
         or _relayed_service(system, answer)
         or _lost_destination(system, answer)
-        or wrong_reply_address(system, answer)
+        or wrong_reply_address(system, answer, answers)
         or _captured_relay(system, answer)
         or real_bypass(system, answer, answers)
-        or _unanswered(system, answer, answers)
     )
-
-
-def _unanswered(system: System, answer: Answer, answers: Sequence[Answer]) -> Cause | None:
-    """Find a real connection that failed although the rules pass it. One dead server among many is no finding."""
-    question = answer.question
-    attempt = answer.question.attempt
-    if not (attempt and attempt.has_failed and (attempt.transport == "tcp" or attempt.port == 53)):
-        return None
-    if _has_working_peer(answer, answers) and not question.is_symptom:
-        return None
-    if any(other.result == "fails" and other.question.hop and other.question.attempt for other in answers):
-        return None  # more likely an effect of that fault
-    request = answer.last_request if question.upstream else answer.first
-    server = system.endpoint(request.destination, request.port)
-    summary = f"{question.direction} connections to {server} get no answer, although this host passes them"
-    advice = f"check that {server} is up, and the firewalls on the way"
-    hop = next(filter(changes_destination, request.hops), None)
-    if hop:
-        advice = f"check that this rule names the right server, that {server} is up, and the firewalls on the way"
-    if attempt.progress == "half-open":
-        summary = f"clients on {question.flow.interface} never complete their handshakes with {server}"
-        advice = f"replies leave via {answer.last.link or 'lo'}: check that they reach the client that way"
-    elif request.link and question.flow.direction == "in" and request.source == question.flow.source:
-        advice = "the server sees the client's address: check that it is up, and that its replies pass this host"
-    severity: Severity = "error" if question.is_symptom else "warning"
-    return Cause("unanswered", summary, (f"real connection: {question.flow}",), advice, hop, severity=severity)
-
-
-def _has_working_peer(answer: Answer, answers: Sequence[Answer]) -> bool:
-    working = (other for other in answers if other.question.attempt and other.question.attempt.is_answered)
-    return _route_of(answer) in map(_route_of, working)
-
-
-def _route_of(answer: Answer) -> object:
-    """Return a key shared by connections that fail together. A server that this host chooses is part of it."""
-    question = answer.question
-    request = answer.last_request if answer.question.upstream else answer.first
-    is_chosen = question.upstream or (request.redirected and request.link)
-    server = (request.destination, request.port) if is_chosen else None
-    return question.direction, question.flow.transport, question.flow.interface, request.link, server
 
 
 def _captured_relay(system: System, answer: Answer) -> Cause | None:
@@ -155,9 +113,12 @@ def _lost_destination(system: System, answer: Answer) -> Cause | None:
     return Cause("listener-mode", summary, details, "capture UDP with TPROXY and a policy rule", hop, (), "warning")
 
 
-def wrong_reply_address(system: System, answer: Answer) -> Cause | None:
+def wrong_reply_address(system: System, answer: Answer, answers: Sequence[Answer] = ()) -> Cause | None:
     """Find a wildcard UDP socket whose replies arrive only if its program chooses their source address."""
     if not system.is_live or answer.flow.transport != "udp":
+        return None
+    front = envoy_listener(system, answer.proxy) if answer.proxy else None
+    if front and front.program == "unwrap":  # it accepts a reply from any address of this host
         return None
     plain = with_plain_udp_replies(system, answer)
     is_one_way = answer.result == "works" and answer.is_reply_lost
@@ -170,4 +131,9 @@ def wrong_reply_address(system: System, answer: Answer) -> Cause | None:
     summary = f"replies from UDP port {request.port} may come from the wrong address"
     evidence = f"datagrams arrive at {address}, but the socket is bound to all addresses"
     details = (evidence, "only if the program doesn't use IP_PKTINFO")
-    return Cause("reply-address", summary, details, f"bind the socket to {address}", severity="warning")
+    used = (other for other in answers if other.proxy or other.question.attempt)
+    arrivals = (trace for other in used if other.flow.transport == "udp" for trace in (other.first, other.last_request))
+    others = (trace for trace in arrivals if (trace.end, trace.port) == ("delivered", request.port))
+    needed = list(dict.fromkeys((address, *(system.endpoint(trace.destination, trace.port) for trace in others))))
+    advice = f"use one socket for each of {', '.join(needed)}" if needed[1:] else f"bind the socket to {address}"
+    return Cause("reply-address", summary, details, advice, severity="warning")

@@ -8,16 +8,21 @@ from functools import cached_property
 
 from meshnet.core.model.cidr import format_address
 from meshnet.core.rules.extensions.mac import FromMac
+from meshnet.core.rules.extensions.unknown import UnknownTarget
 from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import Answer, answer, expected_tls
-from meshnet.diagnosis.conversations.capture_rules import of_kind, position
+from meshnet.diagnosis.conversations.capture_rules import of_kind, position, targets
+from meshnet.diagnosis.conversations.peers import ServerView, departure, server_view
 from meshnet.diagnosis.conversations.proxy_model import envoy_listener
+from meshnet.diagnosis.conversations.roles import is_plain_server
 from meshnet.diagnosis.conversations.symptoms import evidence_questions
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings import escapes, omissions
-from meshnet.diagnosis.doctor.findings.causes import Cause, find_cause
+from meshnet.diagnosis.doctor.findings.causes import Cause, find_cause, name_place, with_fix
 from meshnet.diagnosis.doctor.findings.caveats import find_caveat, wrong_reply_address
 from meshnet.diagnosis.doctor.findings.evidence import with_evidence
+from meshnet.diagnosis.doctor.findings.near_miss import is_selective
+from meshnet.diagnosis.doctor.findings.prerequisites import with_discovery
 from meshnet.diagnosis.doctor.findings.selection import select_answers
 from meshnet.diagnosis.doctor.findings.severity import Weights
 from meshnet.diagnosis.doctor.fixes.choose import Problem, Remedies
@@ -46,6 +51,7 @@ class FindingCollector:
         for index, entry in enumerate(self.answers):
             if system.snapshot.symptom and not entry.question.is_symptom:
                 continue  # it only shows what works, and what a fix must not break
+            self.unseen += _queues(entry)
             if entry.result == "unknown":
                 self.unseen.append(Unseen("paths", entry.doubt, "send a real packet with meshnet trace"))
             elif (cause := self._judge(entry)) and cause.severity == "unknown":
@@ -71,7 +77,7 @@ class FindingCollector:
         cause = find_cause(self.system, failure)
         limit = self._weights.limit(failure)
         is_unexplained = "unknown" in (cause.severity, limit) and question.has_failed
-        if is_unexplained and (reply := wrong_reply_address(self.system, replace(failure, way=None))):
+        if is_unexplained and (reply := wrong_reply_address(self.system, replace(failure, way=None), self.answers)):
             cause = reply
             limit = "error"
         if limit is None or "unknown" in (limit, cause.severity):
@@ -121,8 +127,11 @@ class FindingCollector:
             finding = replace(finding, details=details, steps=paths, failing_step=number)
         if edit is None:
             return replace(finding, details=(*finding.details, *filter(None, [problem.objection])))
-        fix = f"{edit.description}: {'; '.join(edit.commands)}" if edit.commands else edit.description
-        return replace(finding, fix=fix, commands=edit.commands, tried=True, changes=edit.changes)
+        return with_fix(finding, with_discovery(edit, problem.failures[0]))
+
+    def is_reported(self, index: int) -> bool:
+        """Return whether the answer with this index has led to a finding."""
+        return index in self._reported
 
     def checked(self) -> list[CheckedPath]:
         """Return one example of each kind of path, and the path to every real listener."""
@@ -148,6 +157,13 @@ class FindingCollector:
         return list(paths.values())
 
 
+def _queues(entry: Answer) -> Iterator[Unseen]:
+    for hop in (hop for trace in entry.traces if trace.assumptions for hop in trace.hops):
+        if any(target.is_queue for target in of_kind(targets(hop.rule), UnknownTarget)):
+            summary = f"what the program behind the queue in {name_place(hop)} decides; doctor assumes that it accepts"
+            yield Unseen("paths", summary, "watch a real attempt with --from, --to and --watch")
+
+
 def _remark(system: System, entry: Answer, cause: Cause | None) -> str:
     condition = expected_tls(system, entry).condition
     if entry.question.is_symptom:
@@ -156,7 +172,11 @@ def _remark(system: System, entry: Answer, cause: Cause | None) -> str:
             return f"{AS_ASKED}; the client's MAC address is unknown, and assumed to be in no rule"
         return f"{AS_ASKED}; {condition}" if condition else AS_ASKED
     if entry.result == "fails" and (cause is None or cause.severity == "note"):
-        return f"taken as deliberate: {cause.summary if cause else f'the packet {entry.last.reason}'}"
+        # Only a rule that names the port or the address shows an intention.
+        verdict = (
+            "taken as deliberate" if entry.blocker and is_selective(entry.blocker) else "no client is known to need it"
+        )
+        return f"{verdict}: {cause.summary if cause else f'the packet {entry.last.reason}'}"
     if entry.result == "works" and entry.question.reply_table:
         mac = entry.question.source_mac
         return "not checked: that the front proxy has this address" + (f" and the MAC address {mac}" if mac else "")
@@ -168,7 +188,8 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         return None if address is None else system.format(address)
 
     question, flow = entry.question, entry.flow
-    is_final = entry.result == "works" and (entry.way or not entry.proxy)
+    is_server = is_plain_server(system, entry)
+    is_final = entry.result == "works" and (entry.way or is_server or not entry.proxy)
     configured = envoy_listener(system, entry.proxy) if entry.proxy and not question.is_for_host else None
     is_relayed = configured is not None and configured.is_relayed  # nothing here shows what the server sees
     relay = entry.way.connect_to if entry.way and is_relayed else None
@@ -181,6 +202,10 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
     )
     # Only a recording shows where a proxy without rules or known backends passes its clients on.
     ends_at_proxy = app_sees is not None and not entry.proxy and any(map(is_relay, owners))
+    proxy_port = None if is_server else entry.proxy_port
+    view = ServerView(None) if is_relayed or entry.server_sees is None else _server_view(system, entry)
+    is_guess = entry.way is not None and not entry.way.is_observed
+    tun_owner = system.tun_owners.get(entry.first.link)
     return CheckedPath(
         flow.family,
         question.direction,
@@ -188,13 +213,19 @@ def _describe_path(system: System, entry: Answer) -> CheckedPath:
         format_address(flow.family, flow.source),
         system.endpoint(flow.destination, flow.port),
         entry.result,
-        flow.port if ends_at_proxy and question.is_symptom else entry.proxy_port,
+        flow.port if ends_at_proxy and question.is_symptom else proxy_port,
         text(None if ends_at_proxy else app_sees),
-        entry.way is not None and not entry.way.is_observed,
-        text(None if is_relayed else entry.server_sees),
+        is_guess or (view.address is not None and not view.is_certain),
+        text(view.address),
         text(entry.last.gateway if question.reply_table and entry.result == "works" else None),
         system.endpoint(*onward) if onward else None,
+        tunnel=f"{entry.first.link}, which belongs to {tun_owner}" if tun_owner else "",
     )
+
+
+def _server_view(system: System, entry: Answer) -> ServerView:
+    """A file's network is made up, so nothing lies beyond it."""
+    return server_view(system, departure(entry)) if system.is_live else ServerView(entry.server_sees, is_certain=True)
 
 
 def _root(cause: Cause, entry: Answer) -> object:
@@ -202,6 +233,8 @@ def _root(cause: Cause, entry: Answer) -> object:
     hop = cause.hop
     if cause.kind == "no-proxy":
         return cause.kind
+    if cause.kind == "no-listener" and entry.question.upstream and entry.owner:
+        return cause.kind, entry.owner  # a range of ports has one question for each
     if hop is None:
         return cause.kind, cause.summary
     is_firewall = hop is entry.blocker and cause.kind in ("dropped", "lost-reply")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from meshnet.core.model.observed.network import is_tailscale
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.conntrack import Conntrack
 from meshnet.core.rules.extensions.nat import Translate
@@ -63,6 +64,10 @@ def misrouted_server(system: System, entry: Answer) -> Cause | None:
     advice = f"route {address} by {home}: correct the rule or route above"
     if choice.result and choice.is_by_policy:
         advice += f", or add {system.subnet(home)} dev {home} to table {choice.result.table}"
+        if is_tailscale(link):  # tailscaled writes that table
+            advice = (
+                "run `tailscale set --exit-node-allow-lan-access`, and accept no route for this network from a peer"
+            )
     summary = f"{address} is on {home}, but the request is routed by {link}"
     return Cause(
         "dropped", summary, tuple(choice.decision()), advice, destination_nat(entry.first), needs_decision=True

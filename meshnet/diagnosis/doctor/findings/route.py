@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from meshnet.core.model.cidr import PRIVATE_CIDRS
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.ipset import InSet
 from meshnet.core.rules.extensions.nat import Translate
@@ -20,11 +19,15 @@ from meshnet.diagnosis.conversations.capture_rules import (
     source_nat,
     targets,
 )
+from meshnet.diagnosis.conversations.roles import is_known_proxy
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings import near_miss
+from meshnet.diagnosis.doctor.findings.causes import as_finding
 from meshnet.diagnosis.doctor.findings.near_miss import NearMiss
+from meshnet.diagnosis.doctor.findings.prerequisites import find_bottleneck
 from meshnet.diagnosis.doctor.findings.route_choice import reply_choice, request_choice
-from meshnet.diagnosis.doctor.report import NO_SOURCE_NAT, Finding
+from meshnet.diagnosis.doctor.findings.way_back import assumption, missing_source_nat, needs_source_nat
+from meshnet.diagnosis.doctor.report import Finding
 
 
 def describe_route(system: System, entry: Answer) -> Iterator[str]:
@@ -37,12 +40,27 @@ def describe_route(system: System, entry: Answer) -> Iterator[str]:
         yield from reply.decision()
     if entry.onward and (hop := source_nat(entry.last_request)):
         yield f"the proxy's source becomes {system.format(entry.last_request.source)} in {describe_hop(hop)}"
-    if trace.redirected or entry.is_intercepted:
-        return
+    if not (trace.redirected or entry.is_intercepted):
+        yield from _near_misses(system, entry)
+    if not system.snapshot.recording:
+        yield from _taken_for_granted(system, entry)
+
+
+def _near_misses(system: System, entry: Answer) -> Iterator[str]:
+    trace, flow = entry.first, entry.flow
     if entry.question.listener and (miss := near_miss.missed_forward(system, flow, trace)):
         yield f"it isn't forwarded, because {miss}"
     if not (entry.question.is_for_host or system.mesh) and (miss := near_miss.missed_capture(system, flow, trace)):
         yield f"it isn't intercepted, because {miss}"
+
+
+def _taken_for_granted(system: System, entry: Answer) -> Iterator[str]:
+    if entry.proxy and entry.rests_on_guess and not is_known_proxy(system, entry.proxy):
+        yield f"assumed: {entry.owner or 'the listener'} is a proxy, only because a rule sends it this connection"
+    if not entry.proxy or entry.question.upstream:
+        yield from assumption(system, entry)
+    if bottleneck := find_bottleneck(system, entry):
+        yield f'{bottleneck}, so large packets depend on ICMP "packet too big"'
 
 
 def _way_out(system: System, entry: Answer) -> Iterator[str]:
@@ -90,41 +108,8 @@ def routing_evidence(system: System, failure: Answer) -> tuple[str, ...]:
 
 def check_source_nat(system: System, entry: Answer) -> Iterator[Finding]:
     """Note a private address that leaves for a public one. A recording shows whether replies come back anyway."""
-    trace, flow = entry.first, entry.flow
-    if trace.end != "forwarded" or trace.link == flow.interface or trace.redirected or trace.source != flow.source:
-        return
-    if not _is_private(system, flow.source) or _is_private(system, trace.destination):
-        return
-    if trace.gateway is None and trace.link in system.addresses and trace.link != system.uplink:
-        return  # the server is a neighbour
-    if _is_routed_back(system, flow.source):
-        return
-    client = system.format(flow.source)
-    summary = f"the private address {client} leaves by {trace.link} without source NAT"
-    fix = f"masquerade traffic from {client} that leaves by {trace.link}, or give the next router a route back to it"
-    finding = Finding(NO_SOURCE_NAT, system.family, summary, (), fix, severity="note")
-    if miss := near_miss.missed_source_nat(system, flow, trace):
-        finding = replace(finding, details=(f"this rule {miss.reason}",), culprit=system.locate(miss.hop))
-    yield replace(finding, details=(*finding.details, *request_choice(system, entry).unusual_decision()))
-
-
-def _is_routed_back(system: System, client: int) -> bool:
-    """Return whether a public server has answered the client at its own address, so that it needs no NAT here."""
-    own = (
-        connection
-        for connection in system.snapshot.traffic
-        if (connection.family, connection.source) == (system.family, client)
-    )
-    answered = (
-        connection.destination
-        for connection in own
-        if connection.is_answered and connection.seen_as == client and not connection.is_redirected
-    )
-    return any(system.is_external(server) and not _is_private(system, server) for server in answered)
-
-
-def _is_private(system: System, address: int) -> bool:
-    return any(cidr.contains(system.family, address) for cidr in PRIVATE_CIDRS)
+    if needs_source_nat(system, entry) and (cause := missing_source_nat(system, entry)):
+        yield as_finding(system, replace(cause, severity="note", candidates=()))
 
 
 def forward_advice(system: System, entry: Answer, miss: NearMiss) -> str:

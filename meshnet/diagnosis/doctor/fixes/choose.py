@@ -18,6 +18,7 @@ from meshnet.diagnosis.doctor.fixes.side_effects import Review, Reviewer
 
 MAX_CANDIDATES = 24
 REVIEW_COST = 3
+NO_SAFE_FIX = "doctor found no change that affects only this traffic, so decide which of the two matters more"
 RULE_BUDGET = 200_000
 """Every trial compiles the rules again. This limits the rules of all trials together."""
 
@@ -33,6 +34,9 @@ class Problem:
     objection: str = ""
 
     def refuse(self, edit: Edit, objection: str) -> None:
+        """Note the first objection, and withdraw the cause's advice if it is to make this very edit."""
+        if edit.description == self.cause.advice:
+            self.cause = replace(self.cause, advice=NO_SAFE_FIX)
         if self.refused is None:
             self.refused = edit
             self.objection = objection

@@ -17,9 +17,11 @@ from meshnet.core.rules.iptables.iptables_rule import parse_rule
 from meshnet.core.rules.nftables import nft_rule
 from meshnet.core.rules.ruleset import Chain, Rule, Table
 from meshnet.core.rules.trace import Hop
+from meshnet.diagnosis.conversations.capture_rules import is_own
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.fixes.owners import chain_owner
 
+BOOT_PROTOCOL = 3  # what `ip route add` uses
 PLAIN_NAME = re.compile(r"[A-Za-z_][\w.-]*", re.ASCII)
 """nft parses its arguments again, so shell quoting is not enough for a name that the namespace chose."""
 
@@ -51,6 +53,18 @@ def client_clause(system: System, address: int) -> Clause:
     return address_clause(system, "s", address)._replace(words=f"from {system.format(address)}")
 
 
+def network_clause(side: str, network: Cidr) -> Clause:
+    """``side`` is s for the source, and d for the destination."""
+    header = "ip" if network.family == 4 else "ip6"
+    return Clause(
+        f"-{side} {network}", f"{header} {side}addr {network}", f"{'from' if side == 's' else 'to'} {network}"
+    )
+
+
+def leaving_clause(link: str) -> Clause:
+    return Clause(f"-o {link}", f'oifname "{link}"', f"that leaves by {link}")
+
+
 def port_clause(transport: str, port: int) -> Clause:
     return Clause(f"-p {transport} --dport {port}", f"{transport} dport {port}", f"{transport} port {port}")
 
@@ -66,6 +80,7 @@ class Edit:
     ``commands`` is empty if a person must make the change. ``chains`` are those whose rule numbers shift.
     ``deleted`` has the rules that it deletes. ``reconnects`` is the network whose traffic it is meant to restore.
     ``changes`` is its effect on the traffic, once that is reviewed.
+    ``joins`` has two interfaces, if it is meant to let all traffic pass from the first to the second.
     """
 
     description: str
@@ -76,6 +91,7 @@ class Edit:
     deleted: tuple[Hop, ...] = ()
     reconnects: Cidr | None = None
     changes: tuple[str, ...] = ()
+    joins: tuple[str, str] | None = None
 
     def then(self, other: Edit) -> Edit:
         commands = self.commands + other.commands if self.commands and other.commands else ()
@@ -83,7 +99,7 @@ class Edit:
         chains = self.chains | other.chains
         deletes = self.deletes or other.deletes
         deleted = self.deleted + other.deleted
-        return Edit(description, other.system, commands, chains, deletes, deleted, self.reconnects)
+        return Edit(description, other.system, commands, chains, deletes, deleted, self.reconnects, joins=self.joins)
 
 
 def is_nft(table: str) -> bool:
@@ -149,6 +165,22 @@ def insert_rule(system: System, place: Hop, clauses: Iterable[Clause], purpose: 
     return _edit_chain(
         system, place, description, commands, lambda rules: rules.insert(number - 1 if number else len(rules), rule)
     )
+
+
+def add_at_hook(system: System, table: str, hook: str, clauses: Iterable[Clause], purpose: str) -> Edit:
+    """Add a rule to iptables' nat or mangle table, or to the administrator's own nft chain for that job.
+
+    A NAT rule goes last, so that it overrides no other. A mangle rule goes first, so that no verdict skips it.
+    """
+    is_nat = table == "nat"
+    places = (
+        start_of(own_table.name, chain.name)
+        for own_table, chain in system.chains
+        if is_nft(own_table.name) and chain.base and (chain.base.hook, chain.base.kind == "nat") == (hook, is_nat)
+        if not chain_owner(own_table.name, chain.name) and not any(map(is_own, chain.rules))
+    )
+    place = next(places, start_of(table, hook))
+    return insert_rule(system, value.replace(place, number=0) if is_nat else place, clauses, purpose)
 
 
 def delete_rule(system: System, hop: Hop) -> Edit:
@@ -222,6 +254,15 @@ def _deliver(system: System, new_rule: PolicyRule, selector: str, description: s
     return Edit(description, edited, commands)
 
 
+def add_route(system: System, network: Cidr, link: str, gateway: int) -> Edit:
+    address = system.format(gateway)
+    route = Route(network, MAIN_TABLE, BOOT_PROTOCOL, "unicast", link, address)
+    words = ("route", "add", "default" if network.covers_all else network, "via", address, "dev", link)
+    description = f"add a default route via {address}" if network.covers_all else f"route {network} via {address}"
+    edited = _with_network(system, routes=(*system.network.routes, route))
+    return Edit(description, edited, _command(system, "ip", f"-{system.family}", *words))
+
+
 def delete_route(system: System, route: Route) -> Edit:
     routes = tuple(other for other in system.network.routes if other != route)
     words = (route.kind, route.destination, "table", route.table, *(("metric", route.metric) if route.metric else ()))
@@ -277,6 +318,21 @@ def disable_bridge_netfilter(system: System) -> Edit:
     return Edit(description, _with_network(system, links=links), _command(system, "sysctl", "-w", setting))
 
 
+def limit_bridge_netfilter(system: System, bridge: str) -> Edit:
+    """Turn br_netfilter off for one bridge. Each of the others keeps it through its own option."""
+    option = "nf_call_iptables" if system.family == 4 else "nf_call_ip6tables"
+    others = [
+        link.name for link in system.network.links if system.family in link.bridge_netfilter and link.name != bridge
+    ]
+    commands: tuple[str, ...] = ()
+    for name in others:
+        commands += _command(system, "ip", "link", "set", "dev", name, "type", "bridge", option, 1)
+    commands = commands + disable_bridge_netfilter(system).commands if len(commands) == len(others) else ()
+    links = (value.replace(link, bridge_netfilter=()) if link.name == bridge else link for link in system.network.links)
+    description = f"turn off br_netfilter for {bridge}, but keep it on the other bridges that exist now"
+    return Edit(description, _with_network(system, links=tuple(links)), commands)
+
+
 def add_listener(system: System, socket: ListeningSocket, description: str) -> Edit:
     others = (other for other in system.sockets if (other.transport, other.port) != (socket.transport, socket.port))
     return Edit(description, _with_snapshot(system, sockets=(socket, *others)))
@@ -289,6 +345,12 @@ def restart(system: System, process: Process, description: str, **changes: Any) 
     sockets = tuple(replace(entry, process=new) if entry.process == process else entry for entry in snapshot.sockets)
     connections = tuple(entry for entry in snapshot.connections if entry.process != process)
     return Edit(description, _with_snapshot(system, sockets=sockets, connections=connections))
+
+
+def set_onward_mark(system: System, process: Process, mark: int, description: str) -> Edit:
+    """Restart a proxy with a mark for its connections. What conntrack says about the old ones no longer counts."""
+    listeners = tuple(replace(entry, onward_marks=(mark,)) for entry in system.snapshot.envoy_listeners)
+    return restart(_with_snapshot(system, envoy_listeners=listeners, traffic=()), process, description)
 
 
 def set_proxy_mark(system: System, mark: int, description: str) -> Edit:

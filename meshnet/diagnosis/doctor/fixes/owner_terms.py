@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from meshnet.core.model import value
+from meshnet.core.model.cidr import Cidr
 from meshnet.core.rules.extensions.verdicts import Jump, Return
 from meshnet.core.rules.trace import Hop, Trace
 from meshnet.diagnosis.conversations.answers import Answer
@@ -35,8 +36,11 @@ def lasting_place(system: System, hop: Hop) -> Hop:
     return value.replace(hop, chain=DOCKER_USER, number=next(returns, 0), rule=None)
 
 
-def allow_in_ufw(system: System, failure: Answer, blocker: Hop) -> Edit | None:
-    """Return the ufw rule for a first packet that ufw's user rules deny or leave to the default policy."""
+def allow_in_ufw(system: System, failure: Answer, blocker: Hop, network: Cidr | None = None) -> Edit | None:
+    """Return the ufw rule for a first packet that ufw's user rules deny or leave to the default policy.
+
+    It serves ``network``, or else the client that was asked about.
+    """
     flow, last = failure.flow, failure.last
     chain = f"{'ufw' if system.family == 4 else 'ufw6'}-user-{blocker.hook.lower()}"
     table = system.rules.table(blocker.table)
@@ -59,7 +63,10 @@ def allow_in_ufw(system: System, failure: Answer, blocker: Hop) -> Edit | None:
             return None
         clauses.append(commands.arrival_clause(flow.interface))
         words.append(f"on {flow.interface}")
-    if (client := asked_client(failure)) is not None:
+    if network:
+        clauses.append(commands.network_clause("s", network))
+        words.append(f"from {network}")
+    elif (client := asked_client(failure)) is not None:
         clauses.append(commands.client_clause(system, client))
         words.append(f"from {system.format(client)}")
     clauses.append(commands.address_clause(system, "d", last.destination)._replace(words=f"to {server}"))

@@ -7,12 +7,13 @@ from itertools import islice
 
 from meshnet.core.model import value
 from meshnet.core.model.marks import Mark
+from meshnet.core.model.observed.sockets import Process
 from meshnet.core.model.routing import LOCAL_TABLE, MAIN_TABLE
 from meshnet.core.rules.conversation import ProxyModel
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.connlabel import HasLabel
 from meshnet.core.rules.extensions.connmark import HasConnectionMark, RestoreMark, SetConnectionMark, restores_mark
-from meshnet.core.rules.extensions.mark import SetMark
+from meshnet.core.rules.extensions.mark import HasMark, SetMark
 from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.extensions.sockets import HasSocket
@@ -25,6 +26,7 @@ from meshnet.core.rules.trace import Hop
 from meshnet.core.rules.walk import final_target
 from meshnet.diagnosis.conversations.answers import Answer, answer
 from meshnet.diagnosis.conversations.capture_rules import (
+    conditions,
     has_target,
     hops_with,
     is_own,
@@ -32,6 +34,7 @@ from meshnet.diagnosis.conversations.capture_rules import (
     position,
     proxy_target,
     required,
+    source_nat,
     targets,
     unused_chains,
 )
@@ -48,6 +51,8 @@ from meshnet.diagnosis.doctor.fixes.commands import (
     insert_rule,
 )
 from meshnet.diagnosis.doctor.fixes.owners import chain_owner
+from meshnet.diagnosis.doctor.fixes.scope import affected_network, served_network
+from meshnet.diagnosis.known_proxies import traits_of
 
 MAX_STEPS = 6
 REPLIES = Clause("-m conntrack --ctdir REPLY", "ct direction reply")
@@ -110,7 +115,9 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
     if proxy_target(hop.rule, system.family):
         yield insert_rule(system, hop, [REPLIES, RETURN], "exempt replies")
         return
-    yield from filter(None, [owner_terms.allow_in_ufw(system, failure, hop)])
+    network = served_network(system, failure) if owner_terms.asked_client(failure) is not None else None
+    in_ufw = [owner_terms.allow_in_ufw(system, failure, hop, clients) for clients in dict.fromkeys((network, None))]
+    yield from filter(None, in_ufw)
     may_delete = chain_owner(hop.table, hop.chain) is None
     # Deleting the rule would let in more than the one client that was asked about.
     is_specific = failure.is_blocked_by(Port) and owner_terms.asked_client(failure) is None
@@ -119,10 +126,33 @@ def _unblock(system: System, failure: Answer, hop: Hop) -> Iterator[Edit]:
     place = owner_terms.lasting_place(system, hop)
     if chain_owner(place.table, place.chain) and failure.last is failure.first and not hop.mark:
         return  # the cause's advice has the tool's own command
+    yield from _whole_path(system, failure, hop, place)
     for clauses in _exceptions(system, failure, hop):
         yield insert_rule(system, place, [*clauses, ACCEPT], f"accept {commands.joined(clauses).words}")
     if is_stray(system, failure) and may_delete and not is_specific:
         yield commands.delete_rule(system, hop)
+
+
+def _whole_path(system: System, failure: Answer, hop: Hop, place: Hop) -> Iterator[Edit]:
+    """Yield an exception for all of a network's bridged or masqueraded traffic, if a general rule stops all of it."""
+    flow = failure.flow
+    is_general = failure.question.is_symptom and failure.is_refused and hop.hook == "FORWARD" and not conditions(hop)
+    network = affected_network(system, failure) if is_general and not failure.first.redirected else None
+    link = system.egress(flow.destination)
+    if network is None or network.covers_all or not all(map(commands.PLAIN_NAME.fullmatch, (link, flow.interface))):
+        return
+    clauses = [
+        commands.network_clause("s", network),
+        commands.arrival_clause(flow.interface),
+        commands.leaving_clause(link),
+    ]
+    is_switched = system.is_switched(flow, failure.first)
+    if is_switched:
+        clauses.insert(1, commands.network_clause("d", network))
+    edit = insert_rule(system, place, [*clauses, ACCEPT], f"accept traffic {commands.joined(clauses).words}")
+    is_shared = link == system.uplink != flow.interface and source_nat(answer(edit.system, failure.question).first)
+    if (is_switched or is_shared) and _stops_everyday_traffic(system, failure):
+        yield value.replace(edit, joins=(flow.interface, link))
 
 
 def is_stray(system: System, failure: Answer) -> bool:
@@ -157,10 +187,11 @@ def _exceptions(system: System, failure: Answer, hop: Hop) -> Iterator[list[Clau
         selector = [_marked(hop.mark)] if is_tproxied else _service(system, failure, hop)
         if is_first and not (failure.question.is_for_host or failure.last.redirected):
             selector.append(address_clause(system, "d", flow.destination))
+        if network := served_network(system, failure):
+            yield [*selector, commands.network_clause("s", network), *arrival]
         yield [*selector, commands.client_clause(system, client), *arrival]
     if arrival and _is_closed_to_sharing(system, failure, hop):
-        leaving = Clause(f"-o {system.uplink}", f'oifname "{system.uplink}"', f"that leaves by {system.uplink}")
-        yield [Clause("", "", "traffic"), *arrival, leaving]
+        yield [Clause("", "", "traffic"), *arrival, commands.leaving_clause(system.uplink)]
     selectors = [[_marked(hop.mark)]] if hop.mark else []
     selectors.append(_service(system, failure, hop))
     for selector in selectors:
@@ -175,6 +206,10 @@ def _is_closed_to_sharing(system: System, failure: Answer, hop: Hop) -> bool:
     """Return whether source NAT is meant for a network from which the firewall forwards nothing, not even the web."""
     if failure.question.purpose != "share" or hop.hook != "FORWARD" or not commands.PLAIN_NAME.fullmatch(system.uplink):
         return False
+    return _stops_everyday_traffic(system, failure)
+
+
+def _stops_everyday_traffic(system: System, failure: Answer) -> bool:
     flows = (value.replace(failure.flow, transport=name, port=port) for name, port in (("tcp", 80), ("udp", 53)))
     others = (answer(system, value.replace(failure.question, flow=flow)) for flow in flows)
     return all(other.blocker_position == failure.blocker_position for other in others)
@@ -214,6 +249,7 @@ def _sysctls(system: System, failures: Sequence[Answer]) -> Iterator[Edit]:
         yield commands.enable_forwarding(system)
     if any(link.bridge_netfilter and link.name in used for link in links):
         yield commands.disable_bridge_netfilter(system)
+        yield commands.limit_bridge_netfilter(system, failures[0].flow.interface)
 
 
 def _relax_source_check(system: System, used: set[str]) -> Iterator[Edit]:
@@ -297,11 +333,25 @@ def for_loop(system: System, failure: Answer, culprit: Hop) -> Iterator[Edit]:
         if system.matched_marks and not is_privileged(process):
             advice = "give the proxy CAP_NET_ADMIN, so that it can set the mark that the rules exempt"
             yield commands.restart(system, process, advice, net_admin=True)
+        if traits_of(process).sets_marks and not behaviour.uses_client_address:
+            yield from _marking_proxy(system, process)
     hops = failure.recaptured.hops
     marking = [hop for hop in hops_with(hops, SetMark) if hop.hook == "OUTPUT"]
     for hop in (*marking[:1], culprit):
         entry = next(other for other in hops if (other.hook, other.table) == (hop.hook, hop.table))
         yield from _exemptions(system, behaviour, hop, entry)
+
+
+def _marking_proxy(system: System, process: Process) -> Iterator[Edit]:
+    """Yield the proxy's own setting for each mark that a rule exempts."""
+    setting = traits_of(process).mark_setting or "the mark of its connections"
+    exemptions = (
+        rule for rule in system.general_rules if isinstance(final_target(rule), Accept | Return) or is_own(rule)
+    )
+    marks = (number for rule in exemptions for match in of_kind(rule.matches, HasMark) for number in match.numbers)
+    for mark in dict.fromkeys(mark for mark in marks if mark in system.matched_marks):
+        if not system.delivers_locally(mark):
+            yield commands.set_onward_mark(system, process, mark, f"in {process.name}, set {setting} to {mark}")
 
 
 def _exemptions(system: System, proxy: ProxyModel, hop: Hop, entry: Hop) -> Iterator[Edit]:

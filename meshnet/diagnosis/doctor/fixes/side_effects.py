@@ -55,6 +55,7 @@ class Reviewer:
             change
             for change in (*changes, *asked)
             if not (self._is_intended(change.before, change.after, may_capture) or _is_reconnected(edit, change.before))
+            if not self._is_joined(edit, change)
         ]
         return Review(self._describe(changes or asked), self._describe(harms))
 
@@ -94,6 +95,16 @@ class Reviewer:
             return after.result == "works" and (is_captured_again or before.hides_client)
         is_opened = (before.result == "unknown" or _is_refused(before)) and not _is_refused(after)
         return not is_opened or is_exempt or any(_is_same_traffic(failure, before, after) for failure in self._failures)
+
+    def _is_joined(self, edit: Edit, change: Change) -> bool:
+        """Return whether the edit is meant for this traffic, which the same rule has stopped as a failure."""
+        blocker = change.before.blocker_position
+        is_on_path = edit.joins == (change.before.flow.interface, change.after.first.link)
+        return (
+            is_on_path
+            and blocker is not None
+            and any(blocker == failure.blocker_position for failure in self._failures)
+        )
 
     def _is_from_proxy(self, entry: Answer) -> bool:
         flow = entry.flow

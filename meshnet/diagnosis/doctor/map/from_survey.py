@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from meshnet.core.model.cidr import format_address
+from meshnet.core.model.observed.sockets import ListeningSocket
 from meshnet.core.model.ranges import Ranges, format_range, merge_ranges
 from meshnet.core.model.value import replace
 from meshnet.core.rules.stops import Stop
 from meshnet.diagnosis.conversations.answers import Answer
+from meshnet.diagnosis.conversations.roles import is_plain_server
 from meshnet.diagnosis.conversations.system import LINK_LOCAL, System
 from meshnet.diagnosis.doctor.map.survey import MAX_INTERFACES, TRAFFIC, Group, Sender, Server, Survey, find_groups
 from meshnet.diagnosis.doctor.map.traffic_map import (
@@ -41,7 +43,9 @@ def build_map(surveys: Sequence[Survey]) -> TrafficMap:
         own = [_entry(survey, group, flows) for group, flows in classes.items()]
         entries += _telling(survey, own)
         limit = max(MAX_SERVERS // survey.cost, 16)
-        listeners += [_listener(survey, server) for server in survey.servers[:limit]]
+        answers = ((group.sender.name, survey.ask(flows.flow)) for group in classes for flows in classes[group])
+        intercepted = {(name, entry.proxy) for name, entry in answers if entry.proxy and entry.question.hop}
+        listeners += [_listener(survey, server, intercepted) for server in survey.servers[:limit]]
         if len(survey.servers) > limit:
             omitted.append(f"more than {limit} ports")
         if len(system.addresses) > MAX_INTERFACES:
@@ -78,6 +82,8 @@ def outcome(system: System, entry: Answer) -> MapCase:
         return MapCase("dropped")
     if entry.result == "works" and _needs_detour(system, entry):
         return MapCase("unknown")
+    if entry.result == "works" and is_plain_server(system, entry):
+        return MapCase("direct")
     if entry.result == "works":
         return MapCase("proxied" if entry.proxy else "direct", port)
     may_dial_elsewhere = entry.rests_on_guess and not system.is_pod
@@ -102,7 +108,9 @@ def _needs_detour(system: System, entry: Answer) -> bool:
 def _outcome_for_any_server(system: System, entry: Answer) -> MapCase:
     """The rules pass a connection to a port that is in use only on another address, or in the other family."""
     is_unserved = entry.first.stop is Stop.NO_LISTENER and not entry.first.redirected and entry.question.listener
-    return MapCase("direct") if is_unserved else outcome(system, entry)
+    case = MapCase("direct") if is_unserved else outcome(system, entry)
+    tun_owner = system.tun_owners.get(entry.first.link)
+    return MapCase("tunnelled", program=tun_owner.name) if tun_owner and case.result == "direct" else case
 
 
 def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
@@ -127,7 +135,15 @@ def _entry(survey: Survey, group: Group, classes: list[FlowClass]) -> MapEntry:
     family = survey.system.family
     sender = group.sender.name
     return MapEntry(
-        family, sender, group.target, group.traffic, usual.result, usual.proxy_port, exceptions, usual.has_no_listener
+        family,
+        sender,
+        group.target,
+        group.traffic,
+        usual.result,
+        usual.proxy_port,
+        exceptions,
+        usual.has_no_listener,
+        usual.program,
     )
 
 
@@ -179,10 +195,14 @@ def _shortened(texts: list[str]) -> list[str]:
     return texts if len(texts) <= MAX_SHOWN + 1 else [*texts[:MAX_SHOWN], f"{len(texts) - MAX_SHOWN} more"]
 
 
-def _listener(survey: Survey, server: Server) -> MapListener:
+def _listener(survey: Survey, server: Server, intercepted: set[tuple[str, ListeningSocket]]) -> MapListener:
     """Local users are listed one by one only where they differ from the others."""
     system = survey.system
-    clients = {sender.name: _client(survey, server, sender) for sender in survey.senders}
+    clients = {sender.name: _client_at_any_address(survey, server, sender) for sender in survey.senders}
+    for name, socket in intercepted:
+        is_same = (socket.transport, socket.address, socket.port) == (server.transport, server.address, server.port)
+        if is_same and clients[name].result in BLOCKED:
+            clients[name] = MapClient(name, "direct", None, is_intercepted=True)
     usual = clients["local users"]
     special = [sender.name for sender in survey.senders if sender.flow.direction == "out"][1:]
     shown = (client for name, client in clients.items() if name not in special or client.result != usual.result)
@@ -196,6 +216,19 @@ def _is_off_link(system: System, server: Server, sender: Sender) -> bool:
         return False
     link = system.network.link(sender.flow.interface) if system.is_from_neighbour(sender.flow) else None
     return link is None or all(address.number != server.address for address in link.addresses)
+
+
+def _client_at_any_address(survey: Survey, server: Server, sender: Sender) -> MapClient:
+    """A socket on all addresses may be open to a neighbour at another of them, if the rules tell those apart."""
+    client = _client(survey, server, sender)
+    is_neighbour = sender.flow.direction == "in" and survey.system.is_from_neighbour(sender.flow)
+    if client.result not in BLOCKED or server.address or server.is_published or not is_neighbour:
+        return client
+    for address in survey.named_addresses:
+        other = _client(survey, replace(server, address=address), sender)
+        if other.result == "direct":
+            return replace(other, at=survey.system.format(address))
+    return client
 
 
 def _client(survey: Survey, server: Server, sender: Sender) -> MapClient:

@@ -14,6 +14,7 @@ from meshnet.core.model.value import replace
 from meshnet.core.rules.extensions.addresses import Address
 from meshnet.core.rules.extensions.interfaces import Interface
 from meshnet.core.rules.extensions.mac import FromMac
+from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.fields import InterfaceNames
 from meshnet.core.rules.match import PacketTest
 from meshnet.core.rules.packet import NEW, Connection
@@ -23,7 +24,7 @@ from meshnet.diagnosis.conversations.capture_rules import Capture, of_kind, requ
 from meshnet.diagnosis.conversations.questions import FIRST_EPHEMERAL_PORT, ask_about
 from meshnet.diagnosis.conversations.system import System
 from meshnet.simulate.chains import MIN_RULES_TO_INDEX, is_single_destination
-from meshnet.simulate.classes import FlowClass, Test, divide, explore
+from meshnet.simulate.classes import FlowClass, Test, contains, divide, explore
 from meshnet.simulate.world import compile_matches
 
 UNICAST = {4: ((1 << 24, (127 << 24) - 1), (128 << 24, 0xDFFFFFFF)), 6: ((1 << 125, (0xFE << 120) - 1),)}
@@ -31,6 +32,7 @@ ALL_PORTS = ((1, 65535),)
 TRAFFIC = {"tcp": ALL_PORTS, "udp": ((1, 52), (54, 65535)), "dns": ((53, 53),)}
 SPARE_PORT = 28765
 MAX_DEVICES = 4
+MAX_LISTED_PORTS = 16
 MAX_INTERFACES = 8
 OTHER_MAC = "02:ff:ff:ff:ff:fe"
 MAX_CLASSES = 1500
@@ -94,13 +96,25 @@ class Survey:
     def add_published(self, answers: Sequence[Answer]) -> None:
         for entry in (entry for entry in answers if entry.question.purpose == "publish" and entry.first.redirected):
             flow = entry.flow
-            name = f"to {self.system.endpoint(entry.first.destination, entry.first.port)}"
             names_server = any(match.side == "destination" for match in entry.question.capture.requires(Address))
             if not (entry.question.is_for_host or names_server):
                 continue  # the rule is for any address, and this one is only a sample
             address = flow.destination if names_server else None
-            if (server := Server(flow.transport, address, flow.port, name, True)) not in self.servers:
-                self.servers.append(server)
+            matches = (match for match in entry.question.capture.requires(Port) if match.side == "destination")
+            ports = [first for match in matches for first, last in match.ranges if not first <= flow.port <= last]
+            for port in (flow.port, *ports[:MAX_LISTED_PORTS]):
+                trace = self.ask(replace(flow, port=port)).first
+                name = f"to {self.system.endpoint(trace.destination, trace.port)}"
+                server = Server(flow.transport, address, port, name, True)
+                if trace.redirected and server not in self.servers:
+                    self.servers.append(server)
+
+    @cached_property
+    def named_addresses(self) -> list[int]:
+        """The addresses of this host that a rule names as a destination."""
+        matches = [match for match in of_kind(self.system.matches, Address) if match.side == "destination"]
+        own = [address.number for address in self.system.addresses.values()][:MAX_INTERFACES]
+        return [address for address in own if any(contains(match.ranges, address) for match in matches)]
 
     @cached_property
     def links(self) -> dict[str, tuple[FlowClass, FlowClass]]:

@@ -8,8 +8,9 @@ from typing import Literal, TypeVar
 
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.layout import table
+from meshnet.core.model.text import printable
 
-Result = Literal["proxied", "direct", "dropped", "rejected", "unknown"]
+Result = Literal["proxied", "direct", "tunnelled", "dropped", "rejected", "unknown"]
 BLOCKED = ("dropped", "rejected")
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -24,8 +25,11 @@ class MapCase:
     proxy_port: int | None = None
     selector: str = ""
     has_no_listener: bool = False  # the rules send them to a port where nothing listens
+    program: str = ""  # the one behind the TUN device that takes tunnelled connections
 
     def __str__(self) -> str:
+        if self.program:
+            return f"via {printable(self.program)} {self.selector}".strip()
         port = self.proxy_port and f"{' at' if self.result != 'proxied' else ''} :{self.proxy_port}"
         return f"{'no listener' if self.has_no_listener else self.result}{port or ''} {self.selector}".strip()
 
@@ -42,6 +46,7 @@ class MapEntry:
     proxy_port: int | None
     exceptions: tuple[MapCase, ...]
     has_no_listener: bool = False
+    program: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +62,8 @@ class MapClient:
     sees: str | None
     hop: str = ""
     uplink: str = ""
+    at: str = ""  # the address that it must dial, if this host's address on its own interface is closed
+    is_intercepted: bool = False  # only a rule brings it there
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,14 +166,16 @@ def group_by(pairs: Iterable[tuple[Key, Value]]) -> dict[Key, list[Value]]:
 def _cells(entries: list[MapEntry]) -> Iterator[tuple[str, str]]:
     for entry in entries:
         yield (
-            str(MapCase(entry.result, entry.proxy_port, "", entry.has_no_listener)),
+            str(MapCase(entry.result, entry.proxy_port, "", entry.has_no_listener, entry.program)),
             "; ".join(map(str, entry.exceptions)),
         )
 
 
 def _reached_by(clients: tuple[MapClient, ...]) -> str:
     groups = group_by(
-        ((client.result, client.sees, client.hop), client.sender) for client in clients if client.result not in BLOCKED
+        ((client.result, client.sees, client.hop or _way_in(client)), client.sender)
+        for client in clients
+        if client.result not in BLOCKED
     )
     phrases = []
     for (result, sees, hop), senders in groups.items():
@@ -174,6 +183,12 @@ def _reached_by(clients: tuple[MapClient, ...]) -> str:
         words += {"proxied": ["via the proxy"], "unknown": ["(unknown)"]}.get(result, [])
         phrases.append(" ".join(words) + (f" as {sees}" if sees else "") + (f" ({hop})" if hop else ""))
     return "; ".join(phrases) or "nobody"
+
+
+def _way_in(client: MapClient) -> str:
+    if client.is_intercepted:
+        return "intercepted"
+    return f"at {client.at}" if client.at else ""
 
 
 def _families(families: Iterable[Family]) -> str:

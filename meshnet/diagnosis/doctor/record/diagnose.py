@@ -7,11 +7,12 @@ from dataclasses import replace
 from meshnet.core.model.observed.recording import Recording
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.conversations.answers import answer
+from meshnet.diagnosis.conversations.peers import Departure, next_hop_to, server_view
 from meshnet.diagnosis.conversations.symptoms import symptom_question
-from meshnet.diagnosis.conversations.system import System, live_systems
+from meshnet.diagnosis.conversations.system import System, live_system
 from meshnet.diagnosis.doctor.checks.health import without_server_view
 from meshnet.diagnosis.doctor.examine import diagnose_snapshot
-from meshnet.diagnosis.doctor.record.follow import FailedLeg, follow_attempt
+from meshnet.diagnosis.doctor.record.follow import FailedLeg, Followed, follow_attempt
 from meshnet.diagnosis.doctor.record.overrule import overrule
 from meshnet.diagnosis.doctor.record.suspects import bypassed_proxy, find_suspect
 from meshnet.diagnosis.doctor.record.timeline import End
@@ -31,7 +32,7 @@ ONWARD_CAUSES: dict[End, tuple[str, ...]] = {
 def diagnose_attempt(
     snapshot: Snapshot, recording: Recording, symptom: Symptom, settings: PodSettings, *, thorough: bool = False
 ) -> Diagnosis:
-    followed = follow_attempt(recording, snapshot)
+    followed = _with_rest_of_path(_system(snapshot, settings, symptom), follow_attempt(recording, snapshot))
     symptom = replace(symptom, interface=followed.timeline.interface, source_port=followed.client_port)
     # The client's own socket says nothing about a proxy, even if the two programs have the same name.
     recorded = dict.fromkeys((*snapshot.connections, *recording.places[0].connections))
@@ -43,20 +44,44 @@ def diagnose_attempt(
     def explain() -> Finding | None:
         if any(gap.kind in ("rules", "sockets") for gap in diagnosis.unseen):
             return None
-        if followed.failed_onward:
-            return _explain_onward(snapshot, settings, followed.failed_onward)
-        return _suspect(snapshot, settings, symptom, followed.timeline.end)
+        if followed.failed_onward and (finding := _explain_onward(snapshot, settings, followed.failed_onward)):
+            return finding
+        return _suspect(
+            snapshot,
+            settings,
+            symptom,
+            followed.timeline.end,
+            followed.spares_small_packets and not followed.failed_onward,
+        )
 
     return overrule(diagnosis, recording, followed, explain)
 
 
+def _with_rest_of_path(system: System, followed: Followed) -> Followed:
+    """Correct the address at the server. The recording shows only the one with which the request left."""
+    packet, path = followed.exit_packet, followed.path
+    if packet is None or path is None or path.server_sees is None:
+        return followed
+    next_hop = next_hop_to(system, packet.destination, packet.link)
+    view = server_view(
+        system, Departure(packet.transport, packet.source, packet.destination, packet.port, packet.link, next_hop)
+    )
+    address = None if view.address is None else system.format(view.address)
+    path = replace(path, server_sees=address, assumed=not view.is_certain or view.address != packet.source)
+    timeline = replace(followed.timeline, server_sees=address)
+    if address is None:
+        note = f"the address at the far end is unknown: a later hop must replace {system.format(packet.source)}"
+        timeline = replace(timeline, address_note=note)
+    return replace(followed, path=path, timeline=timeline)
+
+
 def _system(snapshot: Snapshot, settings: PodSettings, symptom: Symptom) -> System:
-    return next(system for system in live_systems(snapshot, settings) if system.family == symptom.family)
+    return live_system(snapshot, settings, symptom.family)
 
 
-def _suspect(snapshot: Snapshot, settings: PodSettings, symptom: Symptom, end: End) -> Finding | None:
+def _suspect(snapshot: Snapshot, settings: PodSettings, symptom: Symptom, end: End, is_by_size: bool) -> Finding | None:
     system = _system(snapshot, settings, symptom)
-    return find_suspect(system, answer(system, symptom_question(system, symptom)), end)
+    return find_suspect(system, answer(system, symptom_question(system, symptom)), end, spares_small_packets=is_by_size)
 
 
 def _explain_onward(snapshot: Snapshot, settings: PodSettings, leg: FailedLeg) -> Finding | None:
@@ -69,4 +94,4 @@ def _explain_onward(snapshot: Snapshot, settings: PodSettings, leg: FailedLeg) -
         errors = diagnose_snapshot(replace(snapshot, symptom=leg.symptom), settings, with_map=False)
         agreeing = (error for error in errors.with_severity("error") if leg.ending.culprit in (None, error.culprit))
         return next((error for error in agreeing if error.kind in kinds), None)
-    return _suspect(snapshot, settings, leg.symptom, leg.ending.end)
+    return _suspect(snapshot, settings, leg.symptom, leg.ending.end, leg.ending.spares_small_packets)

@@ -22,6 +22,7 @@ class Ending:
     outcome: str = ""
     advice: str = ""
     is_proven: bool = False
+    spares_small_packets: bool = False  # only large ones may have been lost
 
     @property
     def result(self) -> Result:

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass, replace
 
 from meshnet.core.model.cidr import format_address
-from meshnet.core.model.observed.recording import Recording
+from meshnet.core.model.observed.recording import Recording, Sighting
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.doctor.fixes.keep_address import (
     AS_TRANSPARENT_PROXY,
@@ -63,6 +63,8 @@ class Followed:
     is_answered: bool = False  # by a success, or by an application's own error such as 404
     client_port: int = 0
     failed_onward: FailedLeg | None = None
+    exit_packet: Sighting | None = None
+    spares_small_packets: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,13 @@ def follow_attempt(recording: Recording, snapshot: Snapshot) -> Followed:
     last = chain.hops[-1]
     onward = last.as_symptom() if ending.has_failed and last.ending.has_failed else None
     failed_onward = FailedLeg(onward, last.ending) if onward else None
-    return replace(followed, client_port=first.exchange.first.source_port, failed_onward=failed_onward)
+    return replace(
+        followed,
+        client_port=first.exchange.first.source_port,
+        failed_onward=failed_onward,
+        exit_packet=last.exit_packet,
+        spares_small_packets=ending.spares_small_packets,
+    )
 
 
 class _Follower:
@@ -165,6 +173,9 @@ def _without_onward(hop: RecordedHop) -> _Chain:
     elif hop.is_relay and dialogue.answers:
         ending = _own_answer(hop)
     chain = replace(_last(hop), ending=ending)
+    if hop.is_relay and dialogue.answers and not (hop.is_known_relay or hop.is_resolver):
+        advice = "if it is no proxy, limit the redirect to this host's own addresses"
+        return replace(chain, doubt=f"{hop.program} answered it itself, in place of the server; {advice}")
     return replace(chain, doubt=f"{hop.program} was not seen to pass the connection on") if hop.is_relay else chain
 
 
@@ -310,7 +321,7 @@ def _path(recording: Recording, chain: _Chain) -> CheckedPath:
     first = chain.hops[0]
     last = chain.hops[-1]
     ending = chain.ending
-    is_proxied = len(chain.hops) > 1 or (first.is_relay and bool(first.exchange.replies) and bool(chain.doubt))
+    is_proxied = len(chain.hops) > 1 or (first.is_known_relay and bool(first.exchange.replies) and bool(chain.doubt))
     has_arrived = last.is_taken or last.exchange.first.transport == "tcp" or bool(last.exchange.replies)
     address = chain.address if has_arrived and ending.end in ("answered", "no-fault") else None
     return CheckedPath(

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from meshnet.core.model.observed.recording import Sighting
 from meshnet.core.model.observed.sockets import Process
 from meshnet.core.model.observed.symptom import Symptom
 from meshnet.diagnosis.doctor.record.ending import Ending
@@ -80,11 +81,23 @@ class RecordedHop(Leg):
 
     @cached_property
     def is_relay(self) -> bool:
-        """Whether the program at the end of this leg is known to be a proxy, and not the application."""
+        """Whether the program at the end of this leg acts as a proxy, or stands in for another host."""
+        return self.is_known_relay or (self.is_taken and self.is_intercepted())
+
+    @cached_property
+    def is_known_relay(self) -> bool:
+        """Whether its name, configuration, socket or protocol shows that the program is a proxy."""
         ports = set(self._recording.places[self._end_place].relay_ports)
         ports.update(port for proxy in self._snapshot.proxy_health for port in proxy.ports if not self._end_place)
         is_known = self.listener_port in ports or is_relay(self._taker())
-        return self.is_taken and (is_known or self.is_intercepted() or self._exchange.dialogue.is_for_proxy)
+        if self.is_intercepted():
+            is_known |= bool(self._tun_owner) or any(listener.transparent for listener in self._listeners())
+        return self.is_taken and (is_known or self._exchange.dialogue.is_for_proxy)
+
+    @property
+    def exit_packet(self) -> Sighting | None:
+        """The request as it left the watched namespace for its server, or for a router on the way there."""
+        return None if self.is_taken or self._last.place else self._departure
 
     def as_symptom(self) -> Symptom | None:
         """Return an onward leg as a question for the model, if a known program here sent it."""

@@ -106,7 +106,7 @@ class Judge:
             has_passed = any(packet.size > LARGE_BYTES and packet not in lost for packet in sender.data)
             if (has_hole or any(packet.size > LARGE_BYTES for packet in lost)) and not has_passed:
                 text += "; small packets arrive and large packets don't, as with a wrong MTU"
-                return Ending("stalled", text, advice=MTU_ADVICE)
+                return Ending("stalled", text, advice=MTU_ADVICE, spares_small_packets=True)
             return Ending("stalled", text)
         return None
 
@@ -267,7 +267,12 @@ class Judge:
         missing = status.content.length - dialogue.server.sent_from(status.packet.identity)
         if missing < LARGE_BYTES or any(packet.size > LARGE_BYTES for packet in dialogue.server.data):
             return Ending("stalled", text)
-        return Ending("stalled", f"{text}; the server hangs, or large packets are lost", advice=MTU_ADVICE)
+        return Ending(
+            "stalled",
+            f"{text}; the server hangs, or large packets are lost",
+            advice=MTU_ADVICE,
+            spares_small_packets=True,
+        )
 
     def _is_whole(self, status: Message) -> bool | None:
         """Return whether the server sent all of a response, or None if that can't be told."""

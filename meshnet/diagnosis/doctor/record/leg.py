@@ -7,6 +7,7 @@ on for long enough.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import cached_property
 
 from meshnet.core.model.observed.recording import ACK, PORT_UNREACHABLE, RST, SEQUENCE_MASK, SYN, RuleHit, Sighting
@@ -273,7 +274,14 @@ class Leg(Passage):
             return Ending("unclear", "the data of that connection was not recorded")
         if not dialogue.answers and (failure := self._not_accepted() or self._unforwarded_data()):
             return failure
-        return Judge(self._exchange, self._recording, self.client, self.server).ending()
+        ending = Judge(self._exchange, self._recording, self.client, self.server).ending()
+        header_ports = self._recording.places[self._end_place].header_ports
+        lacks_header = self.is_taken and self._target()[1] in header_ports and not dialogue.header
+        if ending.end == "no-answer" and lacks_header and not self._exchange.is_reused:
+            text = f"{ending.summary}; that port demands a PROXY header, and {self.client} sent none"
+            advice = "send this client through the proxy that adds the header, or to a port that demands none"
+            return replace(ending, end="wrong-protocol", summary=text, advice=advice)
+        return ending
 
     def _is_blind(self) -> bool:
         """Return whether other connections' data was missed while this one waited for its answer."""

@@ -7,9 +7,11 @@ from dataclasses import replace
 
 from meshnet.core.model.cidr import format_address
 from meshnet.core.model.observed.recording import Recording
+from meshnet.diagnosis.doctor.findings.disagreements import OLD_ENTRY
+from meshnet.diagnosis.doctor.findings.prerequisites import DISCOVERY
 from meshnet.diagnosis.doctor.record.follow import PASSED_BACK, Followed
 from meshnet.diagnosis.doctor.record.timeline import STOPPED_HERE, End
-from meshnet.diagnosis.doctor.report import NO_SOURCE_NAT, SEVERITIES, CheckedPath, Diagnosis, Finding
+from meshnet.diagnosis.doctor.report import SEVERITIES, CheckedPath, Diagnosis, Finding
 from meshnet.diagnosis.snapshot import Unseen
 
 KINDS: dict[End, str] = {
@@ -21,7 +23,6 @@ KINDS: dict[End, str] = {
 """The kinds of findings that existed before there were recordings. All other ends are ``attempt-failed``."""
 
 SUSPECTS: dict[End, tuple[str, ...]] = {
-    "no-reply": (NO_SOURCE_NAT,),
     "reply-astray": ("reply-address",),
     "vanished": ("conntrack-full",),
     "no-answer": ("listener-mode",),
@@ -96,10 +97,12 @@ def _with_cause(findings: list[Finding], followed: Followed, explain: Callable[[
     """Return the findings with the cause of a failed attempt as their first error, if it is known."""
     families = (None, followed.path.family if followed.path else None)
     own = [finding for finding in findings if finding.family in families]
-    if not _has_error(own) and not followed.next_step:
+    if not _has_error(own):
+        own = [replace(finding, severity="error") if finding.kind == OLD_ENTRY else finding for finding in own]
+    if not _has_error(own) and (followed.spares_small_packets or not followed.next_step):
         own = [_confirmed(finding, followed.timeline.end) for finding in own]
         if not _has_error(own) and (suspect := explain()):
-            own.insert(0, suspect)
+            own = [suspect, *(finding for finding in own if finding.summary != suspect.summary)]
     own.sort(key=lambda finding: followed.culprit is not None and finding.culprit != followed.culprit)
     return [*own, *(finding for finding in findings if finding.family not in families)]
 
@@ -115,6 +118,9 @@ def _contradicts(finding: Finding, followed: Followed) -> bool:
     """Return whether a predicted fault lies at another step than the one that was seen to fail."""
     end = followed.timeline.end
     is_connected = end == "no-fault" and followed.path is not None and followed.path.transport == "tcp"
+    if finding.namespace or finding.kind == DISCOVERY:  # these predict that there is no handshake
+        is_past_handshake = end in PASSED_BACK and followed.path is not None and followed.path.transport == "tcp"
+        return is_connected or is_past_handshake or end in ("dropped", "reply-dropped")
     if not (followed.timeline.result == "fails" or is_connected) or not finding.steps:
         return False
     is_at_request = finding.failing_step == 1

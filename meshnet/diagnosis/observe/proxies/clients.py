@@ -19,6 +19,7 @@ from meshnet.diagnosis.observe.proxies.outbounds import (
     usable_upstreams,
     v2ray_outbounds,
 )
+from meshnet.diagnosis.observe.proxies.settings import clash_settings, sing_box_settings, v2ray_settings
 
 TOR_PORTS: dict[str, ListenerMode] = {"socksport": "explicit", "httptunnelport": "explicit"}
 CLASH_EXPLICIT_PORTS = ("port", "socks-port", "mixed-port")
@@ -83,6 +84,10 @@ def _relayed(outbounds: Sequence[Outbound], listener: EnvoyListener) -> EnvoyLis
 
 def read_v2ray(files: ConfigFiles) -> Iterator[EnvoyListener]:
     configs = _json_files(files, "-c", "-config", "--config", "-confdir", "-d")
+    yield from v2ray_settings(configs).added_to(_v2ray_listeners(configs))
+
+
+def _v2ray_listeners(configs: Sequence[Any]) -> Iterator[EnvoyListener]:
     outbounds = v2ray_outbounds(configs)
     for inbound in (inbound for config in configs for inbound in config.get("inbounds", ())):
         port = inbound.get("port")
@@ -99,6 +104,10 @@ def read_v2ray(files: ConfigFiles) -> Iterator[EnvoyListener]:
 
 def read_sing_box(files: ConfigFiles) -> Iterator[EnvoyListener]:
     configs = _json_files(files, "-c", "--config", "-C", "--config-directory")
+    yield from sing_box_settings(configs).added_to(_sing_box_listeners(configs))
+
+
+def _sing_box_listeners(configs: Sequence[Any]) -> Iterator[EnvoyListener]:
     outbounds = sing_box_outbounds(configs)
     for inbound in (inbound for config in configs for inbound in config.get("inbounds", ())):
         port = inbound.get("listen_port")
@@ -112,9 +121,13 @@ def read_sing_box(files: ConfigFiles) -> Iterator[EnvoyListener]:
 
 
 def read_clash(files: ConfigFiles) -> Iterator[EnvoyListener]:
-    """Its groups choose among the relays at run time."""
     directories = [f"{directory}/config.yaml" for directory in option_values(files.argv, "-d")]
     text = files.read((option_values(files.argv, "-f") or directories or ["config.yaml"])[-1])
+    yield from clash_settings(text).added_to(_clash_listeners(text))
+
+
+def _clash_listeners(text: str) -> Iterator[EnvoyListener]:
+    """Its groups choose among the relays at run time."""
     upstreams = (UNKNOWN_RELAY,) if re.search(r"(?m)^(proxies|proxy-providers):", text) else ()
     for key, port in re.findall(r"(?m)^([a-z-]++): *+(\d++)", text):
         if key in CLASH_EXPLICIT_PORTS:

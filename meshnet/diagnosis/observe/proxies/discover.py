@@ -6,7 +6,7 @@ Such a proxy closes its connection as soon as its client gives up, so often only
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -78,11 +78,23 @@ def add_proxy_configurations(programs: Programs) -> Programs:
 
 def read_relay_ports(sockets: Iterable[ListeningSocket]) -> tuple[int, ...]:
     """Return the ports on which a web server is configured as a proxy."""
+    return _read_ports(sockets, dict.fromkeys(WEB_SERVERS, nginx.read_relay_ports))
+
+
+def read_header_ports(sockets: Iterable[ListeningSocket]) -> tuple[int, ...]:
+    """Return the ports on which a server is configured to demand a PROXY header."""
+    readers = dict.fromkeys(WEB_SERVERS, nginx.read_header_ports) | {"haproxy": haproxy.read_header_ports}
+    return _read_ports(sockets, readers)
+
+
+def _read_ports(
+    sockets: Iterable[ListeningSocket], readers: Mapping[str, Callable[[ConfigFiles], set[int]]]
+) -> tuple[int, ...]:
     ports: set[int] = set()
-    servers = dict.fromkeys(sock.process for sock in sockets if sock.process and sock.process.name in WEB_SERVERS)
+    servers = dict.fromkeys(sock.process for sock in sockets if sock.process and sock.process.name in readers)
     for process in islice(servers, MAX_PROCESSES):
         with suppress(*UNREADABLE):
-            ports |= nginx.read_relay_ports(ConfigFiles(master_pid(process.pid)))
+            ports |= readers[process.name](ConfigFiles(master_pid(process.pid)))
     return tuple(sorted(ports))
 
 

@@ -24,10 +24,21 @@ class _Section:
 
 
 def read_listeners(files: ConfigFiles) -> list[EnvoyListener]:
+    return parse_haproxy_listeners(_configuration(files))
+
+
+def read_header_ports(files: ConfigFiles) -> set[int]:
+    """Return the ports that demand a PROXY header."""
+    lines = (line.partition("#")[0].split() for line in _configuration(files).splitlines())
+    addresses = (words[1] for words in lines if words[:1] == ["bind"] and "accept-proxy" in words)
+    return set(filter(None, (parse_port(part.rpartition(":")[2]) for text in addresses for part in text.split(","))))
+
+
+def _configuration(files: ConfigFiles) -> str:
     paths = option_values(files.argv, "-f")
     if not paths:
         raise ValueError("it has no -f option")
-    return parse_haproxy_listeners("\n".join(text for path in paths for text in files.read_all(path, "*.cfg")))
+    return "\n".join(text for path in paths for text in files.read_all(path, "*.cfg"))
 
 
 def parse_haproxy_listeners(text: str) -> list[EnvoyListener]:

@@ -44,6 +44,16 @@ def read_relay_ports(files: ConfigFiles) -> set[int]:
     return set(filter(None, (_listen_port(listen.words[:2][-1]) for listen in listens)))
 
 
+def read_header_ports(files: ConfigFiles) -> set[int]:
+    """Return the ports that demand a PROXY header."""
+    text, include = _configuration(files)
+    root = _Block([])
+    _parse(text, root, include, 0)
+    servers = (server for module in root.children for server in module.named("server"))
+    listens = (listen for server in servers for listen in server.named("listen") if "proxy_protocol" in listen.words)
+    return set(filter(None, (_listen_port(listen.words[1]) for listen in listens)))
+
+
 def _passes_on(block: _Block) -> bool:
     return block.words[0] in ("proxy_pass", "grpc_pass") or any(map(_passes_on, block.children))
 

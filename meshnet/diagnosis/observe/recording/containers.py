@@ -22,7 +22,7 @@ def open_bridged_namespaces(namespace: Namespace, stack: ExitStack) -> list[Name
             return []
     bridged: list[Namespace] = []
     inodes = {namespace.inode}
-    for ref, path in _candidates():
+    for ref, path in all_namespaces():
         with debug.suppress(OSError, MeshnetError), ExitStack() as attempt:
             if (inode := path.stat().st_ino) in inodes or len(bridged) >= MAX_CONTAINERS:
                 continue
@@ -35,7 +35,8 @@ def open_bridged_namespaces(namespace: Namespace, stack: ExitStack) -> list[Name
     return bridged
 
 
-def _candidates() -> Iterator[tuple[NamespaceRef, Path]]:
+def all_namespaces() -> Iterator[tuple[NamespaceRef, Path]]:
+    """Yield the namespace of each process, and then the named ones. A namespace may come several times."""
     for pid in sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()):
         yield NamespaceRef("pid", str(pid)), Path(f"/proc/{pid}/ns/net")
     for path in (path for directory in NETNS_DIRECTORIES for path in Path(directory).glob("*")):

@@ -37,7 +37,7 @@ from meshnet.diagnosis.doctor.record.exchanges import MAX_ATTEMPTS, MAX_ONWARD, 
 from meshnet.diagnosis.doctor.record.onward import related_sightings
 from meshnet.diagnosis.observe.active_rules import read_active_rules
 from meshnet.diagnosis.observe.processes import MAX_CONNECTIONS, Programs, read_programs
-from meshnet.diagnosis.observe.proxies.discover import read_relay_ports
+from meshnet.diagnosis.observe.proxies.discover import read_header_ports, read_relay_ports
 from meshnet.diagnosis.observe.recording.attempt import attempt
 from meshnet.diagnosis.observe.recording.budget import Budget
 from meshnet.diagnosis.observe.recording.containers import open_bridged_namespaces
@@ -269,6 +269,7 @@ class _Recorder:
             tuple(self._backlogs.get(place, ())),
             tuple(pair for pair, samples in waiting.items() if samples > 1 and pair[1] in clients),
             read_relay_ports(sockets),
+            read_header_ports(sockets),
         )
 
     def _unsent_connections(self) -> list[Connection]:

@@ -6,6 +6,7 @@ import json
 
 from meshnet.core.model.errors import UsageError
 from meshnet.core.model.text import printable
+from meshnet.diagnosis.observe.active_rules import RuleDumps
 from meshnet.diagnosis.observe.namespace import Observation
 from meshnet.diagnosis.observe.saved import VERSION_KEY
 from meshnet.diagnosis.observe.saved import is_snapshot as is_snapshot  # 0.2.0 defined it here
@@ -59,10 +60,14 @@ def parse_snapshot(text: str, name: str) -> Observation:
         _check_consistency(observation)
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{name} is not a valid snapshot: {printable(str(error), 300)}", HINT) from error
-    dumps = observation.dumps
-    for rules in (dumps.nft_text, *(dump.text for state in dumps.iptables for dump in state.variants)):
-        check_size(rules, name)
+    for dumps in _all_dumps(observation):
+        for rules in (dumps.nft_text, *(dump.text for state in dumps.iptables for dump in state.variants)):
+            check_size(rules, name)
     return observation
+
+
+def _all_dumps(observation: Observation) -> list[RuleDumps]:
+    return [observation.dumps, *(attached.dumps for attached in observation.attached)]
 
 
 def _upgrade(document: dict[str, object], version: int) -> None:
@@ -73,17 +78,21 @@ def _upgrade(document: dict[str, object], version: int) -> None:
     document.setdefault("seal_drops", [])
     document.setdefault("stored_listeners", [])
     document.setdefault("container_host", {"containers": [], "relays": []})
+    _fill_in([document], tun_devices=[], silent_neighbours=[], attached=[])
+    match document:
+        case {"rules": {"devices": list(devices)}}:
+            _fill_in(devices, mtu=0)
     match document:
         case {"container_host": {"containers": list(containers)}}:
             _fill_in(containers, host_resolvers=[])
     match document:
         case {"programs": {"proxy_listeners": list(listeners)} as programs} if isinstance(programs, dict):
             programs.setdefault("traffic", [])
-            _fill_in(listeners, transport="tcp", mode="any", mutual_tls=None)
+            _fill_in(listeners, transport="tcp", mode="any", mutual_tls=None, onward_marks=[], fake_ranges=[])
     match document:
         case {"recording": {"sightings": list(sightings), "places": list(places), "milliseconds": end} as recording}:
             _fill_in(sightings, microseconds=0, contents=[])
-            _fill_in(places, backlogs=[], unaccepted=[], relay_ports=[])
+            _fill_in(places, backlogs=[], unaccepted=[], relay_ports=[], header_ports=[])
             # Up to version 7, a recording had only the handshakes of other connections.
             _fill_in([recording], blind=[[0, end]], sampled=[], is_own_attempt=False, reasons=[])
 
@@ -110,5 +119,6 @@ def _check_consistency(observation: Observation) -> None:
     recording = observation.recording
     if recording and any(sighting.place >= len(recording.places) for sighting in recording.sightings):
         raise ValueError("recording: sightings: a place is missing")
-    if len({(state.family, dump.variant) for state in observation.dumps.iptables for dump in state.variants}) != 4:
-        raise ValueError("rules: iptables: expected both variants of both families")
+    for dumps in _all_dumps(observation):
+        if len({(state.family, dump.variant) for state in dumps.iptables for dump in state.variants}) != 4:
+            raise ValueError("rules: iptables: expected both variants of both families")

@@ -1,4 +1,4 @@
-"""Version 8 of the snapshot format. Only the keys listed here are saved.
+"""Version 9 of the snapshot format. Only the keys listed here are saved.
 
 The keys never change. To add one, raise the version, and fill it in when an older document is read.
 """
@@ -26,10 +26,10 @@ from meshnet.core.model.routing import PolicyRule, Route
 from meshnet.diagnosis import mutual_tls
 from meshnet.diagnosis.cgroups import Cgroup, Cgroups
 from meshnet.diagnosis.containers import Container, ContainerHost, Device, PublishedPort, Relay
-from meshnet.diagnosis.envoy import MAX_UPSTREAMS, EnvoyListener
+from meshnet.diagnosis.envoy import MAX_SETTINGS, MAX_UPSTREAMS, EnvoyListener
 from meshnet.diagnosis.observe import bindable_ports
 from meshnet.diagnosis.observe.active_rules import RuleDumps
-from meshnet.diagnosis.observe.namespace import Observation
+from meshnet.diagnosis.observe.namespace import MAX_ATTACHED, AttachedObservation, Observation
 from meshnet.diagnosis.observe.processes import Programs
 from meshnet.diagnosis.observe.saved.fields import (
     ADDRESS,
@@ -106,7 +106,15 @@ NFT_TABLE = record(
     base_chains=many(BASE_CHAIN, MAX_TABLES),
 )
 DEVICE = record(
-    Interface, name=NAME, kind=NAME, up=("is_up", FLAG), master=NAME, parent=NAME, calls_iptables=FAMILIES, hairpin=NAME
+    Interface,
+    name=NAME,
+    kind=NAME,
+    up=("is_up", FLAG),
+    master=NAME,
+    parent=NAME,
+    calls_iptables=FAMILIES,
+    hairpin=NAME,
+    mtu=U32,
 )
 RULES = record(
     RuleDumps,
@@ -210,6 +218,8 @@ ENVOY_LISTENER = record(
     transport=TRANSPORT,
     mode=choice("any", "explicit", "redirect", "tproxy", "one-way"),
     mutual_tls=optional(MUTUAL_TLS),
+    onward_marks=many(U32, MAX_SETTINGS),
+    fake_ranges=many(CIDR, MAX_SETTINGS),
 )
 ATTEMPT = record(
     Attempt,
@@ -347,24 +357,37 @@ PLACE = record(
     backlogs=many(record(recording.Backlog, port=U16, length=U32, limit=U32)),
     unaccepted=many(pair(U16, U16)),
     relay_ports=many(U16),
+    header_ports=many(U16),
 )
 REASON = record(
     recording.ProxyReason, family=FAMILY, transport=TRANSPORT, source=ADDRESS, source_port=U16, text=MESSAGE, uid=U32
 )
+TUN_DEVICES = many(record(recording.TunDevice, name=NAME, owner=PROCESS))
+NEIGHBOURS = many(record(recording.Neighbour, family=FAMILY, address=ADDRESS, link=NAME))
 RECORDING = record(
     recording.Recording,
     symptom=SYMPTOM,
     milliseconds=U64,
     sightings=many(SIGHTING, recording.MAX_SIGHTINGS),
     places=many(PLACE, 256, 1),
-    tun_devices=many(record(recording.TunDevice, name=NAME, owner=PROCESS)),
-    silent_neighbours=many(record(recording.Neighbour, family=FAMILY, address=ADDRESS, link=NAME)),
+    tun_devices=TUN_DEVICES,
+    silent_neighbours=NEIGHBOURS,
     trace_gap=MESSAGE,
     is_complete=FLAG,
     blind=many(pair(U64, U64), recording.MAX_SPANS),
     sampled=many(pair(U16, U16), recording.MAX_SPANS),
     is_own_attempt=FLAG,
     reasons=many(REASON, recording.MAX_SIGHTINGS),
+)
+ATTACHED = record(
+    AttachedObservation,
+    namespace=("ref", NAMESPACE),
+    name=MESSAGE,
+    links=many(NAME, MAX_INTERFACES),
+    inner_links=many(NAME, MAX_INTERFACES),
+    rules=("dumps", RULES),
+    network=NETWORK,
+    programs=PROGRAMS,
 )
 OBSERVATION = record(
     Observation,
@@ -386,4 +409,7 @@ OBSERVATION = record(
     first_bindable_ports=many(pair(U32, U16), bindable_ports.MAX_PROXIES),
     lookup_bypasses=many(LOOKUP_BYPASS, MAX_BYPASSES),
     container_host=record(ContainerHost, containers=many(CONTAINER, 2000), relays=many(RELAY, 2000)),
+    tun_devices=TUN_DEVICES,
+    silent_neighbours=NEIGHBOURS,
+    attached=many(ATTACHED, MAX_ATTACHED),
 )

@@ -74,7 +74,7 @@ def test_containers_bypass_a_proxy_that_serves_their_host(exemption, expected):
 def test_unanswered_connections_matter_only_if_none_on_their_route_works():
     lost = attempt(GUEST, FAR, 443, "unanswered")
     (finding,) = problems(host(NO_RULES, traffic=(lost,)))
-    assert finding.kind == "unanswered" and "replies pass this host" in finding.fix and not finding.tried
+    assert finding.kind == "unanswered" and "without source NAT" in str(finding) and finding.tried
     assert not kinds(host(NO_RULES, traffic=(lost, attempt(GUEST, RELAY, 443))))
 
 

@@ -29,23 +29,81 @@ PROVIDERS = """table inet isp {{ chain input {{ type filter hook input priority 
 """Each provider accepts only its own address. The probes for the tables are exempt, as those describe one host."""
 
 
-class RouterSite:
-    def __init__(self, stack, family, backend):
-        self.family, self.backend, self.names = family, backend, addresses(family)
+class ProbedSite:
+    """The hosts that ``places`` names, one of which is the router. ``names`` has the address of each place."""
+
+    def __init__(self, stack, family, backend, places, names):
+        self.family, self.backend, self.names = family, backend, names
+        self._places = places
         network = stack.enter_context(Network((family,)))
-        self.hosts = {name: network.add_host() for name in dict.fromkeys(place[0] for place in PLACES.values())}
+        self.hosts = {name: network.add_host() for name in dict.fromkeys(place[0] for place in self._places.values())}
         self.netns = f"/proc/{os.getpid()}/fd/{self.hosts['router'].fd}"
         self._selector = stack.enter_context(selectors.DefaultSelector())
         self._open = stack.enter_context(contextlib.ExitStack())
         self._ports, self._loaded = itertools.cycle(range(10000, 30000)), {}
+
+    def run(self, script, text="", host="router"):
+        return output_of(["sh", "-ec", script], namespace=self.hosts[host], input=text)
+
+    def _socket(self, stack, place, transport):
+        with self.hosts[self._places[place][0]].entered():
+            kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
+            sock = stack.enter_context(socket.socket(socket.AF_INET if self.family == 4 else socket.AF_INET6, kind))
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        return sock
+
+    def serve(self, stack, place, transport, port, *, everywhere=False, address=""):
+        """Answer each client with this host's name and the client's address."""
+        sock = self._socket(stack, place, transport)
+        sock.bind(("" if everywhere else address or self.names[place], port))
+        if transport == "tcp":
+            sock.listen()
+        self._selector.register(sock, selectors.EVENT_READ, self._places[place][0])
+        stack.callback(self._selector.unregister, sock)
+
+    def _answer(self, server, host):
+        if server.type == socket.SOCK_DGRAM:
+            peer = server.recvfrom(999)[1]
+            server.sendto(f"{host} {peer[0]}".encode(), peer)
+        else:
+            connection, peer = server.accept()
+            self._open.enter_context(connection).send(f"{host} {peer[0]}".encode())
+
+    def connect(self, probes):
+        """Return the server's host and the address that it saw, for each answered probe. Closes the previous round."""
+        self._open.close()
+        waiting, seen = set(), {}
+        for probe in probes:
+            sock = self._socket(self._open, probe.client, probe.transport)
+            sock.bind((self.names[probe.client], next(self._ports)))
+            sock.connect_ex((self.names[probe.server], probe.port))
+            with contextlib.suppress(OSError):
+                sock.send(QUERY)
+            waiting.add(self._selector.register(sock, selectors.EVENT_READ, probe).fileobj)
+        # A veth delivers within the sender's system call, so nothing is on its way once no socket is ready.
+        while waiting and (events := self._selector.select(QUIET_SECONDS)):
+            for key, _ in events:
+                with contextlib.suppress(OSError):
+                    if key.fileobj not in waiting:
+                        self._answer(key.fileobj, key.data)
+                        continue
+                    waiting.remove(self._selector.unregister(key.fileobj).fileobj)
+                    seen[key.data] = key.fileobj.recv(99).decode()
+        for sock in waiting:
+            self._selector.unregister(sock)
+        return {probe: text for probe, text in seen.items() if text}  # a refused socket reads as empty
+
+
+class RouterSite(ProbedSite):
+    def __init__(self, stack, family, backend):
+        super().__init__(stack, family, backend, PLACES, addresses(family))
         self._wire()
         for place in ("web", "partner", "elsewhere", "nas"):
             for transport, port in (*SPARE, *(("tcp", port) for port in SERVED_PORTS)):
                 self.serve(stack, place, transport, port)
         self.serve(stack, "lan", "tcp", 22, everywhere=True)
-
-    def run(self, script, text="", host="router"):
-        return output_of(["sh", "-ec", script], namespace=self.hosts[host], input=text)
 
     def _wire(self):
         router, names, lines = self.hosts["router"], self.names, {host: [] for host in self.hosts}
@@ -103,53 +161,3 @@ class RouterSite:
     def run_fix(self, commands):
         self._loaded.clear()
         self.run("\n".join(commands))
-
-    def _socket(self, stack, place, transport):
-        with self.hosts[PLACES[place][0]].entered():
-            kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
-            sock = stack.enter_context(socket.socket(socket.AF_INET if self.family == 4 else socket.AF_INET6, kind))
-        sock.setblocking(False)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        return sock
-
-    def serve(self, stack, place, transport, port, *, everywhere=False):
-        """Answer each client with this host's name and the client's address."""
-        sock = self._socket(stack, place, transport)
-        sock.bind(("" if everywhere else self.names[place], port))
-        if transport == "tcp":
-            sock.listen()
-        self._selector.register(sock, selectors.EVENT_READ, PLACES[place][0])
-        stack.callback(self._selector.unregister, sock)
-
-    def _answer(self, server, host):
-        if server.type == socket.SOCK_DGRAM:
-            peer = server.recvfrom(999)[1]
-            server.sendto(f"{host} {peer[0]}".encode(), peer)
-        else:
-            connection, peer = server.accept()
-            self._open.enter_context(connection).send(f"{host} {peer[0]}".encode())
-
-    def connect(self, probes):
-        """Return the server's host and the address that it saw, for each answered probe. Closes the previous round."""
-        self._open.close()
-        waiting, seen = set(), {}
-        for probe in probes:
-            sock = self._socket(self._open, probe.client, probe.transport)
-            sock.bind((self.names[probe.client], next(self._ports)))
-            sock.connect_ex((self.names[probe.server], probe.port))
-            with contextlib.suppress(OSError):
-                sock.send(QUERY)
-            waiting.add(self._selector.register(sock, selectors.EVENT_READ, probe).fileobj)
-        # A veth delivers within the sender's system call, so nothing is on its way once no socket is ready.
-        while waiting and (events := self._selector.select(QUIET_SECONDS)):
-            for key, _ in events:
-                with contextlib.suppress(OSError):
-                    if key.fileobj not in waiting:
-                        self._answer(key.fileobj, key.data)
-                        continue
-                    waiting.remove(self._selector.unregister(key.fileobj).fileobj)
-                    seen[key.data] = key.fileobj.recv(99).decode()
-        for sock in waiting:
-            self._selector.unregister(sock)
-        return {probe: text for probe, text in seen.items() if text}  # a refused socket reads as empty

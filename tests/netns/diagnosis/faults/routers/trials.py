@@ -54,7 +54,9 @@ def _cells(site, traffic_map):
     for listener in (one for one in traffic_map.listeners if one.family == site.family):
         for cell in listener.clients:
             client, router, _ = SENDERS[cell.sender]
-            server = router if listener.address == "*" else places.get(listener.address.strip("[]"))
+            server = (
+                places.get(cell.at, router) if listener.address == "*" else places.get(listener.address.strip("[]"))
+            )
             if server:
                 probe = Probe(client, server, listener.port, listener.transport)
                 host = "nas" if listener.name.startswith("to ") else "router"
