@@ -7,7 +7,9 @@ output of general-purpose packers. ``make bench`` measures its start-up time.
 
 from __future__ import annotations
 
+import marshal
 import shutil
+import subprocess
 import sys
 from modulefinder import ModuleFinder
 from pathlib import Path
@@ -16,7 +18,16 @@ from runtime import PYTHON, ROOT, compile_launcher, compile_modules, copy_librar
 
 TARGET = Path(sys.argv[1]).absolute() if len(sys.argv) > 1 else ROOT / "dist" / "meshnet-cni"
 ENTRY_POINTS = {"meshnet-cni": "meshnet.cni.plugin.entry", "meshnet-init": "meshnet.init.main"}
+USUAL_LATE_IMPORTS = {
+    "meshnet-cni": ["meshnet.cni.plugin.verbs", "meshnet.cni.plugin.delete"],
+    "meshnet-init": ["meshnet.core.compiler.passes.order", "meshnet.core.kernel.netlink.routes"],
+}
+"""These go into each program's archive too. The plugin's has only what a pod outside the mesh needs."""
+
+PYC_HEADER_BYTES = 16
 EXCLUDED_MODULES = [
+    "meshnet.api",
+    "meshnet.sandbox",
     "pyroute2",
     "scapy",
     "click",
@@ -47,7 +58,15 @@ EXCLUDED_MODULES += [
 ]
 """Modules that appear in reachable import statements, but that neither program ever loads."""
 
-HIDDEN_IMPORTS = ["encodings.ascii", "encodings.idna", "encodings.latin_1", "encodings.utf_8", "zipimport", "traceback"]
+HIDDEN_IMPORTS = [
+    "module_archive",
+    "encodings.ascii",
+    "encodings.idna",
+    "encodings.latin_1",
+    "encodings.utf_8",
+    "zipimport",
+    "traceback",
+]
 """Modules that are imported dynamically, which ModuleFinder cannot detect."""
 
 
@@ -57,6 +76,8 @@ def main() -> None:
     modules, extensions = find_modules()
     lib_dir = TARGET / "lib"
     compile_modules(modules, lib_dir / PYTHON, optimize=2)
+    for program, entry_point in ENTRY_POINTS.items():
+        write_archive(lib_dir / PYTHON, entry_point, USUAL_LATE_IMPORTS[program])
     binary = Path(sys.executable).resolve()
     (TARGET / "bin").mkdir(parents=True)
     shutil.copy(binary, TARGET / "bin" / PYTHON)
@@ -94,6 +115,29 @@ def find_modules() -> tuple[dict[str, Path], list[Path]]:
         elif path.suffix == ".so":
             extensions.append(path.resolve())
     return sources, extensions
+
+
+def write_archive(library: Path, entry_point: str, late_imports: list[str]) -> None:
+    """Collect the compiled modules that these imports load in one file, for module_archive.py."""
+    script = f"""
+import sys
+sys.path.insert(0, {str(library)!r})
+import module_archive
+loaded_before = set(sys.modules)
+import {", ".join([entry_point, *late_imports])}
+for name in sorted(set(sys.modules) - loaded_before):
+    spec = getattr(sys.modules[name], "__spec__", None)
+    if spec and spec.name == name and spec.origin.endswith(".pyc"):
+        print(name, spec.origin)
+"""
+    listing = subprocess.check_output((sys.executable, "-I", "-S", "-c", script), text=True)
+    modules = {}
+    for line in listing.splitlines():
+        name, _, origin = line.partition(" ")
+        path = Path(origin)
+        code = marshal.loads(path.read_bytes()[PYC_HEADER_BYTES:])
+        modules[name] = (str(path.relative_to(library)), code)
+    (library / f"{entry_point}.modules").write_bytes(marshal.dumps(modules))
 
 
 def build_launcher(loader: str) -> None:

@@ -18,7 +18,8 @@
 #endif
 
 #define START                                                                                                        \
-    "import gc, sys; gc.disable(); sys.path[:] = sys.argv.pop(1).split(':'); from meshnet.%s import run; run()"
+    "import gc, sys; gc.disable(); sys.path[:] = sys.argv.pop(1).split(':'); "                                        \
+    "import module_archive; module_archive.run('meshnet.%s')"
 
 static char root[PATH_MAX];
 

@@ -174,6 +174,22 @@ def test_meshnet_init_is_included(bare_node: Path, pod: Namespace) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("backend", ["--force-iptables-binary=legacy", "--native-nftables"])
+def test_packed_init_has_the_modules_for_every_action(
+    packed: Path, pod: Namespace, tmp_path: Path, backend: str
+) -> None:
+    """The image runs it through a symbolic link."""
+    program = tmp_path / "meshnet-init"
+    program.symlink_to(packed / "meshnet-init")
+    command = (str(program), "istio-iptables", "-u", "root", "-b", "*", "--original-source", backend, "--output=json")
+    assert json.loads(run(pod, *command, "--dry-run"))["steps"]
+    assert json.loads(run(pod, *command))["changed"]
+    assert not json.loads(run(pod, *command))["changed"]
+    assert json.loads(run(pod, *command, "--run-validation", "--skip-rule-apply"))["validation"]["redirected"]
+    assert json.loads(run(pod, *command, "--cleanup-only"))["changed"]
+
+
+@pytest.mark.slow
 def test_errors_are_cni_error_objects(bare_node: Path) -> None:
     process = run_in_chroot(bare_node, ("/opt/cni/meshnet-cni/meshnet-cni",), {"CNI_COMMAND": "ADD"}, b"{")
     assert json.loads(process.stdout)["code"] == 4
@@ -185,5 +201,5 @@ def test_errors_are_cni_error_objects(bare_node: Path) -> None:
 
 @pytest.mark.slow
 def test_build_path_is_not_embedded(packed: Path) -> None:
-    for path in packed.rglob("*.pyc"):
+    for path in [*packed.rglob("*.pyc"), *packed.rglob("*.modules")]:
         assert str(ROOT).encode() not in path.read_bytes(), path
