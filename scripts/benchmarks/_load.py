@@ -9,6 +9,7 @@ from pathlib import Path
 from meshnet.core.kernel.netns import Namespace
 
 ECHO_PORT, SINK_PORT = 45001, 45003
+NICENESS = -15
 
 
 def build_load_generator(directory: Path, name: str = "load") -> str:
@@ -58,13 +59,8 @@ def pin_server() -> None:
 
 
 def pin_to_cpu(cpu: int) -> None:
-    """Pin the calling process to one CPU, with real-time priority if permitted."""
+    """Pin the calling process to one CPU, and raise its priority if permitted."""
     os.sched_setaffinity(0, {cpu})
-    set_realtime_priority(os.getpid())
-
-
-def set_realtime_priority(pid: int) -> None:
-    """Give all threads of a process real-time priority, if permitted."""
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(PermissionError):
-            os.sched_setscheduler(int(thread.name), os.SCHED_FIFO, os.sched_param(10))
+    # With real-time priority, a process that spins would stop everything else, including its own timeout.
+    with contextlib.suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, NICENESS)

@@ -1,7 +1,7 @@
 """Benchmark connection rate and throughput between two namespaces as the exclusion lists grow.
 
 The measured traffic matches the last entry of a list, so it traverses the whole list and never reaches a proxy. To
-reduce noise, each round runs the cases in a different order, and the client and server have real-time priority.
+reduce noise, each round runs the cases in a different order, and the client and server have a raised priority.
 Connection rates come from the median connection time, and each result is the median of all rounds.
 """
 

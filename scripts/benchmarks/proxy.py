@@ -252,17 +252,22 @@ def report_tcp(load_binary: str, kinds: dict[str, str], metrics: tuple[Metric, .
                     arguments = (metric.mode, address, str(metric.port + offset), str(SECONDS), *metric.options)
                     try:
                         rate = measure_rate(client, load_binary, *arguments)
-                    except subprocess.TimeoutExpired:
+                    except (subprocess.TimeoutExpired, subprocess.CalledProcessError):
                         if kind == next(iter(kinds)):  # meshnet's own proxy
                             raise
-                        print(f"{kinds[kind]} hung at {metric.rate_label!r}, so its round {number + 1} ends there.\n")
+                        print(f"{kinds[kind]} hung or failed at {metric.rate_label!r}, so its round ends there.\n")
                         break
                     seconds = sum(map(cpu_seconds, pids)) - before
                     rates[metric.rate_label][kind].append(rate)
                     costs[metric.cpu_label][kind].append(seconds / (rate * SECONDS) * metric.scale)
     for samples in (rates, costs):
-        medians = {label: {kind: statistics.median(row[kind]) for kind in kinds} for label, row in samples.items()}
+        medians = {label: {kind: median_or_none(row[kind]) for kind in kinds} for label, row in samples.items()}
         print(format_table(medians), end="\n\n")
+
+
+def median_or_none(samples: list[float]) -> float | None:
+    """Return the median, or None for a peer that hung in every round."""
+    return statistics.median(samples) if samples else None
 
 
 def report_stalled() -> None:
@@ -340,7 +345,7 @@ def measure_rate(client: Namespace, *command: str) -> float:
     return run_load(client, *command)[0]
 
 
-def format_table(rows: dict[str, dict[str, float]]) -> str:
+def format_table(rows: dict[str, dict[str, float | None]]) -> str:
     """Return a Markdown table. The brackets hold the first proxy's figure divided by the other's."""
     kinds = list(next(iter(rows.values())))
     lines = [
@@ -348,6 +353,8 @@ def format_table(rows: dict[str, dict[str, float]]) -> str:
         "|---|" + "---:|" * len(kinds),
     ]
     for label, row in rows.items():
-        others = (f"{row[kind]:,.0f} ({row[kinds[0]] / row[kind]:.2f})" for kind in kinds[1:])
+        others = (
+            f"{row[kind]:,.0f} ({row[kinds[0]] / row[kind]:.2f})" if row[kind] else "no result" for kind in kinds[1:]
+        )
         lines.append(f"| {label} | {row[kinds[0]]:,.0f} | {' | '.join(others)} |")
     return "\n".join(lines)

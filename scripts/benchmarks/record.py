@@ -1,7 +1,7 @@
 """Benchmark what ``doctor --watch`` costs a router that forwards at full speed.
 
 Three equal routers take turns: doctor watches one, and the third shows the noise. Client and server share one CPU at
-real-time priority. Each result is the median ratio of neighbouring measurements.
+a raised priority. Each result is the median ratio of neighbouring measurements.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Benchmark what the seal costs direct traffic, against the rules that 0.3.0 makes for the same Host spec.
 
 Three equal routers take turns: one with the checkout's rules, and two with the release's. The second of those shows the
-noise. Clients and servers share one CPU at real-time priority, so a rate is the inverse of the CPU time of all packets
+noise. Clients and servers share one CPU at a raised priority, so a rate is the inverse of the CPU time of all packets
 at both ends. Each result is the median ratio of neighbouring measurements.
 """
 
