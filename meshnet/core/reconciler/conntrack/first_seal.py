@@ -20,6 +20,7 @@ from meshnet.core.model.rule_id import find_rule_ids
 from meshnet.core.reconciler.kernel_access import KernelAccess
 from meshnet.core.reconciler.reconcile import reconcile
 
+EXEMPTING_RULE = "mangle.forward.seal.seen"  # keeps the rules for local senders away from forwarded packets
 LEARNING_SECONDS = 1.0
 UNTRACKED_ROUTER = (
     "conntrack was empty on this router, and now knows the forwarded connections that were active in the last second. "
@@ -67,7 +68,8 @@ def _local_connections() -> Iterator[tuple[Family, Ends]]:
 
 
 def _judges_forwarded_packets(plan: Plan) -> bool:
-    return any(rule_id.is_within("mangle.forward.seal") for rule_id in find_rule_ids("\n".join(plan.rules())))
+    rule_ids = find_rule_ids("\n".join(plan.rules()))
+    return any(rule_id.is_within("mangle.forward.seal") and rule_id != EXEMPTING_RULE for rule_id in rule_ids)
 
 
 def _has_forwarded() -> bool:
