@@ -1,0 +1,3 @@
+apiVersion: meshnet/v1
+kind: Host
+routing: {returnPath: true}

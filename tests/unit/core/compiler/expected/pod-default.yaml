@@ -1,0 +1,2 @@
+apiVersion: meshnet/v1
+kind: Interception
