@@ -76,14 +76,9 @@ def assert_network_is_current(node, plugins):
         assert all(plugin.get("revision", node.revision) == node.revision for plugin in plugins)
 
 
-def test_one_history(play):
-    play(SEED)
-
-
-@pytest.mark.slow
-def test_some_histories(play):
-    for number in range(1, 21):
-        play(SEED + number)
+@pytest.mark.parametrize("number", range(21))
+def test_a_history(play, number):
+    play(SEED + number)
 
 
 @pytest.mark.long

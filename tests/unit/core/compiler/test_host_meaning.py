@@ -18,7 +18,7 @@ from tests.unit.core.compiler.simulated_hosts import simulated, simulated_router
 CGROUPS = ("a.slice", "a.slice/b.service", "a.slice2")
 
 
-@pytest.mark.slow
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 600), marks=pytest.mark.long)], ids=len)
 def test_random_specs(backend, seeds):
@@ -52,7 +52,7 @@ def random_stray(random, cgroups=()):
     return replace(random_flow(random, cgroups, ("tcp", "udp")), state=random.choice(["INVALID", "UNTRACKED"]))
 
 
-@pytest.mark.slow
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backend", ["iptables-nft", "nftables"])
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 600), marks=pytest.mark.long)], ids=len)
 def test_packets_without_an_entry(backend, seeds):

@@ -80,3 +80,17 @@ class MemoryHost(KernelAccess):
             for key, table in fake.tables.items()
         }
         return texts, {family: set(entries) for family, entries in self.routing.items()}
+
+
+class LimitedHost(MemoryHost):
+    """A host with iptables-legacy that refuses every step that contains a text."""
+
+    def __init__(self, refused_text, error_type=ToolError):
+        super().__init__("iptables-legacy")
+        self._refused_text = refused_text
+        self._error_type = error_type
+
+    def begin(self, step):
+        if self._refused_text in step.text:
+            raise self._error_type("refused")
+        return super().begin(step)

@@ -7,7 +7,7 @@ from meshnet.core.model.errors import ToolError
 from meshnet.core.model.notice import Notice
 from meshnet.core.model.plan import Plan
 from meshnet.core.model.value import replace
-from meshnet.core.reconciler.apply import apply, pending_changes
+from meshnet.core.reconciler.apply import Transaction, apply, pending_changes
 from meshnet.core.render.plan import render
 from tests.unit.core.compiler.compiling import program
 from tests.unit.core.reconciler.memory import MemoryHost
@@ -179,3 +179,27 @@ def test_stale_dns_conntrack_entries_are_deleted():
     assert host.deleted_connections == []
     apply(host, REDIRECT)
     assert host.deleted_connections == [entry(UDP, 53)]
+
+
+def test_a_failure_before_the_first_step_needs_no_rollback():
+    class ReadOnlyStore(Transaction):
+        def run(self, plan, change_rules):
+            raise ToolError("cannot store the spec")
+
+    with pytest.raises(ToolError, match=r"cannot store the spec$"):
+        apply(MemoryHost(), TPROXY, transaction=ReadOnlyStore())
+
+
+def test_both_directions_stay_intercepted_while_they_swap_modes():
+    host = MemoryHost()
+    apply(host, render(program("inbound: {mode: redirect}\noutbound: {mode: tproxy}"), "iptables-nft"))
+    for step in pending_changes(host, TPROXY).steps:
+        # The kernel commits one table at a time.
+        parts = [f"{text}COMMIT\n" for text in step.text.split("COMMIT\n")[:-1]]
+        for part in parts:
+            host.run_steps([replace(step, text=part)])
+            rules = host.fakes["iptables-nft"].save(step.family).splitlines()
+            text = "\n".join(rule for rule in rules if "clash" not in rule and "own-pod" not in rule)
+            for port in (15001, 15006):
+                assert f"--to-ports {port}" in text or f"--on-port {port}" in text
+    assert not pending_changes(host, replace(TPROXY, routing=host.observe().managed.routing)).differences

@@ -1,0 +1,80 @@
+"""After a failed change, trials name what the kernel lacks, and leave nothing behind."""
+
+import pytest
+
+from meshnet.core.kernel import modules
+from meshnet.core.model.errors import BusyError, ToolError
+from meshnet.core.model.facts import Facts
+from meshnet.core.model.plan import Plan
+from meshnet.core.reconciler.kernel_support.fallback import refuses_clash_rules
+from meshnet.core.reconciler.kernel_support.gvisor import render_for_gvisor
+from meshnet.core.reconciler.kernel_support.refusals import explained, find_refusals
+from tests.unit.core.compiler.compiling import program
+from tests.unit.core.reconciler.memory import LimitedHost, MemoryHost
+
+BACKEND = "iptables-legacy"
+
+
+def unload(monkeypatch, *unloaded):
+    monkeypatch.setattr(modules, "culprits", lambda names: [name for name in names if name in unloaded])
+
+
+@pytest.mark.parametrize(
+    ("refused_text", "blamed"),
+    [
+        ("-j TPROXY", ["xt_TPROXY"]),
+        ("-m owner", ["xt_owner"]),
+        ("*raw", ["ip6table_raw"]),
+        ("COMMIT", ["ip_tables"]),
+        ("-m socket", []),  # its module is loaded
+        ("nothing", []),
+    ],
+)
+def test_a_module_is_blamed_only_if_it_is_unloaded_and_its_trial_fails(monkeypatch, refused_text, blamed):
+    unload(monkeypatch, "xt_TPROXY", "xt_owner", "ip6table_raw", "ip_tables")
+    host = LimitedHost(refused_text)
+    refusals = find_refusals(host, program(), BACKEND)
+    assert [name for refusal in refusals for name in refusal.modules] == blamed
+    assert host.observe().managed == Plan()
+
+
+def test_nothing_is_tried_without_a_suspect(monkeypatch):
+    unload(monkeypatch, "ip6table_raw")
+    host = MemoryHost(BACKEND)
+    assert find_refusals(host, program("families: [ipv4]"), BACKEND) == ()
+    assert host.started_steps == []
+
+
+def test_the_error_names_the_module_and_the_remedy(monkeypatch):
+    unload(monkeypatch, "xt_TPROXY")
+    original = ToolError("refused")
+    error = explained(original, find_refusals(LimitedHost("-j TPROXY"), program(), BACKEND), "or use another")
+    assert error.message == "the iptables-legacy backend needs the kernel module xt_TPROXY for TPROXY"
+    assert "modprobe -a xt_TPROXY" in error.hint
+    assert error.hint.endswith("or use another")
+    assert explained(original, ()) is original
+
+
+@pytest.mark.parametrize(
+    ("refused_text", "error_type", "has_rules", "is_refused"),
+    [
+        ("-j CT", ToolError, True, True),
+        ("-j CT", BusyError, True, False),
+        ("-j TPROXY", ToolError, True, False),
+        ("-j CT", ToolError, False, False),
+    ],
+)
+def test_only_their_own_failure_costs_a_pod_the_clash_rules(refused_text, error_type, has_rules, is_refused):
+    host = LimitedHost(refused_text, error_type)
+    assert refuses_clash_rules(host, program(facts=Facts(has_clash_modules=has_rules)), BACKEND) == is_refused
+    assert host.observe().managed == Plan()
+
+
+def test_gvisor_gets_only_what_it_can_load():
+    fields = "inbound: {mode: redirect, originalSource: false}\noutbound: {excludePorts: [25, 587]}"
+    plan = render_for_gvisor(program(fields, Facts(has_clash_modules=False)), BACKEND, traced=False)
+    text = "\n".join(plan.rules())
+    for needed in ("--dport 25 ", "--dport 587 ", "--to-ports 15001", "--to-ports 15006"):
+        assert needed in text
+    for lacking in ("comment", "multiport", "--tcp-flags", "! --dport"):
+        assert lacking not in text
