@@ -19,6 +19,7 @@ from meshnet.core.model.domains import with_ports
 from meshnet.core.model.host_spec import HostRule, HostSpec
 from meshnet.core.model.name_policy import FAMILIES, Domains, DomainUnion, NameRule, SenderGroup, uses_names
 from meshnet.core.model.own_proxy import DNS_PORT
+from meshnet.core.model.packed_domains import PackedDomains
 from meshnet.core.model.ports import Transport, parse_port_range
 from meshnet.core.model.ranges import Ranges, subtract_ranges
 from meshnet.core.model.value import replace
@@ -130,7 +131,7 @@ def _synthetic(spec: HostSpec) -> Destinations:
 def name_rules(rule: HostRule, capture: Capture) -> Iterator[NameRule]:
     """Yield the rule for the proxy, and another one for each port that its domains name, as in ``example.org:443``."""
     selector = capture.selector
-    lists: list[Domains] = [file.domains for file in rule.to.domain_files if file.domains]
+    lists: list[frozenset[str] | PackedDomains] = [file.domains for file in rule.to.domain_files if file.domains]
     if rule.to.domains:
         lists.insert(0, frozenset(rule.to.domains))
     via = rule.upstreams[0] if rule.upstreams else ""
