@@ -30,6 +30,7 @@ from meshnet.simulate.search.same_interception import InterceptionComparison, co
 from meshnet.simulate.search.same_packets import Side
 
 VALIDATION_RULE = "nat.out.validation"
+LOCALHOST_GUARD = "mangle.in.guard.to-localhost"
 PASSTHROUGH_GUARDS = tuple(f"mangle.{name}-passthrough" for name in ("in.guard.from", "in.guard.to", "out.guard.from"))
 """0.2.0 allowed any IPv6 passthrough address, and had none of these rules."""
 
@@ -46,21 +47,26 @@ def treats_traffic_differently(session: Session, spec: Spec, is_starting: bool =
     Older versions wrote no rule for Istio's validation container. Only a pod that ``is_starting`` still needs it.
     Raises UnknownStateError if that can't be decided. The caller must limit time and memory.
     """
-    if not _predates_localhost_endpoints(spec):
+    if not _lacks_localhost_routing(spec):
         return _differs(session, spec, is_starting)
+    # 0.6.0 wrote neither those policy rules nor the rules that guard localhost.
     session.facts = replace(session.facts, serves_localhost_endpoints=False)
     try:
-        # After an upgrade, most pods have exactly the earlier rules, which must not take a simulation.
-        return bool(session.changes(spec).differences) and _differs(session, spec, is_starting)
+        if not session.changes(spec).differences:
+            return False  # true of most pods after an upgrade, so it must not take a simulation
+        if _has_localhost_guard(_read_pod_rules()) and not localnet.is_enabled():
+            return True  # a newer pod has lost its policy rules
+        return _differs(session, spec, is_starting)
     finally:
         session.facts = replace(session.facts, serves_localhost_endpoints=True)
 
 
-def _predates_localhost_endpoints(spec: Spec) -> bool:
-    """Return whether the pod has no policy rule for a localhost endpoint, like the pods that 0.6.0 set up.
+def _has_localhost_guard(rules: dict[Family, RuleSet]) -> bool:
+    return any(rule.id.is_within(LOCALHOST_GUARD) for rule_set in rules.values() for rule in rule_set.rules())
 
-    A newer pod that has lost those policy rules still differs from 0.6.0's, by the rules that guard localhost.
-    """
+
+def _lacks_localhost_routing(spec: Spec) -> bool:
+    """Return whether the pod lacks the policy rules that the meshnet profile writes for Istio's localhost endpoints."""
     if spec.profile == "istio":
         spec = with_meshnet_profile(spec)  # the pod may have the rules of either profile
     if not spec.inbound.may_have_localhost_endpoints:

@@ -49,6 +49,10 @@ NOT_RUN = {
     "lab": {
         "make setup-lab": "apt needs the internet; make setup installs the same servers",
     },
+    "envoy": dict.fromkeys(
+        ("meshnet envoy FILE --envoyfilter", "Apply the EnvoyFilter in", "Add the commented-out patch"),
+        "it needs istiod",
+    ),
     "meshnet-init": {
         "global.proxy_init.image": "it needs Kubernetes; make test-cluster has Istio",
         **dict.fromkeys(
@@ -56,6 +60,7 @@ NOT_RUN = {
             "it needs Istio's injector",
         ),
         "name: istio-init": "it needs Istio's injector",
+        "kind: Sidecar": "it needs istiod",
         "kubectl meshnet doctor -A": "it needs Kubernetes; make test-cluster has Istio",
     },
 }
