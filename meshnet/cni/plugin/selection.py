@@ -248,7 +248,7 @@ def _decide_for_istio(config: Config, manifest: dict[str, Any], pod: str, reason
         defaults, default_fields = load_configured_spec(config)
         if "profile" in default_fields:
             default_profile = defaults.profile
-    spec = spec_from_pod(manifest, default_profile=default_profile)
+    spec = spec_from_pod(manifest, profile=None, default_profile=default_profile)
     if isinstance(spec, NotIntercepted):
         return Decision.skip(spec.reason, pod)
     dual_stack = is_dual_stack_pod(manifest)

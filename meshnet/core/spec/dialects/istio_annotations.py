@@ -123,11 +123,11 @@ def max_entries(key: str) -> int:
 
 
 def spec_from_pod(
-    pod: object, *, profile: Profile | None = None, families: Families = "auto", default_profile: Profile = "istio"
+    pod: object, *, profile: Profile | None = "istio", families: Families = "auto", default_profile: Profile = "istio"
 ) -> Spec | NotIntercepted:
     """Return the spec for a parsed Pod manifest, or the reason why the pod is not intercepted.
 
-    ``profile`` overrides the profile that the pod asks for. ``default_profile`` applies if it asks for none.
+    If ``profile`` is None, the pod's variables choose it, and ``default_profile`` applies to a pod without them.
 
     ``kind`` and ``apiVersion`` are optional, because the API server omits them in lists. Raises SpecError listing every
     problem.
