@@ -23,11 +23,15 @@ class Sizes(NamedTuple):
 SMALL = Sizes(64 * KIB, 32 * KIB)
 LARGE = Sizes(512 * KIB, 512 * KIB)
 MAX_LARGE_STREAMS = 12
+HUGE = Sizes(2048 * KIB, 2048 * KIB)
+MAX_HUGE_STREAMS = 2
+"""This many of the large streams grow further, which saves wake-ups in a long transfer."""
 
 SMALL_AFTER_BYTES = 16 * KIB
 """Shorter streams need no system calls for their buffers."""
 
 LARGE_AFTER_BYTES = 1024 * KIB
+HUGE_AFTER_BYTES = 32 * 1024 * KIB
 
 NEAR_MICROSECONDS = 250
 """Up to this round-trip time, the small buffer carries some Gbit/s. On longer paths the kernel's tuning stays on."""
@@ -43,17 +47,30 @@ class Buffers:
 
     def __init__(self) -> None:
         self.large_sources: set[socket.socket] = set()  # the caller removes closed sockets
+        self._huge_sources: set[socket.socket] = set()
 
     def resize(self, source: socket.socket, sink: socket.socket, bytes_read: int, *, is_local: bool) -> int:
         """Size the stream from ``source`` to ``sink``. Return the number of bytes read at which to call again."""
-        is_large = bytes_read >= LARGE_AFTER_BYTES and len(self.large_sources) < MAX_LARGE_STREAMS
-        sizes = LARGE if is_large else SMALL
+        sizes = self._claim_sizes(source, bytes_read)
         sink.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, sizes.unsent)
         if is_local or _min_rtt(source) < NEAR_MICROSECONDS:
             source.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, sizes.receive)
-        if is_large:
-            self.large_sources.add(source)
-        return NEVER if is_large else bytes_read + LARGE_AFTER_BYTES
+        if sizes is HUGE:
+            return NEVER
+        return bytes_read + (HUGE_AFTER_BYTES if sizes is LARGE else LARGE_AFTER_BYTES)
+
+    def _claim_sizes(self, source: socket.socket, bytes_read: int) -> Sizes:
+        """Return a stream's next larger sizes if there is room for them, or else its present ones."""
+        if source in self.large_sources:
+            self._huge_sources &= self.large_sources
+            if len(self._huge_sources) >= MAX_HUGE_STREAMS:
+                return LARGE
+            self._huge_sources.add(source)
+            return HUGE
+        if bytes_read < LARGE_AFTER_BYTES or len(self.large_sources) >= MAX_LARGE_STREAMS:
+            return SMALL
+        self.large_sources.add(source)
+        return LARGE
 
 
 def _min_rtt(sock: socket.socket) -> int:

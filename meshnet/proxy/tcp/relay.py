@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import mmap
 import os
 import select
 import socket
@@ -21,7 +22,7 @@ from meshnet.proxy.poller import MAX_EVENTS, open_poller
 from meshnet.proxy.tcp import buffers, tcp_socket
 from meshnet.proxy.tcp.connections import ZERO_LINGER, Connection, reset_on_close
 from meshnet.proxy.tcp.sides import Failure, Side
-from meshnet.proxy.tcp.splice import Pipe
+from meshnet.proxy.tcp.splice import Pipe, SparePipes
 from meshnet.proxy.wire import ftp
 
 CHUNK_BYTES = 512 * 1024
@@ -66,14 +67,18 @@ class Relay:
         self._handlers = self.poller.handlers
         self._sides: dict[int, Side] = {}  # the client side and upstream side of each connection, by file descriptor
         self._backlog: dict[Side, None] = {}  # ordered set of sides that were paused and may have more data to read
-        self._buffer = memoryview(bytearray(CHUNK_BYTES))
+        self._buffer = memoryview(mmap.mmap(-1, CHUNK_BYTES, mmap.MAP_PRIVATE))  # unused pages take no memory
         # A long first read would make the kernel offer a window that the small receive buffer can't hold.
         self._first_buffer = self._buffer[: buffers.SMALL_AFTER_BYTES]
         self._pipe = Pipe()
+        self._spare_pipes = SparePipes()
         self._buffers = buffers.Buffers()
 
     def close(self) -> None:
         self.poller.close()
+        for side in self._sides.values():
+            self._take_unsent(side)
+        self._spare_pipes.close()
         self._pipe.close()
 
     def add(self, connection: Connection) -> None:
@@ -113,7 +118,7 @@ class Relay:
         for side in (client, client.other):
             with contextlib.suppress(FileNotFoundError):  # ``add`` may have failed halfway
                 self._epoll.unregister(side.fd)
-        unsent = client.other.unsent
+        unsent = self._take_unsent(client.other)
         self.remove(connection)
         return unsent
 
@@ -142,6 +147,8 @@ class Relay:
             del self._sides[upstream.fd], self._handlers[client.fd], self._handlers[upstream.fd]
             if self._buffers.large_sources:
                 self._buffers.large_sources -= {client.socket, upstream.socket}
+                self._take_unsent(client)  # only large streams keep a pipe
+                self._take_unsent(upstream)
             del client.other, upstream.other  # break the reference cycle
             connection.sent += client.bytes_read
             connection.received += upstream.bytes_read
@@ -204,9 +211,7 @@ class Relay:
         current_side = sink  # the side to blame if a socket call fails
         try:
             if source.unsent:
-                sent = sink.socket.send(source.unsent)
-                source.unsent = source.unsent[sent:]
-                connection.mark_active()
+                self._send_unsent(source)
                 if source.unsent:
                     return
             for _ in CHUNKS_OF_CALL:
@@ -218,7 +223,7 @@ class Relay:
                 if source.is_bulk and not source.has_urgent_data and (size := self._pipe.fill(source.fd, CHUNK_BYTES)):
                     current_side = sink
                     source.bytes_read += size
-                    unsent = self._pipe.drain(sink.fd)
+                    unsent = self._drain_pipe(source)
                     is_empty = False
                 else:
                     size = source.socket.recv_into(source.buffer)
@@ -252,6 +257,41 @@ class Relay:
             self._refuse(connection, refusal)
         except OSError as error:
             self._handle_error(current_side, error)
+
+    def _drain_pipe(self, source: Side) -> bytes | Pipe:
+        """Send the shared pipe's data, and return what didn't fit. A large stream may get the pipe itself."""
+        pipe = self._pipe
+        if source.socket not in self._buffers.large_sources:
+            return pipe.drain(source.other.fd)
+        if not pipe.send(source.other.fd):
+            return b""
+        spare = self._spare_pipes.take()
+        if spare is None:
+            return pipe.read()
+        self._pipe = spare
+        return pipe
+
+    def _send_unsent(self, source: Side) -> None:
+        """Send as much of the buffered data as the other socket takes. Raises OSError."""
+        unsent = source.unsent
+        size = len(unsent)
+        if not isinstance(unsent, Pipe):
+            sent = source.other.socket.send(unsent)
+            source.unsent = unsent[sent:]
+        elif not unsent.send(source.other.fd):
+            self._take_unsent(source)
+        if len(source.unsent) < size:
+            source.connection.mark_active()
+
+    def _take_unsent(self, source: Side) -> bytes:
+        """Remove and return the buffered data, and free any pipe that held it."""
+        unsent = source.unsent
+        source.unsent = b""
+        if not isinstance(unsent, Pipe):
+            return unsent
+        data = unsent.read()
+        self._spare_pipes.put(unsent)
+        return data
 
     def _resize_buffers(self, source: Side) -> None:
         source.buffer = self._buffer
@@ -321,7 +361,7 @@ class Relay:
             return
         failure = side.failure = side.other.failure = Failure(side, error)
         side.must_read_until_empty = True
-        side.other.unsent = b""
+        self._take_unsent(side.other)
         self._forward(side)
         if self._sides.get(side.fd) is not side:
             return
@@ -335,7 +375,7 @@ class Relay:
         failure.flush_task = None
         self._on_finished(sink.connection, failure.text)
 
-    def _buffer_until_writable(self, source: Side, unsent: bytes) -> None:
+    def _buffer_until_writable(self, source: Side, unsent: bytes | Pipe) -> None:
         """Buffer data that the other socket could not accept, and watch for that socket to become writable."""
         source.unsent = unsent
         if not source.other.watching_writable:

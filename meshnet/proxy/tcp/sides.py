@@ -8,6 +8,7 @@ import socket
 from meshnet.proxy.connection_log import error_text
 from meshnet.proxy.tcp import buffers
 from meshnet.proxy.tcp.connections import Connection
+from meshnet.proxy.tcp.splice import Pipe
 
 
 class Side:
@@ -40,7 +41,7 @@ class Side:
         self.socket = socket
         self.fd = socket.fileno()
         self.bytes_read = 0
-        self.unsent = b""
+        self.unsent: bytes | Pipe = b""
         self.at_eof = False
         self.failure: Failure | None = None  # shared by both sides
         self.must_read_until_empty = False

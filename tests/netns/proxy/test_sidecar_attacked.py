@@ -147,7 +147,7 @@ def test_idle_connections_are_reset(pod: Pod, half_closed: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("direction", ["download", "upload"])
-@pytest.mark.parametrize(("read_first", "limit"), [(0, 700_000), (16 << 20, 4 << 20)])
+@pytest.mark.parametrize(("read_first", "limit"), [(0, 700_000), (16 << 20, 4 << 20), (48 << 20, 8 << 20)])
 def test_a_stalled_transfer_uses_little_memory(pod: Pod, direction: str, read_first: int, limit: int) -> None:
     """Reading quickly at first makes the kernel grow the buffers. Both ends hold up to 128 KiB themselves."""
     pod.load(4, rules(4, "redirect"))

@@ -2,15 +2,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from meshnet.proxy.tcp import relay, tcp_socket
+from meshnet.proxy.tcp import buffers, relay, tcp_socket
 from meshnet.proxy.tcp.relay import Relay, close_with_reset, configure_socket
-from meshnet.proxy.tcp.splice import Pipe
+from meshnet.proxy.tcp.splice import MAX_SPARE_PIPES, Pipe
 from tests.unit.proxy.pairs import connection_from, tcp_pair
 
 
@@ -219,3 +220,52 @@ def test_a_broken_sink_leaves_nothing_in_the_shared_pipe(sockets: tuple[socket.s
         assert pipe.fill(upstream.fileno(), 100) == 4
         assert pipe.drain(accepted.fileno()) == b""
         assert client.recv(100) == b"next"
+
+
+def test_streams_that_wait_in_pipes_get_only_their_own_data(monkeypatch):
+    """There are more streams than pipes, and every other receiver resets its connection halfway."""
+    monkeypatch.setattr(buffers, "LARGE_AFTER_BYTES", 0)
+
+    async def transfer(forwarder, stack, size):
+        client, accepted, upstream, server = map(stack.enter_context, (*tcp_pair(), *tcp_pair()))
+        upstream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        forwarder.add(connection_from("10.0.0.1", accepted=accepted, upstream=upstream))
+        payload = os.urandom(2 << 20)
+        sending = asyncio.create_task(asyncio.get_running_loop().sock_sendall(client, payload))
+        received = bytearray()
+        while len(received) < size:
+            received += await read(server, 1 << 15)
+        assert payload.startswith(received)
+        sending.cancel()
+        close_with_reset(server)
+
+    def count_files():
+        return len(os.listdir("/proc/self/fd"))
+
+    async def run():
+        at_start = count_files()
+        forwarder = Relay(lambda connection, _: forwarder.remove(connection))
+        without_spares = count_files()
+        with contextlib.ExitStack() as stack:
+            sizes = [1 << 19, 2 << 20] * MAX_SPARE_PIPES
+            await asyncio.wait_for(asyncio.gather(*(transfer(forwarder, stack, size) for size in sizes)), 60)
+        assert count_files() == without_spares + 2 * MAX_SPARE_PIPES
+        forwarder.close()
+        assert count_files() == at_start
+
+    gc.collect()  # other tests' garbage may hold files
+    asyncio.run(run())
+
+
+def test_only_a_few_streams_have_huge_buffers_at_a_time(sockets):
+    *sources, sink = sockets
+    sizes = buffers.Buffers()
+
+    def grow(source):
+        sizes.resize(source, sink, buffers.HUGE_AFTER_BYTES, is_local=True)
+        return sink.getsockopt(socket.IPPROTO_TCP, buffers.TCP_NOTSENT_LOWAT)
+
+    assert set(map(grow, sources)) == {buffers.LARGE.unsent}
+    assert list(map(grow, sources)) == [buffers.HUGE.unsent, buffers.HUGE.unsent, buffers.LARGE.unsent]
+    sizes.large_sources.remove(sources[0])
+    assert grow(sources[2]) == buffers.HUGE.unsent
