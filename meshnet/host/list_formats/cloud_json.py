@@ -66,8 +66,13 @@ def _has_ip_cidr(rule: object) -> bool:
     return "ip_cidr" in members or (isinstance(rules, list) and any(map(_has_ip_cidr, rules)))
 
 
+def _as_list(value: object) -> list[object]:
+    """Return a value as a list. sing-box writes a single item without brackets."""
+    return value if isinstance(value, list) else [value]
+
+
 def _add_rules(rules: object, entries: Entries) -> None:
-    for rule in rules if isinstance(rules, list) else [rules]:
+    for rule in _as_list(rules):
         if not isinstance(rule, _Object):
             raise InvalidValue("a rule of the rule set is not an object", "download the list again")
         _add_rule(rule, entries)
@@ -81,7 +86,7 @@ def _add_rule(rule: _Object, entries: Entries) -> None:
         if key == "rules":
             _add_rules(value, entries)
         elif key == "ip_cidr":
-            for text in value if isinstance(value, list) else [value]:
+            for text in _as_list(value):
                 entries.add(str(text).strip())
         elif key in NAME_KEYS:
             entries.is_mixed = True

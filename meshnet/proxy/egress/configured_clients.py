@@ -53,7 +53,8 @@ async def open_onward(
 async def _find_dialled_upstream(router: BaseRouter, route: Route) -> ProxyAddress | None:
     if route.refusal:
         return None
-    for via in route.upstreams if route.via else router.plan.upstreams:
+    names = route.upstreams if route.via else router.plan.upstreams
+    for via in names:
         upstream = router.plan.upstreams.get(via)
         if not isinstance(upstream, ProxyAddress) or upstream.port != route.destination.port:
             continue
