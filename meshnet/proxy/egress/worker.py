@@ -71,9 +71,11 @@ class Worker:
     counts_board: Board
     upstreams_board: Board
 
-    async def serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
-        for name in LATE_IMPORTS:
+    def __post_init__(self) -> None:
+        for name in LATE_IMPORTS:  # before the fork, so that the workers share one copy
             importlib.import_module(name)
+
+    async def serve(self, control: socket.socket, on_unprivileged: Callable[[], None]) -> None:
         log = LimitedLog(program=f"meshnet: {self.spec}")
         events = self.outlet.open_egress_stream(self.spec)
         resources = claim_resources()
