@@ -5,16 +5,24 @@ import os
 
 import pytest
 
+from meshnet.core.model.own_proxy import SYNTHETIC_CIDRS
 from meshnet.core.model.proxy_address import ProxyAddress
 from meshnet.host.health.egress_reports import parse_egress_report
+from meshnet.proxy.dns.synthetic_addresses import NameTable
 from meshnet.proxy.egress.counts import LastingCounts
+from meshnet.proxy.egress.plan import EgressPlan
+from meshnet.proxy.egress.routes import Router
 from meshnet.proxy.egress.shared_states import exchange
 from meshnet.proxy.egress.upstream_states import UpstreamStates
+from meshnet.proxy.limited_log import LimitedLog
 from meshnet.proxy.runtime.board import HEADER, Board
 from meshnet.proxy.upstream.reach import Reach, Site
-from tests.unit.proxy.egress.test_health import new_router
 
 MAIN = ProxyAddress("socks5", "192.0.2.1", 1080)
+
+
+def new_router():
+    return Router(EgressPlan({}, {}, SYNTHETIC_CIDRS), NameTable(), LimitedLog())
 
 
 def site(name):
