@@ -8,6 +8,7 @@ from functools import partial
 
 from meshnet.api.compile_result import CompileResult, compile_for_backend
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, require_own_network, with_container
+from meshnet.api.known_specs import SpecFinder
 from meshnet.checks.warnings import apply_with_warnings, preview_with_warnings
 from meshnet.core.compiler.summary import summarise_all
 from meshnet.core.kernel import debug
@@ -190,8 +191,9 @@ def confirm(
 
 
 def diff(
-    spec: SpecInput,
+    spec: SpecInput | None = None,
     *,
+    pod: File | None = None,
     netns: File | None = None,
     pid: int | None = None,
     container: str | None = None,
@@ -200,14 +202,18 @@ def diff(
     """Return the changes that ``apply`` would make, without making them.
 
     The result is falsy if the namespace already matches the spec, and the other specs that are applied.
+    Without ``spec``, it comes from the ``pod``'s manifest, or else from the applied specs, or else from the rules.
 
         for difference in meshnet.diff(spec, netns="pod"):
             print("missing" if difference.missing else "unexpected", difference.entry)
     """
     pid = with_container(netns, pid, container)
     arguments.check_choice("backend", backend, BACKENDS)
-    spec = as_spec(spec)
+    finder = SpecFinder(spec, pod)
     with Session(as_namespace_ref(netns, pid), backend) as session:
+        known = finder.find(session)
+        session.note(*known.notices)
+        spec = known.specs[0]  # the update covers the other applied specs too
         update = applied_specs.add_specs(session, spec)
         if refusal := _emptied_list(update, spec):
             session.warn(f"apply would refuse: {refusal.message}")

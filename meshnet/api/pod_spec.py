@@ -70,17 +70,29 @@ class _InitContainer:
 
 
 def load_pod_spec(
-    text: str, file_name: str, profile: Profile | None = None, warn: Warn = lambda _: None
+    text: str,
+    file_name: str,
+    profile: Profile | None = None,
+    warn: Warn = lambda _: None,
+    *,
+    plugin_profile: Profile | None = None,
 ) -> Spec | NotIntercepted:
     """Return the spec for a Pod manifest in YAML or JSON, or the reason why the pod is not intercepted.
 
-    ``profile`` overrides the pod's. ``warn`` gets each ignored setting. Raises SpecError if the manifest is invalid.
+    ``profile`` overrides the pod's, and ``plugin_profile`` does so only for a pod that has no spec of its own.
+    ``warn`` gets each ignored setting. Raises SpecError if the manifest is invalid.
     """
-    return pod_spec(parse_yaml(text, file_name, "Pod", convert_scalars=True), file_name, profile, warn)
+    pod = parse_yaml(text, file_name, "Pod", convert_scalars=True)
+    return pod_spec(pod, file_name, profile, warn, plugin_profile=plugin_profile)
 
 
 def pod_spec(
-    pod: Any, file_name: str, profile: Profile | None = None, warn: Warn = lambda _: None
+    pod: Any,
+    file_name: str,
+    profile: Profile | None = None,
+    warn: Warn = lambda _: None,
+    *,
+    plugin_profile: Profile | None = None,
 ) -> Spec | NotIntercepted:
     """Do the same as ``load_pod_spec`` for a parsed manifest. Each message starts with ``file_name``."""
 
@@ -88,7 +100,7 @@ def pod_spec(
         warn(f"{file_name}: {line}")
 
     spec = with_file_name(file_name, lambda: _explicit_spec(pod, profile, warn_with_file_name))
-    return spec or load_istio_pod(pod, file_name, profile, warn)
+    return spec or load_istio_pod(pod, file_name, profile or plugin_profile, warn)
 
 
 def _explicit_spec(pod: Any, profile: Profile | None, warn: Warn) -> Spec | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, with_container
+from meshnet.api.known_specs import SpecFinder
 from meshnet.api.verifier import Verifier
 from meshnet.core.kernel.netlink.sockets import listening_sockets
 from meshnet.core.kernel.netns import Namespace, namespace_ref, open_namespace, require_capabilities
@@ -21,9 +22,10 @@ from meshnet.diagnosis.observe.namespace import read_namespace
 from meshnet.diagnosis.packet import Packet
 from meshnet.diagnosis.packet_path import describe_trace
 from meshnet.diagnosis.pod import PodSettings
-from meshnet.host.user_files import File, SpecInput, as_spec
+from meshnet.host.user_files import File, SpecInput
 from meshnet.probe import trace as tracing
 from meshnet.probe.alignment import align
+from meshnet.probe.results import combine
 from meshnet.probe.trace import LivePacket, TraceResult
 from meshnet.probe.verify import Verification
 
@@ -32,8 +34,9 @@ _FILTER_HINT = "--filter takes a plain nft match such as 'tcp dport 80' (see PAY
 
 
 def verify(
-    spec: SpecInput,
+    spec: SpecInput | None = None,
     *,
+    pod: File | None = None,
     netns: File | None = None,
     pid: int | None = None,
     container: str | None = None,
@@ -41,21 +44,26 @@ def verify(
     backend: Backend = "auto",
     progress: Callable[[int, int], None] = lambda *_: None,
 ) -> Verification:
-    """Send test packets through a namespace, and return whether each one went where the spec predicts.
+    """Send test packets through a namespace, and return whether its traffic gets through as the spec says.
 
+    Without ``spec``, it comes from the ``pod``'s manifest, or else from the applied specs, or else from the rules.
     This works whether or not the application and the proxy are running. ``peer`` is the namespace to send inbound
     packets from, by default a temporary one. ``progress`` is called with (packets done, total).
 
-        result = meshnet.verify(spec, netns="pod")
-        assert result.ok, result
+        result = meshnet.verify(netns="pod")
+        assert result, result.answer
     """
     pid = with_container(netns, pid, container)
     arguments.check_choice("backend", backend, BACKENDS)
-    spec = as_spec(spec)
+    finder = SpecFinder(spec, pod)
     progress = as_callback("progress", progress)
     peer = _as_peer(peer)
     with Session(as_namespace_ref(netns, pid), backend) as session, _open_peer(peer) as peer_namespace:
-        return Verifier(session, spec, peer_namespace, progress).run()
+        known = finder.find(session)
+        result = combine(
+            {checked.name: Verifier(session, checked, peer_namespace, progress).run() for checked in known.specs}
+        )
+    return replace(result, spec_origin=known.origin, notices=(*known.notices, *result.notices))
 
 
 def trace(

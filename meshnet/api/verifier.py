@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from meshnet.checks.table import missed_clients
 from meshnet.core.compiler.intent.real_addresses import with_admitted
@@ -25,8 +24,10 @@ from meshnet.core.reconciler.kernel_support.early_demux import REMEDY
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.diagnosis.observe.namespace import read_namespace
+from meshnet.diagnosis.subject import rules_from_spec
 from meshnet.host import applied_specs, store
 from meshnet.host.health.supervised import connect_workers
+from meshnet.host.losses import Losses, find_losses
 from meshnet.host.probe_counts import record_probes
 from meshnet.probe.cases.clash import CLASH_PROBE, CLASH_PROBE_NEEDS
 from meshnet.probe.cases.subject import Subject, without_cgroups
@@ -36,15 +37,20 @@ from meshnet.probe.checks.later_packets import LaterPackets
 from meshnet.probe.checks.own_proxy import check_proxy, groups_with_rules
 from meshnet.probe.checks.replies import check_backend_routes, check_reply_links, check_return_path
 from meshnet.probe.checks.source_nat import check_source_nat
+from meshnet.probe.legs.leg import LegKind
+from meshnet.probe.legs.run import probe_legs
+from meshnet.probe.legs.scene import read_scene
 from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.live import UNREACHED, verify_by_tracing
-from meshnet.probe.proof import Proof
+from meshnet.probe.proof import Proof, failures_by_design
 from meshnet.probe.results import SkippedInterface
 from meshnet.probe.verify import ProbeResult, UntouchedRule, Verification
 from meshnet.probe.verify import verify as send_probes
 from meshnet.proxy.egress.dry_runs import DRY_RUN_VERSION
 
 NO_CLASH_RULES = "the rules against the port clash are missing, so some clients behind a NAT hang; run `meshnet apply`"
+SIMULATED_LEGS = (LegKind.CLIENT_TO_PROXY, LegKind.PROXY_TO_APPLICATION, LegKind.APPLICATION_TO_PROXY)
+LOOPBACK_DOWN = "lo is down, so no local connection works; run `ip link set lo up` in the namespace"
 NO_SEAL = "the rules have no kill switch, like those of 0.3.0, so packets can leak; run `meshnet apply`"
 
 
@@ -63,38 +69,97 @@ class Verifier:
         self._answered: set[ProbeResult] = set()  # the probes that needed a reply, unlike traced ones
         self._specs = self._active_specs()
         self._policy = compile_policy(self._specs, session.facts_of(self._specs))
-        self._subject = self._build_subject()
+        self._has_stand_ins = False
+        subject = replace(self._build_subject(), routing=spec.routing)
+        self._loaded, self._active = read_namespace(session.namespace)
+        routes = self._loaded.network.routes if self._loaded.network else ()
+        self._scene = read_scene(session.namespace, subject.interception or subject.intent.sidecar, routes)
+        self._subject = self._with_families_in_use(subject)
         self._drift = self._find_drift()
 
     def run(self) -> Verification:
+        """Send the first packet of each kind of flow, then test both directions, and then look for lost rules."""
         session = self._session
         counters_before = session.counters()
         installed_ids = find_rule_ids("\n".join(rule for *_, rule in counters_before))
+        has_clash_rules = any(rule_id.is_clash for rule_id in installed_ids)
+        self._note_older_rules(installed_ids)
+        if self._scene.is_loopback_down:
+            self._notices.append(LOOPBACK_DOWN)
+
+        first = self._probe_host() if self._subject.has_hosts else self._probe_pod(has_clash_rules)
+        first = self._without_istios_differences(first)
+        legs = self._probe_legs(first.probes)
+        replies = self._probe_replies()
+        clashes = self._probe_clashes(has_clash_rules)
+        later = self._probe_later_packets(has_clash_rules) if first.ok else Verification(())
+
+        self._notices += missed_clients(session, self._spec)
+        record_probes(session, counters_before)
+        untouched = [UntouchedRule(**rule) for rule in session.untouched_rules(counters_before)]
+        unproven = self._find_unproven(first.probes)
+        losses = self._find_losses()
+        return Verification(
+            probes=(*first.probes, *legs.probes, *replies, *clashes, *later.probes),
+            not_probed=(*first.not_probed, *legs.not_probed, *later.not_probed),
+            backend=session.backend,
+            rules_untouched=tuple(self._meant_for_probes(untouched)),
+            notices=tuple(self._notices),
+            rules_unproven=unproven,
+            rules_missing=tuple(rule_id for rule_id in losses.rule_ids if self._serves_spec(rule_id)),
+            routes_missing=losses.routes,
+            has_stand_ins=self._has_stand_ins,
+            has_untested_legs=legs.has_untested_legs,
+        )
+
+    def _note_older_rules(self, installed_ids: Collection[RuleId]) -> None:
+        """Name the groups of rules that an earlier release didn't write, or that this kernel can't load."""
         drifted_ids = find_rule_ids("\n".join(self._drift))
-        # Rules from 0.2.0 still pass, and so does a kernel that can't load the later ones.
         has_clash_rules = any(rule_id.is_clash for rule_id in installed_ids)
         if not has_clash_rules and any(rule_id.is_clash for rule_id in drifted_ids):
             self._notices.append(NO_CLASH_RULES)
         has_seal = any(rule_id.is_seal for rule_id in installed_ids)
-        if counters_before and not has_seal and any(rule_id.is_seal for rule_id in drifted_ids):
+        if installed_ids and not has_seal and any(rule_id.is_seal for rule_id in drifted_ids):
             self._notices.append(NO_SEAL)
-        result = self._probe_host() if self._subject.has_hosts else self._probe_pod(has_clash_rules)
-        probes = (*result.probes, *self._probe_replies(), *self._probe_clashes(has_clash_rules))
-        later = self._probe_later_packets(has_clash_rules) if result.ok else Verification(())
-        self._notices += missed_clients(session, self._spec)
-        record_probes(session, counters_before)
-        untouched = (UntouchedRule(**rule) for rule in session.untouched_rules(counters_before))
-        own = tuple(self._meant_for_probes(untouched))
-        unproven = self._find_unproven(result.probes)
-        return Verification(
-            (*probes, *later.probes),
-            (*result.not_probed, *later.not_probed),
-            session.backend,
-            own,
-            tuple(self._notices),
-            unproven,
-            self._find_missing(),
-        )
+
+    def _with_families_in_use(self, subject: Subject) -> Subject:
+        """Leave out a family in which a running pod has neither an address nor a listener of its proxy."""
+        if subject.has_hosts:
+            return subject
+        addressed = {attachment.family for attachment in self._scene.attachments}
+        for family in sorted(addressed.difference(subject.families)):
+            self._notices.append(f"the pod has an IPv{family} address, but its IPv{family} traffic is not intercepted")
+        in_use = tuple(family for family in subject.families if family in self._scene.families_in_use)
+        if self._scene.proxy_sockets and in_use:
+            return replace(subject, families=in_use)
+        return subject
+
+    def _probe_legs(self, first_packets: tuple[ProbeResult, ...]) -> Verification:
+        namespace = self._session.namespace
+        try:
+            result = probe_legs(
+                namespace, self._subject, self._scene, first_packets, self._loaded.rules, self._active.rule_numbers
+            )
+        except MeshnetError as error:  # for example without nftables, which the other probes may not need
+            return Verification((), (SkippedInterface("", error.message, "replies"),), has_untested_legs=True)
+        self._answered.update(probe for probe in result.probes if probe.leg in SIMULATED_LEGS)
+        return result
+
+    def _without_istios_differences(self, result: Verification) -> Verification:
+        """Turn failures that Istio's rules always have into a note. The legs tell whether they affect this proxy."""
+        spec = self._subject.interception
+        if result.ok or spec is None or spec.profile != "istio":
+            return result
+        compiled = rules_from_spec(spec, facts=self._session.facts).rules
+        routing = self._session.compile(self._specs).routing
+        failures = failures_by_design(result.probes, compiled, routing, self._subject.proxy_listeners())
+        known = [probe for probe in failures if not probe.flow.forwarded]  # no leg speaks for a guest
+        if known:
+            cases = dict.fromkeys(f"{probe.name} ({probe.observed} instead of {probe.predicted})" for probe in known)
+            self._notices.append(
+                f"known differences of Istio's rules (docs/background/profiles.md): {'; '.join(cases)}"
+            )
+        return replace(result, probes=tuple(probe for probe in result.probes if probe not in known))
 
     def _probe_later_packets(self, has_clash_rules: bool) -> Verification:
         """Probe a pod with whole connections. The istio profile has no rules for them, and a Host could take them."""
@@ -118,7 +183,7 @@ class Verifier:
         passed = {probe: probe in self._answered for probe in sent if probe.ok and not probe.blocked_by}
         clashes = {(probe.family, CLASH_PROBE_NEEDS) for probe in passed if probe.name == CLASH_PROBE}
         try:
-            loaded, _ = read_namespace(self._session.namespace)
+            loaded = self._loaded
             proof = Proof(loaded.rules, lambda rule: is_istio or bool(rule.id))
             proof.add_rules(self._proven_ids | clashes)
             sets = loaded.network.sets if loaded.network else ()
@@ -128,19 +193,14 @@ class Verifier:
             return ()
         return tuple(rule for rule in proof.unproven() if self._serves_spec(RuleId(rule.id)))
 
-    def _find_missing(self) -> tuple[str, ...]:
-        """Return the ids of lost rules. One that an earlier release or this kernel never loaded isn't lost."""
-        session = self._session
+    def _find_losses(self) -> Losses:
+        if not self._drift:
+            return Losses()
         try:
-            stored = store.read_store(session.namespace) if self._drift else None
+            stored = store.read_store(self._session.namespace)
         except StoreError:  # already reported
-            return ()
-        if stored is None or stored.backend != session.backend:
-            return ()
-        plans = session.compile(self._specs), session.installed_plan()
-        planned, installed = (Counter(find_rule_ids("\n".join(plan.rules()))) for plan in plans)
-        missing = planned - installed
-        return tuple(rule_id for rule_id in missing if rule_id.base in stored.rule_ids and self._serves_spec(rule_id))
+            return Losses()
+        return find_losses(self._session, self._specs, stored)
 
     def _serves_spec(self, rule_id: RuleId) -> bool:
         return rule_id.spec_name in ("", self._spec.name)
@@ -212,6 +272,7 @@ class Verifier:
                 missing.setdefault(stand_in.port, []).append(f"{stand_in.transport.upper()} over IPv{stand_in.family}")
         for port, kinds in sorted(missing.items()):
             detail = "" if len(kinds) == sum(port == key[2] for key in used) else f" for {', '.join(sorted(kinds))}"
+            self._has_stand_ins = True
             self._notices.append(f"no proxy listens on port {port}{detail}, so a test listener stood in")
         return self._with_dry_runs(result)
 
@@ -246,6 +307,9 @@ class Verifier:
     def _probe_pod(self, has_clash_rules: bool) -> Verification:
         subject = self._subject
         assert subject.interception is not None
+        self._has_stand_ins = bool(subject.proxy_listeners()) and not self._scene.proxy_sockets
+        if self._scene.proxy_sockets:
+            return self._trace(self._progress)[0]
         try:
             result = send_probes(
                 self._session.namespace,
@@ -255,13 +319,8 @@ class Verifier:
                 progress=self._progress,
                 with_clashes=has_clash_rules,
             )
-        except BusyError:  # a running server occupies the ports that the test needs, so use tracing instead
-            result, stand_ins = self._trace(self._progress)
-            running = "application" if stand_ins or not subject.proxy_listeners() else "proxy"
-            self._notices.append(
-                f"the {running} is running, so results come from tracing each packet through the rules"
-            )
-            return result
+        except BusyError:  # the application has a port that the test listeners need
+            return self._trace(self._progress)[0]
         self._answered.update(result.probes)
         try:
             return self._attribute_losses(result)
@@ -273,10 +332,8 @@ class Verifier:
         self, progress: Callable[[int, int], None] = lambda *_: None
     ) -> tuple[Verification, list[ListenerConfig]]:
         namespace = self._session.namespace
-        # A Host's probes don't depend on the order of the backends, and other programs may use any of them.
-        loaded, active = read_namespace(namespace, for_tracing=not self._subject.has_hosts)
-        rules = loaded.rules
-        numbers = active.rule_numbers
+        rules = self._loaded.rules
+        numbers = self._active.rule_numbers
         has_drift = bool(self._drift)
         return verify_by_tracing(
             namespace, self._subject, rules, numbers, peer=self._peer, progress=progress, has_drift=has_drift

@@ -14,7 +14,6 @@ import meshnet
 from meshnet.cli import output
 
 if TYPE_CHECKING:
-    from meshnet.core.model.host_spec import AnySpec
     from meshnet.diagnosis.packet import Packet
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.lab.testbed.servers import ProxyKind
@@ -309,15 +308,7 @@ def choose_sidecar(requested: ProxyKind | None) -> ProxyKind:
     return sidecar
 
 
-def applied_specs(options: dict[str, Any]) -> tuple[AnySpec, ...]:
-    """Return the specs of the namespace that ``options`` name. Raises UsageError if it has none."""
-    from meshnet.api.state import stored_specs
-
-    specs = stored_specs(netns=options["netns"], pid=options["pid"])
-    if not specs:
-        hint = "pass a SPEC. Only `meshnet apply`, `up` and the systemd service store their specs"
-        raise meshnet.UsageError("no spec is stored for this namespace", hint=hint)
-    return specs
+pod_manifest_option = click.option("--pod", metavar="FILE", help="Take the spec from a Pod manifest instead of SPEC.")
 
 
 def pop_packet(options: dict[str, Any]) -> Packet:

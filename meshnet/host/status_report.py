@@ -17,6 +17,7 @@ from meshnet.host.change_results import Difference
 from meshnet.host.proxy_counts import ProxyCounts, Routes, format_counts
 
 MAX_DIFFERENCES = 5
+MAX_ENTRY_LENGTH = 400
 MAX_BUSIEST = 10
 MAX_REFUSED = 30
 
@@ -96,14 +97,25 @@ class SpecStatus:
 
 @dataclass(frozen=True, slots=True)
 class UnstoredRules:
-    """Rules of meshnet whose spec is unknown, such as those of 0.2.0, meshnet-init or the CNI plugin."""
+    """Rules of meshnet without a stored spec, such as those of 0.2.0, meshnet-init or the CNI plugin.
+
+    ``summary`` and ``is_complete`` refer to the spec that the rules add up to. The latter is None if there is none.
+    """
 
     count: int
     proxies: tuple[ProxyStatus, ...]
+    summary: tuple[str, ...] = ()
+    is_complete: bool | None = None
 
     def __str__(self) -> str:
-        advice = "apply their spec with `meshnet apply` to store it, or check them with `meshnet diff SPEC`"
-        return "\n".join([f"{self.count} rules and routes have no stored spec: {advice}", *_proxy_lines(self.proxies)])
+        if self.is_complete is None:
+            advice = "apply their spec with `meshnet apply` to store it, or check them with `meshnet diff SPEC`"
+            title = f"{self.count} rules and routes have no stored spec: {advice}"
+        else:
+            state = "in sync" if self.is_complete else "DRIFTED"
+            title = f"a pod (Interception, read from its {self.count} rules and routes): {state}"
+        summary = [paragraph(line, "  ") for line in self.summary]
+        return "\n".join([title, *summary, *_proxy_lines(self.proxies)])
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,15 +177,21 @@ class Status:
         if self.seal:
             parts.append("\n".join(_seal_lines(self.seal)))
         if self.differences:
-            shown = [printable(str(difference), 120) for difference in self.differences[:MAX_DIFFERENCES]]
-            hidden = len(self.differences) - len(shown)
-            lines = [*shown, f"and {hidden:,} more differences"] if hidden else shown
-            parts.append(
-                "\n".join([*lines, "To restore the rules, apply one of the specs again, or run `meshnet watch`."])
-            )
+            parts.append("\n".join(self._difference_lines()))
         if self.unknown:
             parts.append(paragraph(self.unknown, "unknown: "))
         return "\n\n".join(parts) or f"nothing is applied to {self.namespace}"
+
+    def _difference_lines(self) -> Iterator[str]:
+        for difference in self.differences[:MAX_DIFFERENCES]:
+            label = "missing" if difference.missing else "unexpected"
+            yield f"{label}: {printable(difference.entry, MAX_ENTRY_LENGTH)}"
+        if len(self.differences) > MAX_DIFFERENCES:
+            yield f"and {len(self.differences) - MAX_DIFFERENCES:,} more differences"
+        if self.specs:
+            yield "To restore the rules, apply one of the specs again, or run `meshnet watch`."
+        else:
+            yield "To restore the rules, recreate the pod."
 
     def metrics(self) -> str:
         """Return the text that node_exporter's textfile collector reads. What is unknown has no sample."""

@@ -11,7 +11,7 @@ from meshnet.core.model.cidr import LOOPBACK, Family, format_address
 from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import CHAIN_PREFIX, COMMENT_PREFIX, NFT_TABLE
 from meshnet.core.model.observed.sockets import ListeningSocket
-from meshnet.core.model.text import printable
+from meshnet.core.model.text import MAX_DISPLAY_LENGTH, printable
 from meshnet.core.rules.extensions.connlabel import SetLabel
 from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.reject import Reject
@@ -30,10 +30,12 @@ class Stop:
     """How a probe was stopped.
 
     ``outcome`` is "dropped" or "rejected". ``firewall`` is the chain, if it is known to be another program's.
+    ``place`` describes the rule or the chain's policy.
     """
 
     outcome: str
     firewall: str = ""
+    place: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +147,7 @@ class Judge:
         return next((proxy.name for proxy in self.proxies if (proxy.transport, proxy.port) == key), f"port {port}")
 
     def _find_stop(self, family: Family, events: list[Event]) -> Stop | None:
-        stops = (_stop_at(self.rules[family], event) for event in events if not sink.is_own(event))
+        stops = (stop_at(self.rules[family], event) for event in events if not sink.is_own(event))
         return next(filter(None, stops), None)
 
 
@@ -176,17 +178,24 @@ def _is_own_capture(rules: RuleSet, matched: MatchedRule) -> bool:
     return _is_own(matched) and redirect_port(rules, (matched,)) is not None
 
 
-def _stop_at(rules: RuleSet, event: Event) -> Stop | None:
+def stop_at(rules: RuleSet, event: Event) -> Stop | None:
+    """Return how an event ends its packet, or None if the packet goes on."""
     name = event_table(rules, event)
     table = rules.table(name)
     chain = table.chain(event.chain) if table else None
+    chain_name = printable(f"{name} {event.chain}")
+    is_dropped = event.verdict == "DROP"  # iptables-legacy reports no verdict, so the rules are consulted too
     if chain is None or not 0 <= event.number <= len(chain.rules):
-        return Stop("dropped") if event.verdict == "DROP" else None
-    rule = chain.rules[event.number - 1] if event.number else None
-    firewall = "" if rule and rule.comment.startswith(COMMENT_PREFIX) else printable(f"{name} {chain.name}")
-    if rule and isinstance(final_target(rule), Reject):
-        return Stop("rejected", firewall)
-    drops = (
-        isinstance(final_target(rule), Drop) if rule else chain.policy == "DROP"
-    )  # iptables-legacy reports no verdict
-    return Stop("dropped", firewall) if drops or event.verdict == "DROP" else None
+        return Stop("dropped", place=chain_name) if is_dropped else None
+    if not event.number:
+        if is_dropped or chain.policy == "DROP":
+            return Stop("dropped", chain_name, f"the policy of {chain_name}")
+        return None
+    rule = chain.rules[event.number - 1]
+    firewall = "" if rule.comment.startswith(COMMENT_PREFIX) else chain_name
+    target = final_target(rule)
+    if not is_dropped and not isinstance(target, Reject | Drop):
+        return None
+    outcome = "rejected" if isinstance(target, Reject) else "dropped"
+    text = printable(rule.display_text, MAX_DISPLAY_LENGTH)
+    return Stop(outcome, firewall, f"rule {event.number} of {chain_name} ({text})")

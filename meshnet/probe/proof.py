@@ -7,7 +7,7 @@ probe without each rule on its path. A probe that the simulator can't reproduce 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -22,6 +22,7 @@ from meshnet.core.rules.extensions.verdicts import Jump
 from meshnet.core.rules.match import Match, PacketTest
 from meshnet.core.rules.packet import ACK, SYN, TCP, Packet, Sock
 from meshnet.core.rules.ruleset import Chain, Rule, RuleSet, Table
+from meshnet.probe.listen import ListenerConfig
 from meshnet.probe.results import ProbeResult, UntouchedRule
 from meshnet.simulate.walk import PacketResult, SimulatedNamespace
 
@@ -95,18 +96,8 @@ class Proof:
         self, probes: Mapping[ProbeResult, bool], routing: Collection[RoutingEntry], sets: tuple[IpSet, ...]
     ) -> None:
         """Count the rules that these probes need. Each maps to whether it also needed a reply."""
-        flows = [probe.flow for probe in probes]
-
-        @cache
-        def namespace(way_out: str) -> SimulatedNamespace:
-            return SimulatedNamespace(self._rule_sets, replace(_network(flows, way_out, routing), sets=sets))
-
-        main_interface = next((flow.interface for flow in flows if flow.interface != "lo"), "lo")
-        for probe, has_reply in probes.items():
-            flow = probe.flow
-            keeps_interface = flow.interface != "lo" and not flow.forwarded
-            way_out = flow.exit or (flow.interface if keeps_interface else main_interface)
-            self._add_probe(namespace(way_out), probe, has_reply)
+        for probe, namespace in _with_namespaces(probes, self._rule_sets, routing, sets):
+            self._add_probe(namespace, probe, probes[probe])
 
     def _add_probe(self, namespace: SimulatedNamespace, probe: ProbeResult, has_reply: bool) -> None:
         outcome, path = _simulate(namespace, probe.flow, has_reply)
@@ -126,6 +117,48 @@ class Proof:
         proven = {switch.place for switch in self._proven}
         by_place = {switch.place: switch.describe() for switch in self._switches if switch.place not in proven}
         return tuple(by_place.values())
+
+
+def failures_by_design(
+    probes: Collection[ProbeResult],
+    compiled: Sequence[RuleSet],
+    routing: Collection[RoutingEntry],
+    proxies: Sequence[ListenerConfig],
+) -> Iterator[ProbeResult]:
+    """Yield the failed probes that the spec's ``compiled`` rules treat just as the kernel's did."""
+    for probe, namespace in _with_namespaces(probes, compiled, routing, sets=()):
+        if probe.ok or probe.blocked_by:
+            continue
+        outcome, _ = _simulate(namespace, probe.flow, has_reply=True)
+        expected = {outcome.end, *(proxy.name for proxy in proxies if proxy.port == outcome.port)}
+        if not outcome.is_answered:
+            expected.add("dropped")
+        if probe.observed in expected:
+            yield probe
+
+
+def _with_namespaces(
+    probes: Collection[ProbeResult],
+    rule_sets: Sequence[RuleSet],
+    routing: Collection[RoutingEntry],
+    sets: tuple[IpSet, ...],
+) -> Iterator[tuple[ProbeResult, SimulatedNamespace]]:
+    """Yield each probe with a simulated namespace that routes it as the testbed did."""
+    flows = [probe.flow for probe in probes]
+
+    @cache
+    def namespace(way_out: str) -> SimulatedNamespace:
+        return SimulatedNamespace(rule_sets, replace(_network(flows, way_out, routing), sets=sets))
+
+    main_interface = next((flow.interface for flow in flows if flow.interface != "lo"), "lo")
+    for probe in probes:
+        flow = probe.flow
+        if flow.exit:
+            yield probe, namespace(flow.exit)
+        elif flow.interface == "lo" or flow.forwarded:
+            yield probe, namespace(main_interface)
+        else:
+            yield probe, namespace(flow.interface)
 
 
 def _simulate(namespace: SimulatedNamespace, flow: Flow, has_reply: bool) -> tuple[_Outcome, set[_Switch]]:

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.flow import Disposition, Flow
 from meshnet.core.model.layout import table
+from meshnet.core.model.rule_id import RuleId
+from meshnet.core.model.spec_origin import SpecOrigin
+from meshnet.probe.legs.leg import LegKind
+
+SYMPTOMS = {"direct": "traffic bypasses the proxy", "wrong-source": "the application sees the wrong address"}
+ONWARD_LEGS = (LegKind.PROXY_TO_APPLICATION, LegKind.RETURN_PATH)
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,6 +24,9 @@ class ProbeResult:
 
     ``blocked_by`` names the firewall's chain that stopped the probe. If a rule of a ``Host`` decides, ``spec`` is its
     name, and ``port`` the port of its proxy. For a dry run in meshnet's own proxy, ``route`` is what that should do.
+
+    A probe that tests both directions has a ``leg``, such as "client to proxy". If it passes, ``server_sees`` is the
+    client's address at the far end. If it fails, ``problem`` says which packet was lost, and where.
     """
 
     name: str
@@ -28,6 +38,9 @@ class ProbeResult:
     spec: str = ""
     port: int | None = None
     route: str = ""
+    leg: str = ""
+    server_sees: str = ""
+    problem: str = ""
 
     @property
     def family(self) -> Family:
@@ -68,8 +81,9 @@ class UntouchedRule:
 class Verification:
     """The result of ``verify``: the outcome of every probe, and the rules that no probe matched.
 
-    ``rules_unproven`` could be missing without failing a probe. ``rules_missing`` has the ids of the rules that
-    ``apply`` loaded, and that the kernel no longer has.
+    It is false if anything failed. ``rules_unproven`` could be missing without failing a probe. ``rules_missing`` has
+    the ids of the rules that the kernel has lost, and ``routes_missing`` the lost policy rules and routes.
+    ``has_stand_ins`` says that test listeners took the place of a proxy that isn't running.
     """
 
     probes: tuple[ProbeResult, ...]
@@ -79,50 +93,136 @@ class Verification:
     notices: tuple[str, ...] = ()
     rules_unproven: tuple[UntouchedRule, ...] = ()
     rules_missing: tuple[str, ...] = ()
+    routes_missing: tuple[str, ...] = ()
+    has_stand_ins: bool = False
+    has_untested_legs: bool = False
+    spec_origin: SpecOrigin = SpecOrigin.ARGUMENT
 
     @property
     def ok(self) -> bool:
-        """Whether something was tested, all of it behaved as predicted, and no rule is missing."""
-        return bool(self.probes) and all(probe.ok for probe in self.probes) and not self.rules_missing
+        """Whether something was tested, all of it behaved as predicted, and nothing is missing."""
+        return bool(self.probes) and not (self._failures() or self.rules_missing or self.routes_missing)
+
+    @property
+    def answer(self) -> str:
+        """One sentence that says whether traffic gets through, and which address the application sees."""
+        if not self.probes:
+            return "nothing was tested, because no rule of the spec can be probed here"
+        if failures := self._failures():
+            return _describe_failure(failures[0])
+        if not self.ok:
+            return "the probes get through, but a rule or route is missing, so other traffic may not"
+        if self.has_untested_legs:
+            return "first packets go where the spec says, but not all of their replies could be tested"
+        if not any(probe.leg for probe in self.probes):
+            return "traffic goes where the spec says"
+        verdict = "traffic gets through once the proxy runs" if self.has_stand_ins else "traffic gets through"
+        if address := self._address_seen():
+            return f"{verdict}, and the rules let the application see {address}"
+        return verdict
+
+    def __bool__(self) -> bool:
+        return self.ok
 
     def __str__(self) -> str:
         return self.text(verbose=True)
 
     def text(self, *, verbose: bool) -> str:
-        """Only ``verbose`` lists the probes that passed, and the rules that none matched or proves."""
-        failed = [probe for probe in self.probes if not probe.ok]
-        rows = []
-        listed_probes = self.probes if verbose else failed
-        for probe in listed_probes:
-            predicted = f"port {probe.port}" if probe.port else probe.route or probe.predicted
-            observed, verdict = (predicted, "yes") if probe.ok else (probe.observed, "NO")
-            rows.append((probe.name, f"IPv{probe.family}", predicted, observed, verdict))
-        lines = [table(("flow", "", "predicted", "observed", "ok"), rows), ""] if rows or verbose else []
-        for probe in failed:
-            port = f" on port {probe.port}" if probe.port else ""
-            place = f" in {probe.blocked_by}" if probe.blocked_by else ""
-            subject, expected = (probe.name, probe.route) if probe.route else (probe.flow, probe.predicted)
-            lines.append(f"failed: {subject}: expected {expected}{port}, got {probe.observed}{place}")
-            lines.append(f"        expected because of {probe.spec_field}{probe.spec and f' in {probe.spec}'}")
-        blocked = Counter(
-            (probe.blocked_by, probe.port is None) for probe in self.probes if probe.blocked_by and probe.ok
-        )
-        for (chain, is_direct), count in blocked.items():
-            start = "not intercepted" if is_direct else "intercepted on the temporary interface"
-            lines.append(f"{start}, but blocked by the firewall in {chain}: {count} of the probes")
+        """Return the report. Only ``verbose`` lists the probes that passed, and the rules that none proves."""
+        failures = self._failures()
+        lines = [f"ok: {self.answer}" if self.ok else f"failed: {self.answer}"]
+        listed = self.probes if verbose else [probe for probe in failures if not probe.leg]
+        if listed:
+            lines += ["", table(("flow", "", "predicted", "observed", "ok"), list(map(_row, listed))), ""]
+        for probe in failures:
+            lines += _failure_lines(probe)
+        lines += self._firewall_lines()
         lines += [f"not probed: {skipped}" for skipped in self.not_probed]
         if verbose:
             lines += [f"rule not exercised: {rule}" for rule in self.rules_untouched]
             lines += [f"rule not proven: {rule}" for rule in self.rules_unproven]
-        if self.rules_unproven:
-            hint = "" if verbose else ", which -v lists"
-            lines.append(f"no probe proves {len(self.rules_unproven)} of the kernel's rules{hint}")
-        if not self.probes:
-            return "\n".join([*lines, "failed: nothing was tested, because no rule of the spec can be probed here"])
-        passed = len(self.probes) - len(failed)
-        lines.append(f"{passed} of {len(self.probes)} probes behaved as the spec predicts")
-        if self.rules_missing:
-            first, *others = self.rules_missing
-            rules = f"the rule {first}" + (f" and {len(others)} more" if others else "")
-            lines.append(f"failed: the kernel has lost {rules}; apply the spec again")
+        if verbose and self.rules_unproven:
+            lines.append(f"{len(self.rules_unproven)} rules were checked for presence, but not with packets")
+        if self.probes:
+            passed = len(self.probes) - len(failures)
+            lines.append(f"{passed} of {len(self.probes)} probes behaved as the spec predicts")
+        lines += self._loss_lines()
         return "\n".join(lines)
+
+    def _failures(self) -> list[ProbeResult]:
+        """Return the failed probes. The legs come first, because they say the most."""
+        failures = [probe for probe in self.probes if not probe.ok]
+        return sorted(failures, key=lambda probe: not probe.leg)
+
+    def _address_seen(self) -> str:
+        onward = [probe for probe in self.probes if probe.leg in ONWARD_LEGS]
+        substitutes = dict.fromkeys(probe.server_sees for probe in onward if not probe.flow.transparent)
+        if substitutes:
+            return f"{' or '.join(substitutes)} instead of its client"
+        return "the client's address" if onward else ""
+
+    def _firewall_lines(self) -> Iterator[str]:
+        blocked = [probe for probe in self.probes if probe.blocked_by and probe.ok]
+        counts = Counter((probe.blocked_by, probe.port is None) for probe in blocked)
+        for (chain, is_direct), count in counts.items():
+            start = "not intercepted" if is_direct else "intercepted on the temporary interface"
+            yield f"{start}, but blocked by the firewall in {chain}: {count} of the probes"
+
+    def _loss_lines(self) -> Iterator[str]:
+        is_pod = self.spec_origin in (SpecOrigin.MANIFEST, SpecOrigin.RULES)
+        remedy = "recreate the pod" if is_pod else "apply the spec again"
+        for kind, lost in (("the rule {}", self.rules_missing), ("`{}`", self.routes_missing)):
+            if lost:
+                others = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
+                yield f"failed: the kernel has lost {kind.format(lost[0])}{others}; {remedy}"
+
+
+def _describe_failure(probe: ProbeResult) -> str:
+    if not probe.leg:
+        return "some traffic does not go where the spec says"
+    symptom = SYMPTOMS.get(probe.observed, "traffic does not get through")
+    return f"{symptom}: from {probe.leg}, {probe.problem}"
+
+
+def _row(probe: ProbeResult) -> tuple[str, ...]:
+    predicted = f"port {probe.port}" if probe.port else probe.route or probe.predicted
+    if probe.ok:
+        return probe.name, f"IPv{probe.family}", predicted, predicted, "yes"
+    return probe.name, f"IPv{probe.family}", predicted, probe.observed, "NO"
+
+
+def _failure_lines(probe: ProbeResult) -> Iterator[str]:
+    if probe.leg:
+        yield f"failed: {probe.leg}: {probe.flow}"
+        yield f"        {probe.problem}"
+        return
+    subject = probe.name if probe.route else probe.flow
+    port = f" on port {probe.port}" if probe.port else ""
+    place = f" in {probe.blocked_by}" if probe.blocked_by else ""
+    spec = f" in {probe.spec}" if probe.spec else ""
+    yield f"failed: {subject}: expected {probe.route or probe.predicted}{port}, got {probe.observed}{place}"
+    yield f"        expected because of {probe.spec_field}{spec}"
+
+
+def combine(results: Mapping[str, Verification]) -> Verification:
+    """Return one result for several specs. A note names each spec that the others' probes would hide as untested."""
+    parts = list(results.values())
+    if len(parts) == 1:
+        return parts[0]
+    notices = [notice for part in parts for notice in part.notices]
+    notices += [f"nothing of {name} was tested" for name, part in results.items() if not part.probes]
+    counts = Counter(rule for part in parts for rule in part.rules_unproven)
+    # A rule that the specs share is proven if the probes of any of them need it.
+    unproven = (rule for rule, count in counts.items() if RuleId(rule.id).spec_name or count == len(parts))
+    return replace(
+        parts[0],
+        probes=tuple(probe for part in parts for probe in part.probes),
+        not_probed=tuple(dict.fromkeys(skipped for part in parts for skipped in part.not_probed)),
+        rules_untouched=tuple(rule for part in parts for rule in part.rules_untouched),
+        rules_unproven=tuple(unproven),
+        rules_missing=tuple(dict.fromkeys(rule_id for part in parts for rule_id in part.rules_missing)),
+        routes_missing=tuple(dict.fromkeys(route for part in parts for route in part.routes_missing)),
+        has_stand_ins=any(part.has_stand_ins for part in parts),
+        has_untested_legs=any(part.has_untested_legs for part in parts),
+        notices=tuple(dict.fromkeys(notices)),
+    )

@@ -6,7 +6,6 @@ The probes end in a ``sink``, so neither a running proxy nor a real host sees th
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import zip_longest
@@ -20,7 +19,7 @@ from meshnet.probe.trace import IDLE_TIMEOUT_SECONDS
 from meshnet.probe.traffic import craft, sink
 from meshnet.probe.traffic.client import ProbeClient
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import ProbeResult, source_ports
+from meshnet.probe.verify import ProbeResult
 
 BATCH_SIZE = 64
 """How many packets to trace at once. Each causes about ten events, and the kernel drops events if its buffer fills."""
@@ -41,7 +40,7 @@ def trace_probes(
     ``progress`` is called with (probes done, total).
     """
     results: dict[tuple[Flow, str], ProbeResult] = {}
-    ports = source_ports(time.time(), {listener.port for listener in judge.sockets})
+    ports = testbed.client_ports()
     # Policy rules can't tell forwarded probes apart that differ only in their exit, so each exit has a round.
     rounds: dict[tuple[Family, int], list[Probe]] = {}
     for probe in probes:

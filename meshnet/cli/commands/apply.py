@@ -14,11 +14,11 @@ from meshnet.cli import output
 from meshnet.cli.commands import confirm
 from meshnet.cli.options import (
     SECONDS,
-    applied_specs,
     backend_option,
     netns_options,
     optional_spec_argument,
     output_option,
+    pod_manifest_option,
     spec_argument,
     with_options,
 )
@@ -104,12 +104,15 @@ def _await_confirmation(
 
 @click.command()
 @optional_spec_argument
+@pod_manifest_option
 @netns_options
 @backend_option
 @click.option("-v", "--verbose", is_flag=True, help="Say which backend is used.")
 @output_option
 def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) -> int:
-    """Show the differences between SPEC and a network namespace. The default is the applied specs.
+    """Show the differences between SPEC and a network namespace.
+
+    Without SPEC or --pod, diff uses the applied specs, or else the spec that a pod's rules add up to.
 
     Lines that start with + are missing from the namespace, and lines that start with - should not be there. The other
     applied specs stay, as with `apply`. The exit code is 1 if there are differences, and 3 if the rules can't be read.
@@ -119,8 +122,7 @@ def diff(spec: str | None, verbose: bool, output_format: str, **options: Any) ->
       meshnet diff
       meshnet diff pod.yaml --netns pod
     """
-    # Every diff covers the other applied specs, so one of them stands for all.
-    changes = meshnet.diff(applied_specs(options)[0] if spec is None else spec, **options)
+    changes = meshnet.diff(spec, **options)
     _print_notices(changes, verbose=verbose)
     output.print_result(
         changes,

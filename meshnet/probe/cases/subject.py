@@ -12,9 +12,10 @@ from meshnet.core.compiler.meaning import predict, predict_intent
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.captures import Capture
 from meshnet.core.model.cidr import Family
+from meshnet.core.model.flow import Flow, Prediction
 from meshnet.core.model.intent import Intent
 from meshnet.core.model.names import is_mac
-from meshnet.core.model.spec import Interfaces, Spec
+from meshnet.core.model.spec import Interfaces, Routing, Spec
 from meshnet.core.model.value import replace
 from meshnet.probe.cases.captures import capture_probes, client_interfaces, exit_interfaces
 from meshnet.probe.cases.flows import Probe, generate_probes
@@ -56,6 +57,7 @@ class Subject:
     has_hosts: bool = False
     proxy_ports: tuple[tuple[str, int], ...] = ()
     live_intent: Intent | None = None  # with the addresses that are admitted now
+    routing: Routing = Routing()  # of this spec alone
 
     @property
     def servers(self) -> list[str]:
@@ -98,14 +100,18 @@ class Subject:
         host_name = "" if self.interception else self.name
         return stray_probes(probes, partial(predict_intent, self.intent), host_name)
 
+    def predict(self, flow: Flow, layout: NetworkLayout) -> Prediction:
+        """Return what the specs do with a flow of this process."""
+        if self.interception and not self.has_hosts:
+            return predict(self.interception, _in_own_cgroup(flow, layout))
+        return predict_intent(self.intent, _in_own_cgroup(flow, layout))
+
     def _is_admitted(self, probe: Probe) -> bool:
         """Return whether the result depends on an entry that can expire at any time."""
         return self.live_intent is not None and predict_intent(self.live_intent, probe.flow) != probe.predicted
 
     def _beside_hosts(self, probe: Probe, layout: NetworkLayout) -> Probe:
-        flow = probe.flow
-        if flow.direction == "out" and flow.cgroup is None:
-            flow = replace(flow, cgroup=layout.own_cgroup)
+        flow = _in_own_cgroup(probe.flow, layout)
         return with_fields(probe, flow=flow, predicted=predict_intent(self.intent, flow))
 
     def proxy_listeners(self) -> list[ListenerConfig]:
@@ -122,3 +128,9 @@ class Subject:
                     config = ListenerConfig(capture.role, family, transport, capture.port, capture.action == "tproxy")
                     configs[family, transport, capture.port] = config
         return list(configs.values())
+
+
+def _in_own_cgroup(flow: Flow, layout: NetworkLayout) -> Flow:
+    if flow.direction == "out" and flow.cgroup is None:
+        return replace(flow, cgroup=layout.own_cgroup)
+    return flow

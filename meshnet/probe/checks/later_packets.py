@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -24,7 +23,7 @@ from meshnet.probe.traffic import connections
 from meshnet.probe.traffic.client import open_as_sender
 from meshnet.probe.traffic.connections import ConnectionFault
 from meshnet.probe.traffic.network import ProbeTestbed
-from meshnet.probe.verify import probe_result, source_ports
+from meshnet.probe.verify import probe_result
 
 LEFT_ALONE = Prediction("direct", "enrol")
 
@@ -41,7 +40,7 @@ class LaterPackets:
         self._spec = testbed.spec
         self._has_clash_rules = has_clash_rules
         self._has_drift = has_drift
-        self._ports = source_ports(time.time(), set())
+        self._ports = testbed.client_ports()
         self._low_ports = clash_ports()
         self.results: list[ProbeResult] = []
         self.skipped: list[SkippedInterface] = []

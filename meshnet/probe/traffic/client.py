@@ -5,19 +5,22 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import select
 import socket
 import struct
 from collections.abc import Sequence
 
 from meshnet.core.kernel import libc
-from meshnet.core.model.cidr import LOOPBACK, format_address
+from meshnet.core.kernel.packet_headers import Segment
+from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, format_address
 from meshnet.core.model.errors import PermissionMissing
 from meshnet.core.model.flow import Flow
-from meshnet.probe.listen import ADDRESS_FAMILY, make_transparent
+from meshnet.probe.listen import ADDRESS_FAMILY, IP_PKTINFO, make_transparent
 from meshnet.probe.traffic.cgroup_socket import open_in_cgroup, own_cgroup
-from meshnet.probe.traffic.craft import DNS_QUERY, stray_segment
+from meshnet.probe.traffic.craft import DNS_QUERY, segment_bytes, stray_segment
 
 SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM, "icmp": socket.SOCK_RAW}
+RAW_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 ICMP_PROTOCOLS = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
 IPV6_AUTOFLOWLABEL = 70
 
@@ -87,12 +90,39 @@ class ProbeClient:
             return self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
         return True
 
+    def send_when_connected(self, payload: bytes, seconds: float) -> bool:
+        """Send data as soon as the TCP handshake completes. Return False if it fails or takes too long."""
+        poller = select.poll()
+        poller.register(self.socket, select.POLLOUT)
+        poller.poll(seconds * 1000)
+        try:
+            self.socket.send(payload, socket.MSG_NOSIGNAL)
+        except OSError:
+            return False
+        return True
+
     def close(self) -> None:
         self.socket.close()
 
 
+def send_raw(sender: Flow, segment: Segment) -> None:
+    """Send one packet with the owner, cgroup and mark of ``sender``. Raises OSError if it has no route."""
+    family = segment.family
+    source = segment.source.to_bytes(ADDRESS_BITS[family] // 8)
+    with open_as_sender(sender, is_stray=True) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("=I", sender.mark))
+        make_transparent(sock, family)
+        # Before Linux 5.17, a raw socket can't bind to another host's address, but it can name one for a packet.
+        if family == 4:
+            packet_info = socket.SOL_IP, IP_PKTINFO, struct.pack("=I4s4x", 0, source)
+        else:
+            packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, struct.pack("=16sI", source, 0)
+        with contextlib.suppress(PermissionError):  # a rule has dropped it, which the trace shows
+            sock.sendmsg([segment_bytes(segment)], [packet_info], 0, (format_address(family, segment.destination), 0))
+
+
 def open_as_sender(flow: Flow, *, is_stray: bool = False) -> socket.socket:
-    """Return a socket in the current namespace that has the flow's owner and cgroup."""
+    """Return a socket in the current namespace that has the flow's owner and cgroup. ``is_stray`` makes it raw."""
     if flow.cgroup is None or flow.cgroup == own_cgroup():
         sock = _create_socket_as_owner(flow, is_stray=is_stray)
     else:
@@ -123,7 +153,7 @@ def _create_socket_as_owner(flow: Flow, *, is_stray: bool = False) -> socket.soc
         _set_filesystem_id("gid", flow.gid)
         _set_filesystem_id("uid", flow.uid)
         if is_stray:
-            return socket.socket(ADDRESS_FAMILY[flow.family], socket.SOCK_RAW, socket.IPPROTO_TCP)
+            return socket.socket(ADDRESS_FAMILY[flow.family], socket.SOCK_RAW, RAW_PROTOCOLS[flow.transport])
         protocol = ICMP_PROTOCOLS[flow.family] if flow.transport == "icmp" else 0
         return socket.socket(ADDRESS_FAMILY[flow.family], SOCKET_TYPES[flow.transport] | socket.SOCK_NONBLOCK, protocol)
     finally:

@@ -23,6 +23,7 @@ DNS_QUERY = dns_message.build_query("probe.meshnet", dns_message.A)
 INITIAL_SEQUENCE = 1000
 NO_MAC = "00:00:00:00:00:00"
 MAX_DESCRIPTION_LENGTH = 300
+TRANSPORT_OFFSET = {4: 34, 6: 54}  # the Ethernet and IP headers
 
 
 def _import_scapy() -> Any:
@@ -76,6 +77,23 @@ def reset_packet(received: Segment, macs: tuple[str, str]) -> bytes:
     sequence = 0 if is_syn else INITIAL_SEQUENCE + 1  # for a SYN-ACK, continue from the SYN that meshnet sent
     transport_layer = inet.TCP(**ports, flags="RA", seq=sequence, ack=received.sequence + 1)
     return _build_frame(received.family, received.destination, received.source, macs, transport_layer)
+
+
+def segment_frame(segment: Segment, macs: tuple[str, str]) -> bytes:
+    """Build the frame of a TCP segment, or of a datagram with a DNS query. ``macs`` is (source, destination)."""
+    inet, _, _ = _import_scapy()
+    ports = {"sport": segment.source_port, "dport": segment.port}
+    if segment.transport == "udp":
+        transport_layer = inet.UDP(**ports) / DNS_QUERY
+    else:
+        header = inet.TCP(**ports, flags=segment.flag_bits, seq=segment.sequence, ack=segment.acknowledged)
+        transport_layer = header / segment.payload
+    return _build_frame(segment.family, segment.source, segment.destination, macs, transport_layer)
+
+
+def segment_bytes(segment: Segment) -> bytes:
+    """Build the same for a raw socket, which adds the IP header itself."""
+    return segment_frame(segment, (NO_MAC, NO_MAC))[TRANSPORT_OFFSET[segment.family] :]
 
 
 def _build_frame(family: Family, source: int, destination: int, macs: tuple[str, str], transport_layer: Any) -> bytes:

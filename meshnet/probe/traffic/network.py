@@ -7,6 +7,7 @@ when this process exits. After ``kill -9``, the probes' policy rules stay until 
 from __future__ import annotations
 
 import errno
+import secrets
 import socket
 import string
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from meshnet.core.kernel.netlink.interfaces import read_interfaces
 from meshnet.core.kernel.netns import Namespace
 from meshnet.core.model.cidr import ADDRESS_BITS, LOOPBACK, Family, format_address, parse_address
 from meshnet.core.model.errors import MeshnetError, ToolError, UsageError
+from meshnet.core.model.flow import Flow
 from meshnet.core.model.names import PROBE_NETWORKS, matches_interface
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.text import printable
@@ -36,6 +38,7 @@ VETH_BASES = {family: text.partition("/")[0] for family, text in PROBE_NETWORKS.
 
 INTERFACE_NAMES = ("mnprobe0", "xnprobe0", "qprobe0")
 STRICT_RP_FILTER = 1
+CLIENT_PORTS = range(20000, 65535)  # above those of the usual proxies. A policy rule can't name 65535
 PROBE_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6)
 
 
@@ -52,10 +55,10 @@ def _example_name(wildcard: str, patterns: tuple[str, ...]) -> str:
     return next((name for name in names if not matches_interface(narrower, name)), names[0])
 
 
-def _is_free(probe: Probe, port: int) -> bool:
+def _is_free(flow: Flow, port: int) -> bool:
     """Return whether none of the current namespace's own connections uses a port."""
-    socket_type = socket.SOCK_STREAM if probe.flow.transport == "tcp" else socket.SOCK_DGRAM
-    with socket.socket(ADDRESS_FAMILY[probe.flow.family], socket_type) as sock:
+    socket_type = socket.SOCK_STREAM if flow.transport == "tcp" else socket.SOCK_DGRAM
+    with socket.socket(ADDRESS_FAMILY[flow.family], socket_type) as sock:
         try:
             sock.bind(("", port))
         except OSError as error:
@@ -100,7 +103,7 @@ class ProbeTestbed:
             if self._existing_peer is None and 6 in self.families:
                 links.disable_ipv6_autoconf(self.peer)
             self.veths.append(
-                self._create_veth(self._unused_interface_name(), index=0)
+                self._create_veth(self.unused_interface_name(), index=0)
                 if self._existing_peer is None
                 else find_existing_veth(self.pod, self.peer, self.families)
             )
@@ -128,8 +131,8 @@ class ProbeTestbed:
             if veth.temporary:
                 links.delete_link(self.pod, veth.device)
         with self.pod.entered():
-            entries = (entry for family in self.families for entry in conntrack.list_entries(family, PROBE_PROTOCOLS))
-            conntrack.delete_entries(filter(self._is_from_probe, entries))
+            for family in self.families:
+                conntrack.delete_entries(self._probe_entries(family))
         self._policy_rules = set()
         self.veths = []
         if self._existing_peer is None:
@@ -160,6 +163,15 @@ class ProbeTestbed:
         flow = probe.flow
         return (flow.family, flow.exit if flow.direction == "in" else flow.interface) not in self.unrouted
 
+    def _probe_entries(self, family: Family) -> list[conntrack.Entry]:
+        addresses: list[int] = []
+        for veth in self.veths:
+            if veth.temporary:
+                addresses += (veth.link.pod[family], veth.link.peer[family], veth.link.remote_address[family])
+        ports = {port for _, (_, port), _ in self._senders}
+        candidates = conntrack.iter_entries(family, PROBE_PROTOCOLS, conntrack.mentioning(family, addresses, ports))
+        return list(filter(self._is_from_probe, candidates))
+
     def _is_from_probe(self, entry: conntrack.Entry) -> bool:
         family = entry.family
         source, destination = entry.original
@@ -173,15 +185,29 @@ class ProbeTestbed:
                 return True
         return False
 
+    def client_ports(self) -> Iterator[int]:
+        """Yield source ports, first those that the kernel won't give to a real connection while the probes run."""
+        first, last = map(int, links.read_sysctl(self.pod, "net.ipv4.ip_local_port_range").split())
+        first = max(first, CLIENT_PORTS.start)
+        after = min(max(last + 1, first), CLIENT_PORTS.stop)
+        for ports in (range(after, CLIENT_PORTS.stop), range(CLIENT_PORTS.start, first), range(first, after)):
+            start = secrets.randbelow(len(ports) + 1)  # a killed run may have left conntrack entries
+            yield from ports[start:]
+            yield from ports[:start]
+
+    def reserve(self, flow: Flow, ports: Iterator[int]) -> int:
+        """Return a free source port for a flow, whose conntrack entry is then deleted on exit."""
+        with self.pod.entered():
+            port = next((port for port in ports if _is_free(flow, port)), None)
+        if port is None:
+            raise UsageError("the namespace has no free source port for a probe", hint="try again when it is less busy")
+        self._senders.add((flow.family, (flow.source, port), flow.destination))
+        return port
+
     def prepare(self, probe: Probe, ports: Iterator[int]) -> int:
         """Return a free source port for a probe, and route that flow alone through the peer."""
+        port = self.reserve(probe.flow, ports)
         with self.pod.entered():
-            port = next((port for port in ports if _is_free(probe, port)), None)
-            if port is None:
-                raise UsageError(
-                    "the namespace has no free source port for a probe", hint="try again when it is less busy"
-                )
-            self._senders.add((probe.flow.family, (probe.flow.source, port), probe.flow.destination))
             for rule in set(self._required_rules(probe, port)) - self._policy_rules:
                 flow_routes.add_rule(*rule)
                 self._policy_rules.add(rule)
@@ -226,7 +252,7 @@ class ProbeTestbed:
         is_on_link = any(address in (link.pod[family], link.peer[family]) for link in self.layout.links)
         return not is_on_link and not LOOPBACK[family].contains(family, address)
 
-    def _unused_interface_name(self) -> str:
+    def unused_interface_name(self) -> str:
         """Return an interface name that is unused in the pod and matches no interface pattern in the spec."""
         patterns = (*self.spec.interfaces.exclude, *self._guests)
         existing = links.interface_names(self.pod)
@@ -274,7 +300,7 @@ class ProbeTestbed:
         is_strict = 4 in self.families and has_strict_rp_filter(self.pod, name)
         if is_strict and not matches_interface(self._clients, name):
             return "its strict rp_filter would drop the probes; pass a namespace on its link as --peer"
-        stand_in = self._unused_interface_name()
+        stand_in = self.unused_interface_name()
         veth = self._create_veth(stand_in, len(self.veths))
         try:
             links.pass_on_ingress(self.pod, stand_in, name)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Generator, Iterable
 
 from meshnet.core.kernel.netlink.client import (
     ACK,
@@ -121,6 +122,31 @@ def list_entries(family: Family, protocols: tuple[int, ...] = (TCP, UDP)) -> tup
             return ()
         raise kernel_error(error.errno or 0, "listing conntrack entries") from error
     return tuple(entry for body in bodies if (entry := _parse_entry(family, body, protocols)) is not None)
+
+
+def iter_entries(
+    family: Family, protocols: tuple[int, ...], may_match: Callable[[bytes], object] = bool
+) -> Generator[Entry, None, None]:
+    """Yield what ``list_entries`` returns. Parsing is slow, so ``may_match`` can rule out a raw message first."""
+    try:
+        with Netlink(NETFILTER, "conntrack entries") as netlink:
+            for body in filter(may_match, netlink.stream(GET, nfgenmsg(PROTOCOL_FAMILY[family]))):
+                if entry := _parse_entry(family, body, protocols):
+                    yield entry
+    except OSError as error:
+        if error.errno not in UNSUPPORTED_ERRNOS:
+            raise kernel_error(error.errno or 0, "listing conntrack entries") from error
+
+
+def mentioning(family: Family, addresses: Iterable[int], ports: Iterable[int]) -> Callable[[bytes], object]:
+    """Return a ``may_match`` for the entries that have one of these source addresses or ports in either direction."""
+    parts = [attribute(IP_SOURCE[family], address.to_bytes(ADDRESS_BITS[family] // 8)) for address in addresses]
+    numbers = b"|".join(re.escape(port.to_bytes(2)) for port in ports)
+    patterns = [re.escape(part) for part in parts]
+    for kind in (PROTO_SOURCE, PROTO_ICMP_ID[family]):
+        header = attribute(kind, bytes(2))[:4]
+        patterns.append(re.escape(header) + b"(?:" + (numbers or b"$") + b")")
+    return re.compile(b"|".join(patterns)).search
 
 
 def delete_entries(entries: Iterable[Entry]) -> int:

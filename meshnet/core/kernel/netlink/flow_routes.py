@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from meshnet.core.kernel.netlink import rtnetlink
 from meshnet.core.kernel.netlink.client import PROTOCOL_FAMILY, ROUTE, Netlink, attribute, kernel_error
@@ -16,6 +18,7 @@ from meshnet.core.model.routing import PolicyRule, Route, RoutingChange
 PROTOCOL = ROUTE_PROTOCOL + 1  # with the spec's own number, diff and cni repair would report these entries as drift
 PRIORITY = RULE_PRIORITY + 1  # marked packets must still take the spec's route
 TABLES = range(0x6D6E0000, 0x6D6E1000)
+DELETE_RULE = 33  # linux/rtnetlink.h
 
 
 def add_table(family: Family, table: int, interface: str, gateway: int | None) -> None:
@@ -47,16 +50,31 @@ def _port_range(attribute_type: int, first: int, last: int) -> bytes:
 
 def add_rule(family: Family, table: int, source: int, destination: int, selector: bytes) -> None:
     """Use ``table`` for packets between two addresses. An empty selector matches every protocol and port."""
+    _create(NEW_RULE, _encode_rule(family, table, source, destination, PRIORITY) + selector)
+
+
+@contextmanager
+def first_rule(family: Family, table: int, source: int, destination: int, selector: bytes) -> Iterator[None]:
+    """Keep a rule as ``add_rule`` makes it, but before those of other programs."""
+    body = _encode_rule(family, table, source, destination, priority=0) + selector
+    _create(NEW_RULE, body)
+    try:
+        yield
+    finally:
+        with Netlink(ROUTE, "routing") as netlink:
+            netlink.request(DELETE_RULE, 0, body)  # if this fails, ``clear`` reports it
+
+
+def _encode_rule(family: Family, table: int, source: int, destination: int, priority: int) -> bytes:
     bits = ADDRESS_BITS[family]
-    header = struct.pack("=BBB4xB4x", PROTOCOL_FAMILY[family], bits, bits, rtnetlink.FR_ACT_TO_TBL)
-    attributes = (
-        attribute(rtnetlink.FRA_SRC, source.to_bytes(bits // 8))
+    return (
+        struct.pack("=BBB4xB4x", PROTOCOL_FAMILY[family], bits, bits, rtnetlink.FR_ACT_TO_TBL)
+        + attribute(rtnetlink.FRA_SRC, source.to_bytes(bits // 8))
         + attribute(rtnetlink.FRA_DST, destination.to_bytes(bits // 8))
         + attribute(rtnetlink.FRA_TABLE, struct.pack("=I", table))
-        + attribute(rtnetlink.FRA_PRIORITY, struct.pack("=I", PRIORITY))
+        + attribute(rtnetlink.FRA_PRIORITY, struct.pack("=I", priority))
         + attribute(rtnetlink.FRA_PROTOCOL, bytes([PROTOCOL]))
     )
-    _create(NEW_RULE, header + attributes + selector)
 
 
 def clear() -> None:

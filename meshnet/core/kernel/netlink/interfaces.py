@@ -13,6 +13,7 @@ from meshnet.core.model.cidr import Family
 GET_LINK = 18
 IFINFOMSG_SIZE = 16
 IFF_UP = 1
+IFF_LOWER_UP = 0x10000
 NAME = 3
 MTU = 4
 LINK = 5
@@ -47,13 +48,23 @@ class Interface:
     mtu: int = 0
 
 
-def read_interfaces() -> tuple[Interface, ...]:
+def _dump_links() -> list[tuple[tuple[int, ...], dict[int, bytes]]]:
+    """Return the (index, flags) and the attributes of each interface."""
     try:
         with Netlink(ROUTE, "interfaces") as netlink:
             messages = netlink.dump(GET_LINK, bytes(IFINFOMSG_SIZE), repeat_until_stable=False)
     except OSError as error:
         raise kernel_error(error.errno or 0, "listing interfaces") from error
-    entries = [(struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
+    return [(struct.unpack_from("=4xiI", body), parse_attributes(body, IFINFOMSG_SIZE)) for body in messages]
+
+
+def connected_interfaces() -> set[str]:
+    """Return the names of the interfaces that are up and have a carrier."""
+    return {decode_string(attrs[NAME]) for (_, flags), attrs in _dump_links() if flags & IFF_LOWER_UP}
+
+
+def read_interfaces() -> tuple[Interface, ...]:
+    entries = _dump_links()
     names = {index: decode_string(attrs[NAME]) for (index, _), attrs in entries}
     hairpin_bridges = {int.from_bytes(attrs[MASTER], sys.byteorder) for _, attrs in entries if _is_hairpin_port(attrs)}
     interfaces = []

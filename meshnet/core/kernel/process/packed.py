@@ -2,6 +2,9 @@
 
 import sys
 
+IMAGE_PREFIX = "/opt/meshnet/venv"
+"""Where scripts/Containerfile installs meshnet."""
+
 EXTRAS_DIRECTORY = "/usr/local/lib/meshnet"
 """For optional packages that the system doesn't offer. scripts/pack/sitecustomize.py imports them from here."""
 

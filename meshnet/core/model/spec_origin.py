@@ -1,0 +1,12 @@
+"""``SpecOrigin``: where a command has found the spec that it checks."""
+
+from enum import StrEnum
+
+
+class SpecOrigin(StrEnum):
+    """A source of specs. ``meshnet-init`` and the CNI plugin store none, so their pods need the last two."""
+
+    ARGUMENT = "argument"
+    STORE = "store"
+    MANIFEST = "manifest"
+    RULES = "rules"

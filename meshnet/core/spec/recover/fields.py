@@ -1,0 +1,270 @@
+"""Read each field of a spec from the rules that it compiles to. The patterns cover the rule ids of both profiles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from meshnet.core.model import names
+from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family
+from meshnet.core.model.errors import UsageError
+from meshnet.core.model.observed.network import NetworkConfig
+from meshnet.core.model.ports import PortRange
+from meshnet.core.model.ranges import Ranges, merge_ranges, subtract_ranges
+from meshnet.core.model.routing import PolicyRule, Route, is_early_demux_marker
+from meshnet.core.model.spec import (
+    ALL,
+    Dns,
+    Groups,
+    IdRange,
+    Inbound,
+    InterfaceNetwork,
+    Interfaces,
+    Marks,
+    Nftables,
+    Outbound,
+    Passthrough,
+    Routing,
+    Sidecar,
+    Spec,
+    Transports,
+    UserExclusion,
+)
+from meshnet.core.model.value import replace
+from meshnet.core.rules.extensions.connmark import HasConnectionMark, SetConnectionMark
+from meshnet.core.rules.extensions.mark import HasMark, SetMark
+from meshnet.core.rules.extensions.protocol import Protocol
+from meshnet.core.rules.extensions.tproxy import Tproxy
+from meshnet.core.rules.ruleset import RuleSet
+from meshnet.core.spec.load import validate
+from meshnet.core.spec.recover import istio_ids
+from meshnet.core.spec.recover.selection import PodRule, Selection, unique
+
+MAX_IDS = 10_000
+"""A pod can write a rule for billions of groups, and a spec lists each."""
+
+ISTIO_RULES = ("nat.out.redirect", "nat.in.redirect", "nat.out.enter")
+HOST_RULES = ("*.rule:*", "*.capture.enter", "*.return-path.*", "*.gateway.*", "*.backend.*", "*.reply-link.*")
+
+
+def recover_spec(rule_sets: Sequence[RuleSet], network: NetworkConfig) -> Spec | None:
+    """Return the spec of a pod's rules, or None if neither meshnet nor istio-iptables wrote any.
+
+    Raises UsageError for the rules of a host, and a MeshnetError if the rules add up to no valid spec.
+    """
+    rules = Selection(_identify(rule_sets), {ipset.name: ipset for ipset in network.sets})
+    if not rules:
+        return None
+    if rules.select(*HOST_RULES):
+        raise UsageError("they do more than a sidecar's rules")
+    is_istio = bool(rules.select(*ISTIO_RULES))
+    routing: list[PolicyRule | Route] = [*network.policy_rules, *network.routes]
+    routing = [entry for entry in routing if entry.protocol == names.ROUTE_PROTOCOL]
+    sidecar = _sidecar(rules)
+    spec = Spec(
+        profile="istio" if is_istio else "meshnet",
+        families=_families(rules, routing),
+        sidecar=sidecar,
+        inbound=_inbound(rules, is_istio, routing),
+        outbound=_outbound(rules, sidecar),
+        dns=_dns(rules),
+        interfaces=_interfaces(rules, is_istio),
+        passthrough=_passthrough(rules),
+        marks=_marks(rules),
+        routing=next((Routing(entry.table) for entry in routing if not is_early_demux_marker(entry)), Routing()),
+        drop_invalid=bool(rules.select("*.in.guard.invalid", "*.in.invalid*")),
+        enrol="new-connections" if is_istio or rules.select("*.mid-stream") else "any-segment",
+        nftables=_nftables(rules),
+    )
+    return validate(spec)
+
+
+def _identify(rule_sets: Iterable[RuleSet]) -> tuple[PodRule, ...]:
+    """Return meshnet's rules, or else Istio's."""
+    own = []
+    istios = []
+    for rule_set in rule_sets:
+        for table in rule_set.tables:
+            for chain in table.chains:
+                for rule in chain.rules:
+                    if rule.id:
+                        own.append(PodRule(rule_set.family, table.name, rule.id, rule, bool(chain.policy)))
+                    elif rule_id := istio_ids.identify(table.name, chain.name, rule):
+                        istios.append(PodRule(rule_set.family, table.name, rule_id, rule, bool(chain.policy)))
+    if not own and any(entry.id in ISTIO_RULES for entry in istios):
+        return tuple(istios)
+    return tuple(own)
+
+
+def _families(rules: Selection, routing: Iterable[PolicyRule | Route]) -> tuple[Family, ...]:
+    # An inet table serves both families, so only the rules in its base chains tell which of them were meant.
+    families = {entry.family for entry in rules.rules if entry.is_hooked or not entry.table.startswith("inet ")}
+    families |= {entry.family for entry in routing if not is_early_demux_marker(entry)}
+    return tuple(sorted(families))
+
+
+def _nftables(rules: Selection) -> Nftables:
+    first = rules.rules[0]
+    if first.rule.id and first.table.startswith("inet "):
+        return Nftables(first.table.removeprefix("inet "))
+    return Nftables()
+
+
+def _sidecar(rules: Selection) -> Sidecar:
+    exemptions = rules.select("nat.out.sidecar.*", "*.own-pod.*", "*[.-][ug]id-*")
+    marks = rules.select("nat.out.sidecar.mark", "*.own-pod.mark", "raw.out.*.mark", "*.udp.*-mark").parts(HasMark)
+    mark = next((match.numbers[0] for match in marks), None)
+    return Sidecar(_ids(exemptions.owners("uid")), _ids(exemptions.owners("gid")), mark)
+
+
+def _inbound(rules: Selection, is_istio: bool, routing: Iterable[PolicyRule | Route]) -> Inbound:
+    is_tproxy = bool(rules.select("mangle.in.tproxy*", "mangle.in.udp.*", "mangle.in.source.*", "mangle.in.enter"))
+    capture = rules.select("*.in.capture", "*.in.established", "*.in.tproxy.capture", "*.in.redirect.capture")
+    is_active = bool(capture or rules.select("*.in.enter", "*.in.tproxy.[elrm]*", "*.in.redirect.enter"))
+    listeners = rules.select("*.in.redirect*", "*.in.tproxy*", "*.in.clash.open", "*.own-pod.rest-*").listeners()
+    validation = rules.select("nat.out.validation.*")
+    keeps_source = bool(rules.select("*.original-source.*", "mangle.out.udp.*"))
+    inbound = Inbound(
+        mode="tproxy" if is_tproxy else "redirect",
+        port=next(iter(listeners + validation.listeners()), Inbound().port),
+        ports=(capture.ports() or ALL) if is_active else (),
+        exclude_ports=rules.select("*.in.exclude.ports", "*.in.exclude.[0-9]*", "*.in.udp.ports").ports(),
+        exclude_sources=rules.select("*.in.exclude.sources", "*.in.udp.sources").cidrs(),
+        tunnel_port=_first_port(rules.select("*.in.exclude.tunnel", "nat.in.tunnel").ports()),
+        original_source=is_tproxy if is_istio else keeps_source,
+        own_pod=is_istio or bool(rules.select("*.own-pod.*")),
+        validation_port=_first_port(validation.ports()),
+    )
+    if _connects_to_loopback(inbound, rules, routing):
+        inbound = replace(inbound, connect_to="loopback")
+    return _with_udp(inbound, rules)
+
+
+def _connects_to_loopback(inbound: Inbound, rules: Selection, routing: Iterable[PolicyRule | Route]) -> bool:
+    if not inbound.may_have_localhost_endpoints:
+        return bool(rules.select("*.guard.*-localhost"))
+    # Istio's proxy gets those guards in any case, but then its policy rules name ports.
+    policy_rules = (entry for entry in routing if isinstance(entry, PolicyRule))
+    return any(rule.source == LOOPBACK[4] and not (rule.ports or rule.source_ports) for rule in policy_rules)
+
+
+def _with_udp(inbound: Inbound, rules: Selection) -> Inbound:
+    capture = rules.select("*.in.udp.capture*")
+    listeners = capture.listeners()
+    if not listeners:
+        return inbound
+    return replace(
+        inbound, udp_port=PortRange(listeners[0].first, listeners[-1].last), udp_ports=capture.ports() or ALL
+    )
+
+
+def _outbound(rules: Selection, sidecar: Sidecar) -> Outbound:
+    capture = rules.select("nat.out.capture.*", "nat.out.loopback.capture*", "nat.guest.capture.*")
+    loopback_ports = rules.select("nat.out.loopback.ports*")
+    redirects = rules.select("nat.out.redirect", "nat.*.capture.*", "nat.out.loopback.*")
+    udp_listeners = redirects.select("*-udp").listeners()
+    tcp_listeners = redirects.select("*.redirect", "*.all", "*.cidrs", "*.ports", "*.capture").listeners()
+    has_lost_capture = not (capture or loopback_ports) and bool(rules.select("nat.out.loopback.direct"))
+    exclusions = rules.select("nat.out.exclude.*", "mangle.self.exclude.*", "nat.out.group.*")
+    excluded_groups = _ids(exclusions.owners("gid"))
+    excluded_cidrs = exclusions.cidrs()
+    if not rules.rules[0].rule.id:  # in Istio's own rules, these exemptions look like exclusions
+        excluded_groups = tuple(gid for gid in excluded_groups if gid not in sidecar.gids)
+        excluded_cidrs = tuple(cidr for cidr in excluded_cidrs if not LOOPBACK[cidr.family].covers(cidr))
+    loopback_cidrs = rules.select("nat.out.loopback", "nat.out.loopback.application").cidrs()
+    return Outbound(
+        port=_first_port(tcp_listeners) or names.OUTBOUND_PORT,
+        udp_port=_first_port(udp_listeners),
+        cidrs=ALL if has_lost_capture or capture.select("*.all*") else capture.cidrs(),
+        exclude_cidrs=excluded_cidrs,
+        ports=capture.ports(),
+        exclude_ports=exclusions.select("*.ports*", "*.tcp-*", "*.udp-*").ports(),
+        groups=_intercepted_groups(rules),
+        exclude_groups=excluded_groups,
+        exclude_users=tuple(_user_exclusions(rules.select("nat.out.exclude.users-*"))),
+        loopback_cidr=next((cidr for cidr in loopback_cidrs if cidr.family == 4), LOCALHOST[4]),
+        loopback_ports=loopback_ports.ports(),
+        otherwise="reject" if rules.select("*.out.otherwise.*") else "direct",
+    )
+
+
+def _intercepted_groups(rules: Selection) -> Groups:
+    others = rules.select("*.out.groups.others")
+    if not others:
+        return ALL
+    if gaps := rules.select("*.out.groups.between").owners("gid"):
+        return _ids(subtract_ranges(merge_ranges(others.owners("gid")), merge_ranges(gaps)))
+    return _ids(others.owners("gid"))
+
+
+def _user_exclusions(rules: Selection) -> Iterator[UserExclusion]:
+    for name in unique(entry.id.removesuffix("-tcp").removesuffix("-udp") for entry in rules.rules):
+        exclusion = rules.select(name, f"{name}-???")
+        protocols = {match.name for match in exclusion.parts(Protocol)}
+        transport: Transports = "all"
+        if len(protocols) == 1:
+            transport = "tcp" if "tcp" in protocols else "udp"
+        uids = tuple(IdRange(first, last) for first, last in exclusion.owners("uid"))
+        yield UserExclusion(uids, exclusion.ports() or ALL, transport)
+
+
+def _dns(rules: Selection) -> Dns:
+    queries = rules.select("nat.*.dns.udp", "nat.*.dns.tcp", "raw.out.dns.query*")
+    if not queries:
+        return Dns()
+    resolvers = queries.cidrs()
+    port = _first_port(queries.listeners()) or names.DNS_PROXY_PORT
+    return Dns("resolvers" if resolvers else "all", port, resolvers)
+
+
+def _interfaces(rules: Selection, is_istio: bool) -> Interfaces:
+    excluded = rules.select("nat.*.guard.*", "*.out.guard.*", "*.interface.*").interfaces()
+    guests = rules.select("*.in.guest.*").interfaces()
+    networks: dict[str, InterfaceNetwork] = {}
+    for single in rules.select("*.in.network.*-done").each():
+        for name in single.interfaces():
+            earlier = networks[name].cidrs if name in networks else ()
+            networks[name] = InterfaceNetwork(name, unique(earlier + single.cidrs()))
+    # istio-iptables inserts the guests' rules at the top, which reverses them.
+    return Interfaces(excluded, guests[::-1] if is_istio else guests, tuple(networks.values()))
+
+
+def _passthrough(rules: Selection) -> Passthrough:
+    addresses = {cidr.family: cidr for cidr in rules.select("*.out.passthrough*").cidrs()}
+    default = Passthrough()
+    return Passthrough(addresses.get(4, default.ipv4), addresses.get(6, default.ipv6))
+
+
+def _marks(rules: Selection) -> Marks:
+    carriers = {
+        "inbound": rules.select("*.in.tproxy", "*.in.tproxy.[cm]*", "*source.*", "*.divert.*", "*.udp.[cr]*"),
+        "outbound": rules.select("*.own-pod.[ugs]id*", "*.tproxy.loopback", "*.guard.itself", "*.clash.mark"),
+        "connection": rules.select("*.out.otherwise.*"),
+    }
+    marks = Marks()
+    for match in rules.select("nat.out.sidecar.mark").parts(HasMark):
+        marks = replace(marks, mask=match.mask)
+    for field, selection in carriers.items():
+        for number, mask in islice(_mark_values(selection), 1):
+            marks = replace(marks, mask=mask, **{field: number})
+    return marks
+
+
+def _mark_values(rules: Selection) -> Iterator[tuple[int, int]]:
+    """Yield the number and the mask of each mark that the rules match or set."""
+    for part in rules.parts(object):
+        if isinstance(part, HasMark | HasConnectionMark):
+            yield part.numbers[0], part.mask
+        elif isinstance(part, SetMark | SetConnectionMark):
+            yield part.number, part.mask
+        elif isinstance(part, Tproxy) and part.mask:
+            yield part.mark, part.mask
+
+
+def _ids(ranges: Ranges) -> tuple[int, ...]:
+    numbers = (number for first, last in ranges for number in range(first, last + 1))
+    return unique(islice(numbers, MAX_IDS))
+
+
+def _first_port(ports: Sequence[PortRange]) -> int | None:
+    return ports[0].first if ports else None

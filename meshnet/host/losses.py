@@ -1,0 +1,113 @@
+"""Find the rules and routes that a namespace has lost. What an earlier release never wrote isn't lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from meshnet.core.kernel import localnet
+from meshnet.core.kernel.netlink.rtnetlink import read_routing
+from meshnet.core.model.cidr import LOOPBACK
+from meshnet.core.model.host_spec import AnySpec
+from meshnet.core.model.names import ROUTE_PROTOCOL
+from meshnet.core.model.plan import Plan, RoutingEntry
+from meshnet.core.model.routing import (
+    LocalAddress,
+    PolicyRule,
+    Route,
+    is_early_demux_marker,
+    is_table_marker,
+)
+from meshnet.core.model.rule_id import RuleId, find_rule_ids
+from meshnet.core.model.value import replace
+from meshnet.core.reconciler.session import Session
+from meshnet.host.store_format import Stored
+
+LOCALHOST_GUARDS = ("mangle.in.guard.to-localhost", "mangle.in.guard.from-localhost")
+
+
+@dataclass(frozen=True, slots=True)
+class Losses:
+    """The ids of the lost rules, and the lost policy rules, routes and addresses as ``ip`` shows them."""
+
+    rule_ids: tuple[RuleId, ...] = ()
+    routes: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.rule_ids or self.routes)
+
+
+def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> Losses:
+    """Compare the session's namespace with the specs."""
+    session.compile(specs)  # for the istio profile, this makes Istio's own rules count as installed
+    installed = session.installed_plan()
+    present = _count_ids(installed)
+    if not present and any(installed.rules()):  # istio-iptables wrote them, and only probes can judge them
+        return Losses()
+    known_ids = set(stored.rule_ids or present)
+    facts = session.facts
+    try:
+        session.facts = replace(
+            facts,
+            has_clash_modules=any(rule_id.is_clash for rule_id in known_ids),
+            serves_localhost_endpoints=not known_ids.isdisjoint(LOCALHOST_GUARDS),
+        )
+        plan = session.compile(specs)
+    finally:
+        session.facts = facts
+    absent = list(_count_ids(plan) - present)
+    if installed.backends not in ((), plan.backends):  # each backend has its own number of rules for a list
+        absent = [rule_id for rule_id in absent if rule_id.base not in present]
+    if stored.specs:
+        lost = [rule_id for rule_id in absent if rule_id.base in known_ids]
+    else:
+        lost = _without_newer_rules(absent, known_ids)
+    return Losses(tuple(lost), tuple(_lost_routing(plan, installed)))
+
+
+def _count_ids(plan: Plan) -> Counter[RuleId]:
+    return Counter(find_rule_ids("\n".join(plan.rules())))
+
+
+def _without_newer_rules(absent: list[RuleId], present: set[RuleId]) -> list[RuleId]:
+    """Leave out the kill switch if all of it is absent, as in the pods of 0.3.0."""
+    if any(rule_id.is_seal for rule_id in present):
+        return absent
+    return [rule_id for rule_id in absent if not rule_id.is_seal]
+
+
+def _lost_routing(plan: Plan, installed: Plan) -> Iterator[str]:
+    planned = {_essence(entry): entry for entry in plan.routing}
+    present = set(map(_essence, installed.routing))
+    older_forms = {_purpose(entry) for entry in present - planned.keys()}
+    for essence, entry in planned.items():
+        if essence in present or _purpose(essence) in older_forms or _is_dispensable(entry):
+            continue
+        yield f"ip -{entry.family} {entry.ip_object} {entry}"
+
+
+def _essence(entry: RoutingEntry) -> RoutingEntry:
+    """Return an entry without the parts that depend on the release, or on whether systemd runs."""
+    if isinstance(entry, PolicyRule):
+        return replace(entry, priority=0, protocol=0, message=b"")
+    if isinstance(entry, Route):
+        return replace(entry, protocol=0, next_hop=0, message=b"")
+    return entry
+
+
+def _purpose(entry: RoutingEntry) -> RoutingEntry:
+    """Return what a policy rule has in common with its form in earlier releases, which named no ports."""
+    if isinstance(entry, PolicyRule):
+        return replace(entry, source_ports=None, ports=None)
+    return entry
+
+
+def _is_dispensable(entry: RoutingEntry) -> bool:
+    """Return whether an entry is only a record, or something else does its job."""
+    if isinstance(entry, LocalAddress):
+        return str(entry.address) in read_routing(entry.family, ROUTE_PROTOCOL).loopback
+    if isinstance(entry, PolicyRule):
+        return entry.source == LOOPBACK[4] and localnet.is_enabled()  # as 0.1.0 did it
+    is_address_marker = entry.kind == "local" and entry.destination.is_single
+    return is_address_marker or is_early_demux_marker(entry) or is_table_marker(entry)

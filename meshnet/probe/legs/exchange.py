@@ -1,0 +1,324 @@
+"""Play one leg packet by packet, and say which packet is lost, and where."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+
+from meshnet.core.kernel.netlink import conntrack
+from meshnet.core.kernel.packet_headers import Segment
+from meshnet.core.model import value
+from meshnet.core.model.cidr import Family, format_address
+from meshnet.core.model.hostname import join_host_port
+from meshnet.core.model.observed.sockets import ListeningSocket
+from meshnet.core.model.text import printable
+from meshnet.core.rules.packet import ACK, RST, SYN
+from meshnet.probe.legs.checkpoints import Checkpoints, Hook, Sighting
+from meshnet.probe.legs.leg import Leg
+from meshnet.probe.legs.outside import Outside, Untestable
+from meshnet.probe.legs.scene import Identity, owner_of
+from meshnet.probe.listen import ListenerConfig
+from meshnet.probe.traffic import craft
+from meshnet.probe.traffic.client import ProbeClient, send_raw
+
+PUSH = 0x08
+SEQUENCE_SPACE = 1 << 32
+
+LOST_AFTER = {
+    Hook.PREROUTING: "is dropped by routing: it has no local route, or rp_filter or src_valid_mark refuses it",
+    Hook.OUTPUT: "has no route after the OUTPUT rules",
+    Hook.POSTROUTING: "is sent over lo, but does not arrive",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """What the legs of one family share. ``proxies`` are the listeners that the specs expect."""
+
+    outside: Outside
+    checkpoints: Checkpoints
+    listeners: Sequence[ListeningSocket]
+    proxies: Sequence[ListenerConfig]
+    proxy: Identity | None
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """One packet of an exchange, as messages name it."""
+
+    name: str
+    is_reply: bool = False
+    is_first: bool = False
+
+
+OPENINGS = {"tcp": Turn("SYN", is_first=True), "udp": Turn("datagram", is_first=True)}
+ANSWERS = {"tcp": Turn("SYN-ACK", is_reply=True), "udp": Turn("reply", is_reply=True)}
+REQUEST = Turn("request")
+RESPONSE = Turn("response", is_reply=True)
+
+
+@dataclass
+class Loss(Exception):
+    """A packet that didn't arrive as it should. ``fate`` continues a sentence such as "the SYN-ACK ..."."""
+
+    turn: Turn
+    fate: str
+    outcome: str = "dropped"
+    firewall: str = ""
+    is_unexplained: bool = False
+
+
+class Exchange:
+    """The packets of one leg, sent from the pod's namespace. ``port`` is the client's."""
+
+    def __init__(self, stage: Stage, leg: Leg, port: int) -> None:
+        self._stage = stage
+        self._checkpoints = stage.checkpoints
+        self._leg = leg
+        self._flow = flow = leg.flow
+        self._opening = Segment(flow.transport, flow.family, flow.source, flow.destination, port, flow.port)
+        self._client: ProbeClient | None = None
+        self._server: Identity | None = None  # None for another host
+        self._server_interface = ""
+        self._cleanup = ExitStack()
+
+    def play(self) -> str:
+        """Return the client's address as the server sees it. Raises Loss or Untestable."""
+        with self._cleanup:
+            arrival = self._open()
+            self._check_receiver(arrival)
+            client_address = format_address(self._flow.family, arrival.segment.source)
+            if self._leg.keeps_source and arrival.segment.source != self._flow.source:
+                raise Loss(self._first_turn, f"gets the source {client_address} from a NAT rule", "wrong-source")
+            received = arrival.segment
+            if arrival.is_leaving:
+                self._server_interface = arrival.exit
+                received = self._open_through_outlet(arrival)
+            if self._flow.transport == "tcp":
+                self._finish_tcp(received)
+            else:
+                self._finish_udp(received)
+        return client_address
+
+    @property
+    def _first_turn(self) -> Turn:
+        return OPENINGS[self._flow.transport]
+
+    def _open(self) -> Sighting:
+        """Send the first packet, and return where it ends."""
+        self._checkpoints.reset()
+        if self._leg.has_local_client:
+            self._client = ProbeClient(self._flow, self._opening.source_port)
+            self._cleanup.callback(self._client.close)
+            if self._client.error and not self._checkpoints.has_packets():
+                raise Loss(self._first_turn, f"cannot be sent: {self._client.error}", f"not sent: {self._client.error}")
+        else:
+            self._send_as_client(replace(self._opening, flag_bits=SYN, sequence=craft.INITIAL_SEQUENCE))
+        arrival = self._follow(self._first_turn, _is_opening)[-1]
+        if self._flow.transport == "tcp" and arrival.is_delivered:
+            self._cleanup.callback(self._reset, arrival.segment)
+        return arrival
+
+    def _open_through_outlet(self, departure: Sighting) -> Segment:
+        """Send the first packet again, to a temporary link. Conntrack keeps an entry only if its packet leaves."""
+        outside = self._stage.outside
+        if departure.exit == outside.outlet:
+            return departure.segment
+        self._cleanup.close()
+        with outside.detour(self._flow, self._opening.source_port), suppress(Loss):
+            departure = self._open()
+        if departure.exit != outside.outlet:
+            raise Untestable("another program's rule keeps the probe from the temporary interface")
+        return departure.segment
+
+    def _check_receiver(self, arrival: Sighting) -> None:
+        """Raise Loss unless the first packet has reached the right listener or link."""
+        leg = self._leg
+        segment = arrival.segment
+        if arrival.is_leaving and leg.has_local_server:
+            raise Loss(self._first_turn, f"leaves by {printable(arrival.exit)} instead of being delivered", "direct")
+        if arrival.is_leaving:
+            self._check_exit(self._first_turn, arrival)
+            return
+        tproxy_port = self._checkpoints.tproxy_port()
+        port = tproxy_port or segment.port
+        is_translated = (segment.destination, segment.port) != (self._flow.destination, self._flow.port)
+        if leg.proxy_ports is None:
+            is_right = leg.has_local_server and not tproxy_port and not is_translated
+        elif tproxy_port and not is_translated:
+            is_right = leg.proxy_ports.covers(tproxy_port)
+        else:
+            port = segment.port
+            is_right = leg.proxy_ports.covers(port)
+        if not is_right:
+            raise self._misdelivery(port, segment)
+        self._server = self._find_server(port, None if tproxy_port else segment.destination)
+        if is_translated and segment.transport == "tcp" and not self._has_default_zone():
+            raise Loss(self._first_turn, "is in another conntrack zone, where the proxy can't find its destination")
+
+    def _misdelivery(self, port: int, segment: Segment) -> Loss:
+        for proxy in self._stage.proxies:
+            if (proxy.transport, proxy.port) == (segment.transport, port):
+                return Loss(self._first_turn, f"is sent to the proxy's port {port} instead", proxy.name)
+        receiver = _endpoint(segment.family, segment.destination, port)
+        if self._leg.proxy_ports:
+            return Loss(self._first_turn, f"bypasses the proxy, and is delivered to {receiver}", "direct")
+        return Loss(self._first_turn, f"is delivered to {receiver} on this host instead", "redirected")
+
+    def _find_server(self, port: int, address: int | None) -> Identity:
+        """Return who answers on a port. Without an address, TPROXY chooses the listener, which must be transparent."""
+        flow = self._flow
+        for listener in self._stage.listeners:
+            if (listener.transport, listener.port) != (flow.transport, port) or flow.family not in listener.families:
+                continue
+            is_suitable = listener.transparent if address is None else listener.address in (None, address)
+            if is_suitable and self._leg.proxy_ports:
+                return self._stage.proxy or owner_of(listener)
+            if is_suitable:
+                return owner_of(listener)
+        if address is None:
+            raise Loss(self._first_turn, f"is dropped, because port {port} has no transparent listener")
+        receiver = _endpoint(flow.family, address, port)
+        raise Loss(self._first_turn, f"is refused, because nothing listens on {receiver}", "rejected")
+
+    def _has_default_zone(self) -> bool:
+        """Return whether SO_ORIGINAL_DST would find the connection. 0.2.0 gave DNS a zone, and needs no destination."""
+        if self._leg.predicted.disposition == "dns-proxy":
+            return True
+        return conntrack.reply_ends(self._flow.family, socket.IPPROTO_TCP, _ends(self._opening)) is not None
+
+    def _finish_udp(self, received: Segment) -> None:
+        turn = ANSWERS["udp"]
+        self._checkpoints.reset()
+        try:
+            self._send_as_server(_reversed(received))
+        except OSError as error:
+            raise Loss(turn, f"cannot be sent: {error.strerror}") from error
+        self._check_reply(turn, self._follow(turn, _is_opening)[-1])
+
+    def _finish_tcp(self, syn: Segment) -> None:
+        turn = ANSWERS["tcp"]
+        client_next = _after(syn)
+        from_server = replace(_reversed(syn), acknowledged=client_next)
+        if self._server is None:
+            self._send_as_server(replace(from_server, flag_bits=SYN | ACK, sequence=craft.INITIAL_SEQUENCE))
+        path = self._follow(turn, lambda segment: segment.acknowledged == client_next)
+        if path[-1].segment.flag_bits & RST:
+            raise Loss(self._first_turn, "is answered with a reset", "rejected")
+        self._check_reply(turn, path[-1])
+        server_next = _after(path[-1].segment)
+        if self._server:
+            self._server = self._server._replace(mark=path[0].mark)  # with tcp_fwmark_accept, that of the SYN
+
+        self._send_request(_with_data(self._opening, client_next, server_next), syn)
+        self._send_response(_with_data(from_server, server_next, client_next))
+
+    def _send_request(self, request: Segment, syn: Segment) -> None:
+        if self._client is None:
+            self._send_as_client(request)
+        elif not self._client.send_when_connected(request.payload, self._checkpoints.patience):
+            self._raise_stop(REQUEST)
+            raise Loss(ANSWERS["tcp"], "arrives, but the connection is not established", is_unexplained=True)
+        end = self._follow(REQUEST, lambda segment: _is_same_data(segment, request))[-1]
+        is_like_syn = end.is_delivered and _ends(end.segment) == _ends(syn)
+        if not (is_like_syn if self._leg.has_local_server else end.is_leaving):
+            raise Loss(REQUEST, "does not go where its SYN went")
+
+    def _send_response(self, response: Segment) -> None:
+        try:
+            self._send_as_server(response)
+        except OSError:  # a raw socket is routed without its ports, and the SYN-ACK has already proven the route
+            return
+        end = self._follow(RESPONSE, lambda segment: _is_same_data(segment, response))[-1]
+        if self._leg.has_local_client or end.is_delivered:
+            self._check_reply(RESPONSE, end)
+
+    def _reset(self, syn: Segment) -> None:
+        """End the handshake, or else the listener would repeat its SYN-ACK when the checkpoints are gone."""
+        with suppress(OSError):
+            self._send_as_client(replace(self._opening, flag_bits=RST, sequence=_after(syn)))
+
+    def _check_reply(self, turn: Turn, end: Sighting) -> None:
+        """Raise Loss unless a reply has come back to the client, from the address that the client called."""
+        client = self._leg.kind.client
+        if self._leg.has_local_client and end.is_leaving:
+            raise Loss(turn, f"leaves by {printable(end.exit)} instead of going back to the {client}")
+        if not self._leg.has_local_client and end.is_delivered:
+            raise Loss(turn, f"has the mark {end.mark:#x} and is routed to this host, instead of back to the {client}")
+        if end.is_leaving:
+            self._check_exit(turn, end)
+        if _ends(end.segment) != _ends(_reversed(self._opening)):
+            source, destination = (_endpoint(self._flow.family, *pair) for pair in _ends(end.segment))
+            raise Loss(turn, f"goes from {source} to {destination}, so the {client} does not recognise it")
+
+    def _check_exit(self, turn: Turn, end: Sighting) -> None:
+        exits = self._leg.exits
+        if exits and end.exit not in exits:
+            raise Loss(turn, f"leaves by {printable(end.exit)} instead of {printable(exits[0])}")
+
+    def _follow(self, turn: Turn, is_wanted: Callable[[Segment], bool]) -> list[Sighting]:
+        """Return the sightings of a packet up to a socket or a link. Raises Loss if it doesn't get that far."""
+        path = self._checkpoints.follow(is_wanted)
+        if path and (path[-1].is_delivered or path[-1].is_leaving):
+            return path
+        tproxy_port = self._checkpoints.tproxy_port()
+        if turn.is_first and tproxy_port:
+            self._find_server(tproxy_port, None)
+        self._raise_stop(turn)
+        if path:
+            fate = LOST_AFTER[path[-1].hook]
+        elif turn.is_reply and self._server:
+            client = format_address(self._flow.family, self._flow.source)
+            fate = f"is never sent: there is no route back to {client}, or the listener's queue is full"
+        else:
+            fate = f"does not get past {printable(self._flow.interface)}, which is down or has an ingress filter"
+        raise Loss(turn, fate, is_unexplained=True)
+
+    def _raise_stop(self, turn: Turn) -> None:
+        if stop := self._checkpoints.find_stop():
+            raise Loss(turn, f"is {stop.outcome} by {stop.place}", stop.outcome, stop.firewall)
+
+    def _send_as_client(self, segment: Segment) -> None:
+        if self._leg.has_local_client:
+            send_raw(self._flow, segment)
+        else:
+            self._stage.outside.inject(self._flow.interface, segment, self._flow.mac)
+
+    def _send_as_server(self, segment: Segment) -> None:
+        if self._server is None:
+            self._stage.outside.inject(self._server_interface, segment)
+        else:
+            sender = self._server.sending(value.replace(self._flow, cgroup=None))
+            send_raw(sender, segment)
+
+
+def _is_opening(segment: Segment) -> bool:
+    return segment.transport == "udp" or segment.flag_bits & (SYN | ACK) == SYN
+
+
+def _with_data(segment: Segment, sequence: int, acknowledged: int) -> Segment:
+    return replace(segment, flag_bits=PUSH | ACK, sequence=sequence, acknowledged=acknowledged, payload=b"?")
+
+
+def _is_same_data(segment: Segment, data: Segment) -> bool:
+    return bool(segment.flag_bits & PUSH) and segment.sequence == data.sequence
+
+
+def _after(handshake: Segment) -> int:
+    return (handshake.sequence + 1) % SEQUENCE_SPACE
+
+
+def _ends(segment: Segment) -> conntrack.Ends:
+    return (segment.source, segment.source_port), (segment.destination, segment.port)
+
+
+def _reversed(segment: Segment) -> Segment:
+    return Segment(
+        segment.transport, segment.family, segment.destination, segment.source, segment.port, segment.source_port
+    )
+
+
+def _endpoint(family: Family, address: int, port: int) -> str:
+    return join_host_port(format_address(family, address), port)

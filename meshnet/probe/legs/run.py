@@ -1,0 +1,179 @@
+"""Set up the listeners and checkpoints for a list of legs, play them, and collect the results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+
+from meshnet.core.kernel import links
+from meshnet.core.kernel.netfilter.tracing import RuleNumbers, Tracer
+from meshnet.core.kernel.netns import Namespace
+from meshnet.core.model.cidr import Family
+from meshnet.core.model.errors import BusyError, ToolError
+from meshnet.core.model.observed.sockets import ListeningSocket
+from meshnet.core.rules.ruleset import RuleSet
+from meshnet.probe.cases.flows import Probe
+from meshnet.probe.cases.layout import NetworkLayout
+from meshnet.probe.cases.subject import Subject
+from meshnet.probe.legs import of_host
+from meshnet.probe.legs.checkpoints import Checkpoints, checkpoint_rules
+from meshnet.probe.legs.exchange import Exchange, Loss, Stage
+from meshnet.probe.legs.leg import Leg, LegKind
+from meshnet.probe.legs.of_pod import pod_legs
+from meshnet.probe.legs.outside import Outside, Untestable
+from meshnet.probe.legs.scene import Scene
+from meshnet.probe.listen import ListenerConfig, Listeners
+from meshnet.probe.results import ProbeResult, SkippedInterface, Verification
+from meshnet.probe.traffic import sink
+from meshnet.probe.traffic.network import ProbeTestbed
+from meshnet.probe.verify import probe_result
+
+PATIENCE_SECONDS = 0.25
+SHORT_PATIENCE_SECONDS = 0.06
+"""Once a leg has failed, the verdict no longer depends on the others."""
+
+
+@links.shared_handles()
+def probe_legs(
+    pod: Namespace,
+    subject: Subject,
+    scene: Scene,
+    first_packets: Sequence[ProbeResult],
+    rules: Sequence[RuleSet],
+    rule_numbers: Callable[[Family], RuleNumbers],
+) -> Verification:
+    """Choose and play the legs of a spec. Raises MeshnetError if the kernel lacks what that needs."""
+    with subject.testbed(pod, peer=None) as testbed, ExitStack() as cleanup:
+        legs = _choose_legs(subject, scene, first_packets, testbed.layout)
+        run = LegRun(testbed, Outside(testbed, cleanup), scene, subject)
+        by_family = {rule_set.family: rule_set for rule_set in rules}
+        for family in subject.families:
+            run.play(legs, by_family.get(family, RuleSet(family)), rule_numbers)
+    return Verification(tuple(run.results), tuple(dict.fromkeys(run.skipped)), has_untested_legs=bool(run.skipped))
+
+
+def _choose_legs(
+    subject: Subject, scene: Scene, first_packets: Sequence[ProbeResult], layout: NetworkLayout
+) -> list[Leg]:
+    predict = partial(subject.predict, layout=layout)
+    legs: list[Leg] = []
+    if subject.interception:
+        legs += pod_legs(subject.interception, scene, layout, predict)
+        first_packets = [probe for probe in first_packets if probe.flow.forwarded]  # those of the pod's guests
+    sidecar = subject.interception or subject.intent.sidecar
+    legs += of_host.intercepted_legs(sidecar, first_packets, layout, predict)
+    if subject.routing.return_path:
+        legs += of_host.return_path_legs(subject.intent, scene, layout, predict)
+    legs += of_host.reply_interface_legs(subject.routing.reply_interfaces, scene, layout, predict)
+    return legs
+
+
+class LegRun:
+    """Plays legs in a testbed with a temporary peer."""
+
+    def __init__(self, testbed: ProbeTestbed, outside: Outside, scene: Scene, subject: Subject) -> None:
+        self.results: list[ProbeResult] = []
+        self.skipped: list[SkippedInterface] = []
+        self._testbed = testbed
+        self._outside = outside
+        self._scene = scene
+        self._proxies = subject.proxy_listeners()
+        self._is_shared = subject.has_hosts
+        self._ports = testbed.client_ports()
+        self._failed: set[tuple[LegKind, Family, str]] = set()
+
+    def play(self, legs: Sequence[Leg], rules: RuleSet, rule_numbers: Callable[[Family], RuleNumbers]) -> None:
+        """Play the legs of the family of ``rules``. Raises ToolError if their packets can't be traced."""
+        family = rules.family
+        ports = {leg: (self._reserve(leg), self._reserve(leg)) for leg in legs if leg.flow.family == family}
+        if not ports:
+            return
+        with self._testbed.pod.entered(), ExitStack() as stack:
+            listeners = [*self._scene.listeners, *self._open_stand_ins(list(ports), stack)]
+            playable = self._add_checkpoints(family, ports, stack)
+            tracer = stack.enter_context(Tracer(family, None, None, rule_numbers(family)))
+            checkpoints = Checkpoints(tracer, rules, PATIENCE_SECONDS)
+            proxy = self._scene.proxy if self._testbed.spec.intercepts_anything else None
+            stage = Stage(self._outside, checkpoints, listeners, self._proxies, proxy)
+            for leg in playable:
+                if self._failed:
+                    checkpoints.patience = SHORT_PATIENCE_SECONDS
+                if _group(leg) not in self._failed:  # its other ports and clients would tell the same
+                    self._play_leg(stage, leg, ports[leg])
+
+    def _reserve(self, leg: Leg) -> int:
+        if leg.needs_route:
+            return self._testbed.prepare(self._as_probe(leg), self._ports)
+        return self._testbed.reserve(leg.flow, self._ports)
+
+    def _as_probe(self, leg: Leg) -> Probe:
+        return Probe(leg.name, leg.flow, leg.predicted, self._testbed.layout.index_of(leg.flow.interface))
+
+    def _open_stand_ins(self, legs: Sequence[Leg], stack: ExitStack) -> Iterator[ListeningSocket]:
+        """Open a test listener for each server that isn't running, and yield its description."""
+        family = legs[0].flow.family
+        configs = []
+        # A sidecar has all of its ports or none, so a missing one is a fault. A host may have several proxies.
+        if self._is_shared or not self._scene.proxy_sockets:
+            configs += [proxy for proxy in self._proxies if proxy.family == family]
+        for leg in legs:
+            if leg.has_local_server and not leg.proxy_ports and leg.flow.transport != "icmp":
+                configs.append(ListenerConfig("direct", family, leg.flow.transport, leg.flow.port))
+        taken = {(sock.transport, sock.port) for sock in self._scene.listeners if family in sock.families}
+        for config in dict.fromkeys(configs):
+            if (config.transport, config.port) in taken:
+                continue
+            with suppress(BusyError):  # the real server has just started
+                stack.enter_context(Listeners([config]))
+            yield ListeningSocket(config.transport, family, None, config.port, transparent=config.transparent)
+
+    def _add_checkpoints(self, family: Family, ports: dict[Leg, tuple[int, int]], stack: ExitStack) -> list[Leg]:
+        """Load the table, and return the legs that it can follow."""
+        clients = [(leg.flow.source, port) for leg, pair in ports.items() for port in pair]
+        outlet = self._testbed.layout.main.interface
+        arriving_udp = [leg for leg in ports if (leg.flow.direction, leg.flow.transport) == ("in", "udp")]
+        if arriving_udp:
+            with suppress(ToolError):
+                stack.enter_context(
+                    sink.probe_table(family, checkpoint_rules(family, clients, outlet, spoils_udp=True))
+                )
+                return list(ports)
+            self._skip(arriving_udp[0], "the kernel doesn't let nftables change a datagram here")
+        stack.enter_context(sink.probe_table(family, checkpoint_rules(family, clients, outlet, spoils_udp=False)))
+        return [leg for leg in ports if leg not in arriving_udp]
+
+    def _play_leg(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> None:
+        passed = replace(probe_result(self._as_probe(leg), leg.predicted.disposition), leg=leg.kind.value)
+        try:
+            self.results.append(replace(passed, server_sees=self._play_or_repeat(stage, leg, ports)))
+        except Untestable as error:
+            self._skip(leg, str(error))
+        except Loss as loss:
+            problem = f"the {loss.turn.name} {loss.fate}"
+            may_be_blocked = leg.may_be_blocked or (self._is_shared and not leg.has_local_server)
+            if may_be_blocked and loss.turn.is_first and loss.firewall:
+                self._skip(leg, problem)
+                return
+            outcome = "lost-reply" if loss.turn.is_reply else loss.outcome
+            if outcome == passed.predicted:
+                outcome = "misrouted"
+            self._failed.add(_group(leg))
+            self.results.append(replace(passed, observed=outcome, blocked_by=loss.firewall, problem=problem))
+
+    def _play_or_repeat(self, stage: Stage, leg: Leg, ports: tuple[int, int]) -> str:
+        """Play a leg. A busy kernel may lose a packet once, so a loss without a cause gets a second try."""
+        try:
+            return Exchange(stage, leg, ports[0]).play()
+        except Loss as loss:
+            if self._failed or not loss.is_unexplained:
+                raise
+        return Exchange(stage, leg, ports[1]).play()
+
+    def _skip(self, leg: Leg, reason: str) -> None:
+        self.skipped.append(SkippedInterface("", reason, f"{leg.kind} over {leg.flow.transport.upper()}"))
+
+
+def _group(leg: Leg) -> tuple[LegKind, Family, str]:
+    return leg.kind, leg.flow.family, leg.flow.transport
