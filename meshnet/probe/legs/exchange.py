@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.packet_headers import Segment
@@ -56,6 +57,8 @@ class Turn:
 OPENINGS = {"tcp": Turn("SYN", is_first=True), "udp": Turn("datagram", is_first=True)}
 ANSWERS = {"tcp": Turn("SYN-ACK", is_reply=True), "udp": Turn("reply", is_reply=True)}
 REQUEST = Turn("request")
+CLIENTS_ACK = Turn("handshake's last ACK")
+SERVERS_ACK = Turn("request's ACK", is_reply=True)
 RESPONSE = Turn("response", is_reply=True)
 
 
@@ -147,10 +150,7 @@ class Exchange:
         is_translated = (segment.destination, segment.port) != (self._flow.destination, self._flow.port)
         if leg.proxy_ports is None:
             is_right = leg.has_local_server and not tproxy_port and not is_translated
-        elif tproxy_port and not is_translated:
-            is_right = leg.proxy_ports.covers(tproxy_port)
         else:
-            port = segment.port
             is_right = leg.proxy_ports.covers(port)
         if not is_right:
             raise self._misdelivery(port, segment)
@@ -164,7 +164,7 @@ class Exchange:
                 return Loss(self._first_turn, f"is sent to the proxy's port {port} instead", proxy.name)
         receiver = _endpoint(segment.family, segment.destination, port)
         if self._leg.proxy_ports:
-            return Loss(self._first_turn, f"bypasses the proxy, and is delivered to {receiver}", "direct")
+            return Loss(self._first_turn, f"is delivered to {receiver} instead", "direct")
         return Loss(self._first_turn, f"is delivered to {receiver} on this host instead", "redirected")
 
     def _find_server(self, port: int, address: int | None) -> Identity:
@@ -212,28 +212,32 @@ class Exchange:
         if self._server:
             self._server = self._server._replace(mark=path[0].mark)  # with tcp_fwmark_accept, that of the SYN
 
-        self._send_request(_with_data(self._opening, client_next, server_next), syn)
-        self._send_response(_with_data(from_server, server_next, client_next))
+        request = _with_data(self._opening, client_next, server_next)
+        response = _with_data(from_server, server_next, _after(request))
+        self._send_request(request, syn)
+        self._send_reply(SERVERS_ACK, _without_data(response))
+        self._send_reply(RESPONSE, response)
 
     def _send_request(self, request: Segment, syn: Segment) -> None:
-        if self._client is None:
-            self._send_as_client(request)
-        elif not self._client.send_when_connected(request.payload, self._checkpoints.patience):
+        if self._client and not self._client.send_when_connected(request.payload, self._checkpoints.patience):
             self._raise_stop(REQUEST)
             raise Loss(ANSWERS["tcp"], "arrives, but the connection is not established", is_unexplained=True)
-        end = self._follow(REQUEST, lambda segment: _is_same_data(segment, request))[-1]
-        is_like_syn = end.is_delivered and _ends(end.segment) == _ends(syn)
-        if not (is_like_syn if self._leg.has_local_server else end.is_leaving):
-            raise Loss(REQUEST, "does not go where its SYN went")
+        for turn, segment in ((CLIENTS_ACK, _without_data(request)), (REQUEST, request)):
+            if self._client is None:
+                self._send_as_client(segment)
+            end = self._follow(turn, partial(_is_copy_of, segment))[-1]
+            is_like_syn = end.is_delivered and _ends(end.segment) == _ends(syn)
+            if not (is_like_syn if self._leg.has_local_server else end.is_leaving):
+                raise Loss(turn, "does not go where its SYN went")
 
-    def _send_response(self, response: Segment) -> None:
+    def _send_reply(self, turn: Turn, reply: Segment) -> None:
         try:
-            self._send_as_server(response)
+            self._send_as_server(reply)
         except OSError:  # a raw socket is routed without its ports, and the SYN-ACK has already proven the route
             return
-        end = self._follow(RESPONSE, lambda segment: _is_same_data(segment, response))[-1]
+        end = self._follow(turn, partial(_is_copy_of, reply))[-1]
         if self._leg.has_local_client or end.is_delivered:
-            self._check_reply(RESPONSE, end)
+            self._check_reply(turn, end)
 
     def _reset(self, syn: Segment) -> None:
         """End the handshake, or else the listener would repeat its SYN-ACK when the checkpoints are gone."""
@@ -302,12 +306,19 @@ def _with_data(segment: Segment, sequence: int, acknowledged: int) -> Segment:
     return replace(segment, flag_bits=PUSH | ACK, sequence=sequence, acknowledged=acknowledged, payload=b"?")
 
 
-def _is_same_data(segment: Segment, data: Segment) -> bool:
-    return bool(segment.flag_bits & PUSH) and segment.sequence == data.sequence
+def _without_data(segment: Segment) -> Segment:
+    return replace(segment, flag_bits=ACK, payload=b"")
 
 
-def _after(handshake: Segment) -> int:
-    return (handshake.sequence + 1) % SEQUENCE_SPACE
+def _is_copy_of(original: Segment, segment: Segment) -> bool:
+    """Return whether a traced segment is one that was sent. NAT may have changed its addresses and ports."""
+    has_same_flags = (segment.flag_bits ^ original.flag_bits) & (SYN | RST | PUSH | ACK) == 0
+    return has_same_flags and segment.sequence == original.sequence
+
+
+def _after(segment: Segment) -> int:
+    """Return the sequence number that follows a SYN, or one byte of data."""
+    return (segment.sequence + 1) % SEQUENCE_SPACE
 
 
 def _ends(segment: Segment) -> conntrack.Ends:

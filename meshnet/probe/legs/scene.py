@@ -10,7 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from meshnet.core.kernel.netlink import conntrack, rtnetlink
-from meshnet.core.kernel.netlink.interfaces import connected_interfaces
+from meshnet.core.kernel.netlink.interfaces import connected_interfaces, read_interfaces
 from meshnet.core.kernel.netlink.rtnetlink import InterfaceAddress
 from meshnet.core.kernel.netlink.sockets import listening_sockets, processes_in, read_connections
 from meshnet.core.kernel.netns import Namespace
@@ -109,13 +109,14 @@ def read_scene(namespace: Namespace, spec: Spec, routes: Sequence[Route]) -> Sce
     own: set[tuple[Family, int]] = set()
     with namespace.entered():
         running = connected_interfaces()
+        ports_of_bridges = {interface.name for interface in read_interfaces() if interface.master}
         for family in FAMILIES:
             addresses = rtnetlink.addresses(family)
             own.update((family, address.number) for address in addresses)
             recent = _recent_connections(family) if spec.intercepts_anything else []
             peers = {address for ends in recent for address, _ in ends if _is_peer(family, address, own)}
             called_ports += [port for _, (address, port) in recent if address in peers]
-            attachments += _attachments(_usable(addresses, running), routes, peers)
+            attachments += _attachments(_usable(addresses, running - ports_of_bridges), routes, peers)
     return Scene(
         tuple(attachments),
         listeners,

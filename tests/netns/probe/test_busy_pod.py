@@ -105,7 +105,7 @@ def test_verify_beside_an_application_without_a_proxy(pod, mode):
     with application:
         result = meshnet.verify(desired, netns=pod.name)
     assert result.ok, str(result)
-    assert "the application is running" in result.notices[0]
+    assert result.answer.startswith("traffic gets through once the proxy runs")
 
 
 def test_verify_takes_no_datagrams_from_a_running_server(pod):

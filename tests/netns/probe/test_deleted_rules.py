@@ -122,7 +122,8 @@ def test_a_running_proxy_gets_no_probe_and_fewer_rules_are_proven(namespace, bac
     before = snapshot(namespace)
     idle = meshnet.verify(desired, netns=namespace.ref.text)
     assert {rule.id for rule in idle.rules_unproven} <= set(UNNOTICEABLE)
-    assert f"no probe proves {len(idle.rules_unproven)} of the kernel's rules" in str(idle)
+    assert f"{len(idle.rules_unproven)} rules were checked for presence" in str(idle)
+    assert "presence" not in idle.text(verbose=False)
     with namespace.entered():
         servers = Listeners(one for family in (4, 6) for one in listener_configs(desired, family, [("tcp", 8080)]))
     with servers:

@@ -88,10 +88,12 @@ def test_return_path_is_checked_beside_a_running_proxy(host):
         assert failures(spec, host) == {}
         sh(host, "while ip rule del from 127.0.0.0/8; do :; done; ip -6 rule del fwmark 0x539/0xfff")
         lost = set(failures(spec, host))
+    legs = {(f"proxy to backend: {transport} port 19109", 6) for transport in ("TCP", "UDP")}
+    assert legs < lost
     assert {name for name, family in lost if family == 4} == {
         f"return path: proxy to loopback, over {transport}" for transport in ("TCP", "UDP")
     }
-    assert len(lost) == 2 + 6
+    assert len(lost) == 2 + 6 + len(legs)
 
 
 @pytest.mark.slow
@@ -223,12 +225,12 @@ def test_gateway_behind_a_firewall_that_drops_by_default(host, tool):
 
 
 @pytest.mark.slow
-def test_losses_that_cannot_be_traced_stay_failures(host):
+def test_a_firewall_in_another_backend_is_named(host):
     host, _ = host
     spec = applied(host, "front-proxy", "nftables")
     firewall(host, "legacy", "-A INPUT -p tcp --dport 15021 -j REJECT --reject-with tcp-reset")
     result = meshnet.verify(spec, netns=host.ref.text)
-    assert not result.ok and "cannot tell whether a firewall" in result.notices[0]
+    assert result.ok and "blocked by the firewall in" in str(result)
 
 
 @pytest.mark.slow

@@ -38,9 +38,10 @@ def test_report_lists_failures_and_skipped_interfaces() -> None:
         *(probe_result(probe, probe.predicted.disposition) for probe in probes[1:]),
     )
     untouched = (UntouchedRule(6, "nat", "nat.x", "-A MESHNET_OUT -j RETURN"),)
-    lines = str(
+    answer, _, *lines = str(
         Verification(results, (SkippedInterface("eth5", "already exists"),), "nftables", untouched)
     ).splitlines()
+    assert answer == "failed: some traffic does not go where the spec says"
     assert lines[0].split() == ["flow", "predicted", "observed", "ok"]
     assert lines[1].endswith("NO") and all(line.endswith("yes") for line in lines[2 : len(results) + 1])
     assert any(line.startswith("failed: in via mnprobe0") for line in lines)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 
 from meshnet.core.model import names
 from meshnet.core.model.cidr import LOCALHOST, LOOPBACK, Family
@@ -44,7 +45,8 @@ MAX_IDS = 10_000
 """A pod can write a rule for billions of groups, and a spec lists each."""
 
 ISTIO_RULES = ("nat.out.redirect", "nat.in.redirect", "nat.out.enter")
-HOST_RULES = ("*.rule:*", "*.capture.enter", "*.return-path.*", "*.gateway.*", "*.backend.*", "*.reply-link.*")
+HOST_RULES = ("*.rule:*", "*:cgroup-*", "*.in.capture.enter", "*.return-path.*", "*.backend.*", "*.reply-link.*")
+CHAIN_WITH_NAME = re.compile(r"(?:out|in)1_([a-z0-9_-]+)$")
 
 
 def recover_spec(rule_sets: Sequence[RuleSet], network: NetworkConfig) -> Spec | None:
@@ -61,17 +63,19 @@ def recover_spec(rule_sets: Sequence[RuleSet], network: NetworkConfig) -> Spec |
     routing: list[PolicyRule | Route] = [*network.policy_rules, *network.routes]
     routing = [entry for entry in routing if entry.protocol == names.ROUTE_PROTOCOL]
     sidecar = _sidecar(rules)
+    table = next((entry.table for entry in routing if not is_early_demux_marker(entry)), names.ROUTE_TABLE)
     spec = Spec(
+        name=_name(rules),
         profile="istio" if is_istio else "meshnet",
         families=_families(rules, routing),
         sidecar=sidecar,
         inbound=_inbound(rules, is_istio, routing),
-        outbound=_outbound(rules, sidecar),
+        outbound=_with_captures(_outbound(rules, sidecar), rules),
         dns=_dns(rules),
         interfaces=_interfaces(rules, is_istio),
         passthrough=_passthrough(rules),
         marks=_marks(rules),
-        routing=next((Routing(entry.table) for entry in routing if not is_early_demux_marker(entry)), Routing()),
+        routing=Routing(table),
         drop_invalid=bool(rules.select("*.in.guard.invalid", "*.in.invalid*")),
         enrol="new-connections" if is_istio or rules.select("*.mid-stream") else "any-segment",
         nftables=_nftables(rules),
@@ -88,12 +92,22 @@ def _identify(rule_sets: Iterable[RuleSet]) -> tuple[PodRule, ...]:
             for chain in table.chains:
                 for rule in chain.rules:
                     if rule.id:
-                        own.append(PodRule(rule_set.family, table.name, rule.id, rule, bool(chain.policy)))
+                        own.append(PodRule(rule_set.family, table.name, chain.name, rule.id, rule, bool(chain.policy)))
                     elif rule_id := istio_ids.identify(table.name, chain.name, rule):
-                        istios.append(PodRule(rule_set.family, table.name, rule_id, rule, bool(chain.policy)))
+                        istios.append(
+                            PodRule(rule_set.family, table.name, chain.name, rule_id, rule, bool(chain.policy))
+                        )
     if not own and any(entry.id in ISTIO_RULES for entry in istios):
         return tuple(istios)
     return tuple(own)
+
+
+def _name(rules: Selection) -> str:
+    """Return the spec's name as far as it matters, which is for the names of some chains."""
+    for entry in rules.rules:
+        if match := CHAIN_WITH_NAME.search(entry.chain.lower()):
+            return match[1].replace("_", "-").strip("-")
+    return Spec().name
 
 
 def _families(rules: Selection, routing: Iterable[PolicyRule | Route]) -> tuple[Family, ...]:
@@ -111,8 +125,10 @@ def _nftables(rules: Selection) -> Nftables:
 
 
 def _sidecar(rules: Selection) -> Sidecar:
-    exemptions = rules.select("nat.out.sidecar.*", "*.own-pod.*", "*[.-][ug]id-*")
-    marks = rules.select("nat.out.sidecar.mark", "*.own-pod.mark", "raw.out.*.mark", "*.udp.*-mark").parts(HasMark)
+    exemptions = rules.select("nat.out.sidecar.*", "*.own-pod.*", "*[.-][ug]id-*", "*.sidecar-[ug]ids")
+    marks = rules.select(
+        "nat.out.sidecar.mark", "*.own-pod.mark", "raw.out.*.mark", "*.udp.*-mark", "*.sidecar-mark"
+    ).parts(HasMark)
     mark = next((match.numbers[0] for match in marks), None)
     return Sidecar(_ids(exemptions.owners("uid")), _ids(exemptions.owners("gid")), mark)
 
@@ -129,7 +145,7 @@ def _inbound(rules: Selection, is_istio: bool, routing: Iterable[PolicyRule | Ro
         port=next(iter(listeners + validation.listeners()), Inbound().port),
         ports=(capture.ports() or ALL) if is_active else (),
         exclude_ports=rules.select("*.in.exclude.ports", "*.in.exclude.[0-9]*", "*.in.udp.ports").ports(),
-        exclude_sources=rules.select("*.in.exclude.sources", "*.in.udp.sources").cidrs(),
+        exclude_sources=rules.select("*.in.exclude.sources", "*.in.udp.sources").matched_cidrs(),
         tunnel_port=_first_port(rules.select("*.in.exclude.tunnel", "nat.in.tunnel").ports()),
         original_source=is_tproxy if is_istio else keeps_source,
         own_pod=is_istio or bool(rules.select("*.own-pod.*")),
@@ -165,26 +181,53 @@ def _outbound(rules: Selection, sidecar: Sidecar) -> Outbound:
     udp_listeners = redirects.select("*-udp").listeners()
     tcp_listeners = redirects.select("*.redirect", "*.all", "*.cidrs", "*.ports", "*.capture").listeners()
     has_lost_capture = not (capture or loopback_ports) and bool(rules.select("nat.out.loopback.direct"))
-    exclusions = rules.select("nat.out.exclude.*", "mangle.self.exclude.*", "nat.out.group.*")
+    exclusions = rules.select("nat.out.exclude.*", "*.guest.exclude.*", "mangle.self.exclude.*", "nat.out.group.*")
     excluded_groups = _ids(exclusions.owners("gid"))
-    excluded_cidrs = exclusions.cidrs()
+    excluded_cidrs = exclusions.select("*.cidr*").matched_cidrs()
     if not rules.rules[0].rule.id:  # in Istio's own rules, these exemptions look like exclusions
         excluded_groups = tuple(gid for gid in excluded_groups if gid not in sidecar.gids)
         excluded_cidrs = tuple(cidr for cidr in excluded_cidrs if not LOOPBACK[cidr.family].covers(cidr))
     loopback_cidrs = rules.select("nat.out.loopback", "nat.out.loopback.application").cidrs()
+    is_active = bool(redirects or rules.select("nat.out.sidecar.*", "*.out.otherwise.*"))
     return Outbound(
+        mode="redirect" if is_active else "none",
         port=_first_port(tcp_listeners) or names.OUTBOUND_PORT,
         udp_port=_first_port(udp_listeners),
-        cidrs=ALL if has_lost_capture or capture.select("*.all*") else capture.cidrs(),
+        cidrs=ALL if has_lost_capture or capture.select("*.all*") else capture.select("*.cidr*").matched_cidrs(),
         exclude_cidrs=excluded_cidrs,
         ports=capture.ports(),
         exclude_ports=exclusions.select("*.ports*", "*.tcp-*", "*.udp-*").ports(),
         groups=_intercepted_groups(rules),
         exclude_groups=excluded_groups,
-        exclude_users=tuple(_user_exclusions(rules.select("nat.out.exclude.users-*"))),
+        exclude_users=tuple(
+            _user_exclusions(rules.select("nat.out.exclude.users-*") or rules.select("*.self.exclude.users-*"))
+        ),
         loopback_cidr=next((cidr for cidr in loopback_cidrs if cidr.family == 4), LOCALHOST[4]),
         loopback_ports=loopback_ports.ports(),
-        otherwise="reject" if rules.select("*.out.otherwise.*") else "direct",
+        otherwise="reject" if rules.select("*.out.otherwise.*", "filter.out.reject.*") else "direct",
+    )
+
+
+def _with_captures(outbound: Outbound, rules: Selection) -> Outbound:
+    """Add the settings of a spec with TPROXY or ``users``, whose rules are named after its fields."""
+    listed = rules.select("*.out.outbound-*")
+    delivery = rules.select("*.in.gateway.deliver-*")
+    if not rules.select("*.out.capture.enter") and not listed and not delivery:
+        return outbound
+    capture = listed.select("*-cidrs", "*-ports", "*-loopbackPorts")
+    cidrs = capture.select("*-cidrs")
+    senders = capture or rules.select("nat.out.dns-capture")
+    ports = delivery or capture
+    return replace(
+        outbound,
+        mode="tproxy" if delivery else "redirect",
+        port=_first_port(ports.over("tcp").listeners()) or outbound.port,
+        udp_port=_first_port(ports.over("udp").listeners()),
+        cidrs=ALL if cidrs and not cidrs.cidrs() else cidrs.matched_cidrs(),
+        ports=capture.select("*-ports").ports(),
+        loopback_ports=capture.select("*-loopbackPorts").ports(),
+        users=tuple(IdRange(first, last) for first, last in senders.owners("uid")) or ALL,
+        groups=_ids(senders.owners("gid")) or ALL,
     )
 
 
@@ -209,10 +252,12 @@ def _user_exclusions(rules: Selection) -> Iterator[UserExclusion]:
 
 
 def _dns(rules: Selection) -> Dns:
-    queries = rules.select("nat.*.dns.udp", "nat.*.dns.tcp", "raw.out.dns.query*")
+    queries = rules.select("nat.*.dns.udp", "nat.*.dns.tcp", "raw.out.dns.query*", "nat.*.dns-capture")
     if not queries:
         return Dns()
     resolvers = queries.cidrs()
+    if not all(cidr.is_single for cidr in resolvers):  # all resolvers, in the ranges around the exclusions
+        resolvers = ()
     port = _first_port(queries.listeners()) or names.DNS_PROXY_PORT
     return Dns("resolvers" if resolvers else "all", port, resolvers)
 
@@ -230,7 +275,7 @@ def _interfaces(rules: Selection, is_istio: bool) -> Interfaces:
 
 
 def _passthrough(rules: Selection) -> Passthrough:
-    addresses = {cidr.family: cidr for cidr in rules.select("*.out.passthrough*").cidrs()}
+    addresses = {cidr.family: cidr for cidr in rules.select("*.out.passthrough*", "*-passthrough").cidrs()}
     default = Passthrough()
     return Passthrough(addresses.get(4, default.ipv4), addresses.get(6, default.ipv6))
 
@@ -238,16 +283,25 @@ def _passthrough(rules: Selection) -> Passthrough:
 def _marks(rules: Selection) -> Marks:
     carriers = {
         "inbound": rules.select("*.in.tproxy", "*.in.tproxy.[cm]*", "*source.*", "*.divert.*", "*.udp.[cr]*"),
-        "outbound": rules.select("*.own-pod.[ugs]id*", "*.tproxy.loopback", "*.guard.itself", "*.clash.mark"),
-        "connection": rules.select("*.out.otherwise.*"),
+        "outbound": rules.select(
+            "*.own-pod.[ugs]id*", "*.tproxy.loopback", "*.guard.itself", "*.clash.mark", "*.otherwise.*"
+        ),
+        "connection": rules.select("*.gateway.reroute", "*.select.out.*"),
     }
-    marks = Marks()
-    for match in rules.select("nat.out.sidecar.mark").parts(HasMark):
-        marks = replace(marks, mask=match.mask)
-    for field, selection in carriers.items():
-        for number, mask in islice(_mark_values(selection), 1):
-            marks = replace(marks, mask=mask, **{field: number})
-    return marks
+    mask = next((mask for _, mask in _mark_values(rules)), Marks().mask)
+    numbers = {
+        field: number for field, selection in carriers.items() for number, _ in islice(_mark_values(selection), 1)
+    }
+    for target in rules.select("*.gateway.reroute").parts(SetMark):
+        numbers["inbound"] = target.number
+    # A mark that no rule uses still needs a valid value.
+    taken = {number for number, _ in _mark_values(rules)}
+    lowest_bit = mask & -mask
+    for field in filterfalse(numbers.__contains__, carriers):
+        candidates = [getattr(Marks(), field), *(lowest_bit * factor for factor in range(1, 256))]
+        numbers[field] = next((number for number in candidates if number not in taken and not number & ~mask), 0)
+        taken.add(numbers[field])
+    return Marks(mask=mask, **numbers)
 
 
 def _mark_values(rules: Selection) -> Iterator[tuple[int, int]]:

@@ -74,7 +74,9 @@ def _output_name(rule: Rule) -> str:
     if _jump_target(rule) == "ISTIO_IN_REDIRECT":
         return "out.own-pod.sidecar"
     if _jump_target(rule) == "ISTIO_REDIRECT":
-        return "out.capture.listed" if kinds & {Address, Port} else "out.capture.all"
+        if Address in kinds:
+            return "out.capture.cidr"
+        return "out.capture.ports" if Port in kinds else "out.capture.all"
     if not isinstance(rule.target, Return) or Interface in kinds:
         return ""
     match rule.matches:

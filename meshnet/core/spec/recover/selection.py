@@ -19,6 +19,7 @@ from meshnet.core.rules.extensions.ipset import InSet
 from meshnet.core.rules.extensions.nat import Translate
 from meshnet.core.rules.extensions.owner import Owner
 from meshnet.core.rules.extensions.ports import Port
+from meshnet.core.rules.extensions.protocol import Protocol
 from meshnet.core.rules.extensions.tproxy import Tproxy
 from meshnet.core.rules.ruleset import Rule
 
@@ -26,10 +27,11 @@ T = TypeVar("T")
 
 
 class PodRule(NamedTuple):
-    """A rule of one family, with its id and the name of its table. It ``is_hooked`` in a base chain."""
+    """A rule of one family, with its id and the names of its table and chain. It ``is_hooked`` in a base chain."""
 
     family: Family
     table: str
+    chain: str
     id: RuleId
     rule: Rule
     is_hooked: bool
@@ -77,6 +79,18 @@ class Selection:
                 cidrs += _as_cidrs(single.rules[0].family, match.ranges)
         cidrs += [member.cidr for ipset in self._used_sets() for member in ipset.members if member.cidr]
         return unique(cidrs)
+
+    def matched_cidrs(self) -> tuple[Cidr, ...]:
+        """Return the same for the rules of a list of CIDRs. The rule for 0.0.0.0/0 has no match."""
+        cidrs: list[Cidr] = []
+        for single in self.each():
+            cidrs += single.cidrs() or [Cidr(single.rules[0].family, 0, 0)]
+        return unique(cidrs)
+
+    def over(self, transport: str) -> Selection:
+        """Return the rules for "tcp" or "udp"."""
+        chosen = [single for single in self.each() if transport in {match.name for match in single.parts(Protocol)}]
+        return replace(self, rules=tuple(single.rules[0] for single in chosen))
 
     def owners(self, field: str) -> Ranges:
         """Return the ranges of the field "uid" or "gid"."""

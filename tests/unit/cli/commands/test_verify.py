@@ -15,7 +15,7 @@ def test_failed_probe_exits_with_1(
     run_cli: Any, monkeypatch: pytest.MonkeyPatch, spec_file: str, observed: str, code: int
 ) -> None:
     def verify(spec: Any, *, progress: Any, **options: Any) -> Verification:
-        assert (spec.name, options["netns"], options["peer"]) == ("web", "pod", None)
+        assert (spec, options["netns"], options["peer"]) == (spec_file, "pod", None)
         progress(1, 1)
         probe = ProbeResult("inbound", inbound_flow(), "direct", "inbound.mode", observed)
         return Verification((probe,), backend="nftables", notices=("rules differ",))

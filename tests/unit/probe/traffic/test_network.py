@@ -12,5 +12,5 @@ def test_interface_name_is_unused_and_not_in_the_spec(monkeypatch: Any) -> None:
     monkeypatch.setattr(links, "interface_names", lambda _: {"lo", INTERFACE_NAMES[1]})
     namespace: Any = object()
     probe_spec = spec('interfaces: {exclude: ["mn+"]}\n')
-    assert ProbeTestbed(namespace, probe_spec, (4,), namespace)._unused_interface_name() == INTERFACE_NAMES[2]
-    assert ProbeTestbed(namespace, spec(), (4,), namespace)._unused_interface_name() == INTERFACE_NAMES[0]
+    assert ProbeTestbed(namespace, probe_spec, (4,), namespace).unused_interface_name() == INTERFACE_NAMES[2]
+    assert ProbeTestbed(namespace, spec(), (4,), namespace).unused_interface_name() == INTERFACE_NAMES[0]

@@ -1,0 +1,259 @@
+"""Pods with a real proxy and real requests, set up in each way that meshnet offers."""
+
+import contextlib
+import json
+import selectors
+import socket
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+from click.testing import CliRunner
+
+import meshnet
+from meshnet.cli.commands.envoy import envoy
+from meshnet.core.kernel import links, netns
+from meshnet.lab.testbed.installed import envoy_binary
+from tests.cni.runner import call
+from tests.netns.rigging.commands import MESHNET, as_user, meshnet_init
+from tests.netns.rigging.istio_mesh import DNSMASQ, resolves
+from tests.netns.rigging.pods import CLIENT, ELSEWHERE, INET, PASSTHROUGH, POD, REMOTE, RESOLVER
+from tests.netns.rigging.shell import run
+from tests.running import background
+from tests.waiting import wait_until
+
+INIT_BACKENDS = {
+    "iptables-nft": "--force-iptables-binary=nft",
+    "iptables-legacy": "--force-iptables-binary=legacy",
+    "nftables": "--native-nftables",
+}
+APP_PORT = 8080
+SERVER_PORT = 443
+TCP = socket.SOCK_STREAM
+UDP = socket.SOCK_DGRAM
+# A proxy passes on neither of these, so they show the server that a request came directly.
+CLIENT_MSS = 700
+CLIENT_TTL = 33
+SET_TTL = {4: (socket.SOL_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
+RECEIVE_TTL = {4: (socket.SOL_IP, 12), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT)}
+
+
+@dataclass(frozen=True)
+class Setup:
+    installer: str = "apply"
+    proxy: str = "embedded"
+    backend: str = "iptables-nft"
+    profile: str = "meshnet"
+    mode: str = "tproxy"
+    families: tuple = (4, 6)
+    keeps_source: bool = True
+    has_dns: bool = False
+    has_udp: bool = False
+
+    @classmethod
+    def draw(cls, rng):
+        installer = rng.choice(["apply", "init", "cni"])
+        profile = rng.choice(["meshnet", "meshnet", "istio"])
+        mode = rng.choice(["tproxy", "redirect"])
+        is_istio = profile == "istio"
+        proxy = "envoy" if is_istio else rng.choice(["envoy", "embedded", "embedded"])
+        backends = ["iptables-nft", "iptables-legacy"] + ([] if is_istio else ["nftables"])
+        return cls(
+            installer,
+            proxy,
+            rng.choice(backends),
+            profile,
+            mode,
+            families=rng.choice([(4,), (4, 6)] + ([] if installer == "init" else [(6,)])),
+            keeps_source=mode == "tproxy" or (not is_istio and rng.random() < 0.5),
+            has_dns=rng.random() < 0.4,
+            has_udp=proxy == "embedded" and installer != "init" and rng.random() < 0.6,
+        )
+
+    def fields(self):
+        inbound = {"mode": self.mode, "originalSource": self.keeps_source}
+        fields = {"profile": self.profile, "families": [f"ipv{family}" for family in self.families], "inbound": inbound}
+        if self.has_dns:
+            fields["dns"] = {"capture": "all"}
+        if self.has_udp:
+            inbound |= {"udpPort": 15007, "udpPorts": [APP_PORT]}
+            fields["outbound"] = {"udpPort": 15001, "excludePorts": [53]} if not self.has_dns else {"udpPort": 15001}
+        return fields
+
+    def init_arguments(self):
+        arguments = ["-p", "15001", "-z", "15006", "-u", "1337", "-m", self.mode.upper(), "-i", "*", "-b", "*"]
+        arguments += ["--profile", self.profile, INIT_BACKENDS[self.backend]]
+        if 6 in self.families:
+            arguments.append("--dual-stack")
+        if self.keeps_source and self.mode == "redirect":
+            arguments.append("--original-source")
+        if self.has_dns:
+            arguments += ["--redirect-dns", "--capture-all-dns"]
+        return arguments
+
+
+class RunningPod(contextlib.ExitStack):
+    """``served`` counts what the application and the remote server have received."""
+
+    def __init__(self, pod, setup, folder):
+        super().__init__()
+        self.pod = pod
+        self.setup = setup
+        self.served = 0
+        self.log = folder / "proxy.log"
+        self._folder = folder
+        self._spec_file = folder / "pod.json"
+        self._spec_file.write_text(json.dumps({"apiVersion": "meshnet/v1", "kind": "Interception"} | setup.fields()))
+        self._kinds = (TCP, UDP) if setup.has_udp else (TCP,)
+
+    def start(self):
+        for family in self.setup.families:
+            for address in (REMOTE, ELSEWHERE, RESOLVER):
+                links.add_address(self.pod.client, "lo", address[family])
+        for family in {4, 6}.difference(self.setup.families):
+            run(self.pod.pod, "ip", f"-{family}", "address", "flush", "eth0", "scope", "global")
+        self._install()
+        self._start_servers()
+        self._start_proxy()
+        if self.setup.has_dns:
+            self._start_dns()
+        wait_until(
+            lambda: not self.wrong_requests(1), explain=lambda: (self.wrong_requests(1), self.log.read_text()[-900:])
+        )
+        return self
+
+    def _install(self):
+        setup = self.setup
+        if setup.installer == "apply":
+            meshnet.apply(self._spec_file, netns=self.pod.name, backend=setup.backend)
+        elif setup.installer == "init":
+            result = meshnet_init(*setup.init_arguments(), prefix=("ip", "netns", "exec", self.pod.name))
+            assert result.code == 0, result.err
+        else:
+            config = {"cniVersion": "1.1.0", "name": "net", "type": "meshnet-cni", "backend": setup.backend}
+            config |= {"stateDir": str(self._folder / "state"), "logFile": str(self._folder / "cni.log")}
+            config |= {"interception": setup.fields(), "prevResult": {"cniVersion": "1.1.0", "interfaces": []}}
+            path = f"{netns.NETNS_DIRECTORIES[0]}/{self.pod.name}"
+            call("ADD", "meshnet-cni", config, netns=path, node=self.pod.client)
+
+    def _start_proxy(self):
+        if self.setup.proxy == "embedded":
+            self._start(self.pod.pod, (*MESHNET, "sidecar", self._spec_file, "--log", "-"), self.log, "ready")
+            return
+        config = CliRunner().invoke(envoy, [str(self._spec_file)], catch_exceptions=False).stdout
+        user = as_user(1337, "--inh-caps=+net_admin", "--ambient-caps=+net_admin")
+        if (self.setup.profile, self.setup.mode) == ("istio", "tproxy"):
+            user = ("setpriv", "--regid=1337", "--clear-groups")
+        argv = (*user, envoy_binary(), "--disable-hot-restart", "--concurrency", "1", "--config-yaml", config)
+        self._start(self.pod.pod, argv, self.log, "starting main dispatch loop")
+
+    def _start_dns(self):
+        common = (*DNSMASQ, "--log-facility=-", "--bind-interfaces", "--cache-size=0")
+        address = RESOLVER[self.setup.families[0]]
+        resolver = (*common, f"--listen-address={address}", "--host-record=open.test,203.0.113.9")
+        self._start(self.pod.client, resolver, self._folder / "resolver.log", "started")
+        agent = ("--listen-address=127.0.0.1,::1", "--port=15053", "--host-record=mesh.test,240.240.0.1")
+        argv = (*as_user(1337), *common, *agent, f"--server={address}")
+        self._start(self.pod.pod, argv, self._folder / "agent.log", "started")
+
+    def _start(self, namespace, argv, log, ready):
+        process = self.enter_context(background(argv, namespace=namespace, log=log))
+        wait_until(lambda: ready in log.read_text(), process=process, explain=lambda: log.read_text()[-900:])
+
+    def _start_servers(self):
+        selector = self.enter_context(selectors.DefaultSelector())
+        for family in self.setup.families:
+            for kind in self._kinds:
+                ends = {self.pod.pod: (POD[family], APP_PORT), self.pod.client: (ELSEWHERE[family], SERVER_PORT)}
+                for namespace, address in ends.items():
+                    server = self.enter_context(_open(namespace, family, kind))
+                    server.bind(address)
+                    if kind == TCP:
+                        server.listen(512)
+                    else:
+                        server.setsockopt(*RECEIVE_TTL[family], 1)
+                    selector.register(server, selectors.EVENT_READ, self._accept if kind == TCP else self._echo)
+        stop = threading.Event()
+        thread = threading.Thread(target=self._serve, args=(selector, stop))
+        thread.start()
+        self.callback(thread.join)
+        self.callback(stop.set)
+
+    def _serve(self, selector, stop):
+        while not stop.is_set():
+            for key, _ in selector.select(0.05):
+                with contextlib.suppress(OSError):
+                    key.data(selector, key.fileobj)
+        for key in selector.get_map().values():
+            key.fileobj.close()
+
+    def _accept(self, selector, server):
+        self.served += 1
+        selector.register(server.accept()[0], selectors.EVENT_READ, self._respond)
+
+    def _respond(self, selector, connection):
+        selector.unregister(connection)
+        with connection:
+            connection.recv(10)
+            is_direct = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= CLIENT_MSS
+            connection.send(b"bypass" if is_direct else connection.getpeername()[0].encode())
+
+    def _echo(self, _, server):
+        _, ((_, _, ttl),), _, client = server.recvmsg(100, 64, socket.MSG_DONTWAIT)
+        self.served += 1
+        is_direct = int.from_bytes(ttl, sys.byteorder) <= CLIENT_TTL
+        server.sendto(b"bypass" if is_direct else client[0].encode(), client)
+
+    def requests(self):
+        """Return each kind of request by name, as (function of the timeout, right answer)."""
+        requests = {}
+        for family in self.setup.families:
+            for kind in self._kinds:
+                for source in (CLIENT[family], REMOTE[family]):
+                    ask = partial(_request, self.pod.client, family, kind, source, (POD[family], APP_PORT))
+                    seen = source if self.setup.keeps_source else PASSTHROUGH[family]
+                    requests[f"{kind.name} from {source}"] = ask, seen
+                ask = partial(_request, self.pod.pod, family, kind, "", (ELSEWHERE[family], SERVER_PORT))
+                requests[f"{kind.name} to {ELSEWHERE[family]}"] = ask, POD[family]
+            for kind, name in [(UDP, "mesh.test"), (TCP, "mesh.test"), (UDP, "open.test")]:
+                if self.setup.has_dns:
+                    requests[f"{kind.name} IPv{family} {name}"] = (
+                        partial(_look_up, self.pod.pod, family, kind, name),
+                        True,
+                    )
+        return requests
+
+    def wrong_requests(self, seconds):
+        """Return what each request got that failed, bypassed the proxy or showed the wrong address."""
+        requests = self.requests()
+        with ThreadPoolExecutor(len(requests)) as pool:
+            futures = {name: pool.submit(ask, seconds) for name, (ask, _) in requests.items()}
+        answers = {name: future.exception() or future.result() for name, future in futures.items()}
+        return {name: answer for name, answer in answers.items() if answer != requests[name][1]}
+
+
+def _open(namespace, family, kind):
+    with namespace.entered():
+        return socket.socket(INET[family], kind)
+
+
+def _request(namespace, family, kind, source, target, seconds):
+    with _open(namespace, family, kind) as sock:
+        sock.settimeout(seconds)
+        sock.setsockopt(*SET_TTL[family], CLIENT_TTL)
+        if kind == TCP:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, CLIENT_MSS)
+        if source:
+            sock.bind((source, 0))
+        sock.connect(target)
+        sock.send(b"who")
+        return sock.recv(100).decode()
+
+
+def _look_up(namespace, family, kind, name, seconds):
+    with _open(namespace, family, kind) as sock:
+        sock.settimeout(seconds)
+        sock.connect((RESOLVER[family], 53))
+        return resolves(sock, name)

@@ -1,0 +1,110 @@
+"""verify agrees with real requests, whoever wrote the rules, and the pod's programs don't notice it."""
+
+import itertools
+import random
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import meshnet
+from tests.netns.probe.pod_faults import draw_fault, script
+from tests.netns.probe.running_pods import RunningPod, Setup
+from tests.netns.rigging.commands import meshnet as command
+from tests.netns.rigging.shell import run
+from tests.netns.rigging.snapshot import snapshot
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("envoy", "dnsmasq")]
+
+DRAWS_PER_POD = 6
+SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 50))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_probe_fails_whenever_a_request_does(pod, tmp_path, seed):
+    rng = random.Random(seed)
+    setup = Setup.draw(rng)
+    mistakes = []
+    with RunningPod(pod, setup, tmp_path) as running:
+        running.start()
+        for _ in range(DRAWS_PER_POD):
+            with draw_fault(rng, running) as fault:
+                result = meshnet.verify(netns=pod.name)
+                probes_pass = all(probe.ok for probe in result.probes)
+                wrong = running.wrong_requests(10 if probes_pass else 0.5)
+            print(f"draw: requests {'fail' if wrong else 'pass'}, probes {'pass' if probes_pass else 'fail'}: {fault}")
+            print(f"  {result.answer}")
+            if (wrong and probes_pass) or (fault == "nothing" and (not result or result.has_untested_legs)):
+                mistakes.append(f"{fault}: {wrong}\n{result.text(verbose=False)}")
+    assert not mistakes, "\n".join([str(setup), *mistakes])
+
+
+def proxy_count(running):
+    """Return the connections that Envoy has accepted, or the lines of the embedded proxy's log."""
+    if running.setup.proxy == "embedded":
+        return len(running.log.read_text().splitlines())
+    stats = run(running.pod.pod, "curl", "-s", "--noproxy", "*", "http://127.0.0.1:15000/stats")
+    return sum(map(int, re.findall(r"^listener\.(?:in|out)bound\.downstream_cx_total: (\d+)", stats, re.MULTILINE)))
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "setup", [Setup(), Setup("init", "envoy", mode="redirect", keeps_source=False)], ids=["embedded", "envoy"]
+)
+def test_real_connections_are_undisturbed(pod, tmp_path, setup, count):
+    with RunningPod(pod, setup, tmp_path) as running, ThreadPoolExecutor(4) as pool:
+        running.start()
+        assert meshnet.verify(netns=pod.name)
+        served = running.served
+        logged = proxy_count(running)
+        requests = itertools.cycle(running.requests().values())
+        sent = 0
+
+        def send_until(verified):
+            total = 0
+            while not verified.done():
+                ask, answer = next(requests)
+                assert ask(20) == answer
+                total += 1
+            return total
+
+        while sent < count:
+            verified = pool.submit(command, "verify", "--netns", pod.name)
+            sent += sum(pool.map(send_until, [verified] * 3))
+            assert verified.result().code == 0, verified.result().out
+            print(f"verified beside {sent} connections")
+        assert running.served == served + sent
+        wait_until(lambda: proxy_count(running) >= logged + sent)
+        assert proxy_count(running) == logged + sent
+
+
+@pytest.mark.parametrize("mode", ["tproxy", "redirect"])
+def test_no_datagram_reaches_a_program_and_nothing_stays(pod, tmp_path, mode):
+    with RunningPod(pod, Setup("cni", mode=mode, has_dns=True, has_udp=True), tmp_path) as running:
+        running.start()
+        before = running.served, snapshot(pod.pod)
+        result = meshnet.verify(netns=pod.name)
+        assert result.answer == "traffic gets through, and the rules let the application see the client's address"
+        legs = {(probe.leg, probe.flow.transport, probe.family) for probe in result.probes}
+        names = ["client to proxy", "proxy to application", "application to proxy", "proxy to server"]
+        assert legs >= set(itertools.product([*names, "application to DNS proxy"], ["tcp", "udp"], [4, 6]))
+        assert (running.served, snapshot(pod.pod)) == before
+        assert "SYN-RECV" not in run(pod.pod, "ss", "-tan")
+
+
+def test_every_command_notices_a_lost_policy_rule(pod, tmp_path):
+    target = {"netns": pod.name}
+    with RunningPod(pod, Setup("init", families=(4,)), tmp_path) as running:
+        running.start()
+        assert meshnet.verify(**target) and meshnet.status(**target).ok and not meshnet.diff(**target)
+        with script(pod.pod, "ip rule del fwmark 0x539/0xfff", "true"):
+            result = meshnet.verify(**target)
+            assert not result and result.spec_origin == "rules"
+            assert result.answer == (
+                "traffic does not get through: from proxy to application, "
+                "the SYN-ACK leaves by eth0 instead of going back to the proxy"
+            )
+            assert ["fwmark 0x539" in route for route in result.routes_missing] == [True]
+            assert not meshnet.status(**target).ok
+            assert [difference.missing for difference in meshnet.diff(**target)] == [True]
