@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from meshnet.core.kernel.netlink import conntrack
 from meshnet.core.kernel.netlink.rtnetlink import addresses
 from meshnet.core.model.errors import MeshnetError, UsageError
 from meshnet.core.model.host_spec import AnySpec
-from meshnet.core.model.spec import Spec
+from meshnet.core.model.spec import ALL, Spec
 from meshnet.core.model.spec_origin import SpecOrigin
 from meshnet.core.model.value import replace
+from meshnet.core.reconciler.counters import sum_by_rule_id
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
 from meshnet.host.store import read_store
@@ -54,8 +57,15 @@ class SpecFinder:
         if entries := read_store(session.namespace).specs:
             return KnownSpecs(tuple(map(with_origin, entries)), SpecOrigin.STORE)
         if spec := spec_of_rules(session):
-            return KnownSpecs((spec,), SpecOrigin.RULES, (FROM_RULES,))
+            return KnownSpecs((spec,), SpecOrigin.RULES, (FROM_RULES, *_uncovered_directions(spec)))
         raise UsageError(f"{NO_SPEC}, and it has no rules from meshnet", hint=NO_SPEC_HINT)
+
+
+def _uncovered_directions(spec: Spec) -> Iterator[str]:
+    if not spec.inbound.active:
+        yield "the rules intercept no inbound TCP"
+    if not (spec.outbound.cidrs or spec.outbound.ports):
+        yield "the rules intercept no outbound TCP"
 
 
 def with_origin(entry: StoredSpec) -> AnySpec:
@@ -79,24 +89,45 @@ def spec_of_rules(session: Session) -> Spec | None:
         raise UsageError(f"{NO_SPEC}, and its rules don't show one: {error.message}", hint=NO_SPEC_HINT) from error
     if spec is None and loaded.unread:
         raise UnknownStateError(loaded.unread[0].what)
+    if spec is not None and _has_lost_outbound_capture(session, spec):
+        return replace(spec, outbound=replace(spec.outbound, cidrs=ALL))
     return spec
+
+
+def _has_lost_outbound_capture(session: Session, spec: Spec) -> bool:
+    """Return whether Istio's rules intercept nothing outbound, but have done so. They look alike if they never did."""
+    outbound = spec.outbound
+    if spec.profile != "istio" or outbound.cidrs or outbound.ports:
+        return False
+    if sum_by_rule_id(session.counters()).get("nat.out.redirect"):
+        return True
+    entries = (*conntrack.list_entries(4), *conntrack.list_entries(6))
+    return any(entry.translated and entry.reply_port == outbound.port for entry in entries)
+
+
+def from_pod_spec(session: Session, spec: Spec) -> KnownSpecs:
+    """Complete a spec that was taken from a pod's manifest on another machine."""
+    return KnownSpecs((_with_facts_of_set_up(spec, _installed_spec(session)),), SpecOrigin.MANIFEST)
+
+
+def _installed_spec(session: Session) -> Spec | None:
+    try:
+        return spec_of_rules(session)
+    except UsageError:
+        return None
 
 
 def _from_manifest(session: Session, text: str, file_name: str) -> KnownSpecs:
     from meshnet.api.pod_spec import load_pod_spec
 
-    try:
-        installed = spec_of_rules(session)
-    except UsageError:
-        installed = None
+    installed = _installed_spec(session)
     notices: list[str] = []
     has_meshnet_profile = installed is not None and installed.profile == "meshnet"
     spec = load_pod_spec(
         text, file_name, warn=notices.append, plugin_profile="meshnet" if has_meshnet_profile else None
     )
     if isinstance(spec, Spec):
-        spec = _with_facts_of_set_up(spec, installed) if installed else spec
-        return KnownSpecs((spec,), SpecOrigin.MANIFEST, tuple(notices))
+        return KnownSpecs((_with_facts_of_set_up(spec, installed),), SpecOrigin.MANIFEST, tuple(notices))
     problem = f"{file_name} has no spec: {spec.reason}"
     if installed is None:
         raise UsageError(problem, hint="pass the manifest of an intercepted pod, or a SPEC")
@@ -104,8 +135,12 @@ def _from_manifest(session: Session, text: str, file_name: str) -> KnownSpecs:
     return KnownSpecs((installed,), SpecOrigin.RULES, (f"{problem}. The spec is read from the rules themselves",))
 
 
-def _with_facts_of_set_up(spec: Spec, installed: Spec) -> Spec:
-    """Fill in what a manifest leaves to the program that writes the rules: the resolvers, and unused families."""
+def _with_facts_of_set_up(spec: Spec, installed: Spec | None) -> Spec:
+    """Fill in what a manifest leaves to the program that writes the rules: resolvers, the node and the families."""
+    if installed is None:
+        return spec
+    if spec.inbound.excludes_node and installed.inbound.exclude_sources:
+        spec = replace(spec, inbound=replace(spec.inbound, exclude_sources=installed.inbound.exclude_sources))
     if spec.dns.capture == "resolvers" and not spec.dns.resolvers:
         spec = replace(spec, dns=replace(spec.dns, resolvers=installed.dns.resolvers))
     if installed.families == "auto":

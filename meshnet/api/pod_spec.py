@@ -103,6 +103,16 @@ def pod_spec(
     return spec or load_istio_pod(pod, file_name, profile or plugin_profile, warn)
 
 
+def certain_spec(pod: Any) -> Spec | None:
+    """Return a pod's spec if its manifest alone decides it, and not a plugin's settings or hidden variables."""
+    doubts: list[str] = []
+    try:
+        spec = _explicit_spec(pod, None, doubts.append)
+    except SpecError:
+        return None
+    return None if doubts else spec
+
+
 def _explicit_spec(pod: Any, profile: Profile | None, warn: Warn) -> Spec | None:
     """Return the spec from meshnet's annotations or an init container, or None if Istio's annotations decide."""
     if not isinstance(pod, dict) or (pod.get("apiVersion", "v1"), pod.get("kind", "Pod")) != ("v1", "Pod"):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 
 from meshnet.api.inputs import BACKENDS, as_callback, as_namespace_ref, with_container
-from meshnet.api.known_specs import SpecFinder
+from meshnet.api.known_specs import KnownSpecs, SpecFinder
 from meshnet.api.verifier import Verifier
 from meshnet.core.kernel.netlink.sockets import listening_sockets
 from meshnet.core.kernel.netns import Namespace, namespace_ref, open_namespace, require_capabilities
@@ -59,10 +59,17 @@ def verify(
     progress = as_callback("progress", progress)
     peer = _as_peer(peer)
     with Session(as_namespace_ref(netns, pid), backend) as session, _open_peer(peer) as peer_namespace:
-        known = finder.find(session)
-        result = combine(
-            {checked.name: Verifier(session, checked, peer_namespace, progress).run() for checked in known.specs}
-        )
+        return verify_session(session, finder.find(session), peer_namespace, progress)
+
+
+def verify_session(
+    session: Session,
+    known: KnownSpecs,
+    peer: Namespace | None = None,
+    progress: Callable[[int, int], None] = lambda *_: None,
+) -> Verification:
+    """Verify each spec in an open session, and return one result."""
+    result = combine({spec.name: Verifier(session, spec, peer, progress).run() for spec in known.specs})
     return replace(result, spec_origin=known.origin, notices=(*known.notices, *result.notices))
 
 

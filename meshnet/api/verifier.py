@@ -123,7 +123,7 @@ class Verifier:
             self._notices.append(NO_SEAL)
 
     def _with_families_in_use(self, subject: Subject) -> Subject:
-        """Leave out a family in which a running pod has neither an address nor a listener of its proxy."""
+        """Leave out a family in which a running pod has no address, because its proxy needn't listen there."""
         if subject.has_hosts:
             return subject
         addressed = {attachment.family for attachment in self._scene.attachments}

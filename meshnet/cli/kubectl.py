@@ -89,9 +89,16 @@ def plugin() -> None:
 @click.option("-l", "--selector", default="", metavar="LABELS", help="Check only the pods with these labels.")
 @click.option("--strict", is_flag=True, help="Exit with code 1 on warnings too, or if anything could not be seen.")
 @click.option("-v", "--verbose", is_flag=True, help="Also show harmless findings, and name every affected pod.")
+@click.option("--verify", is_flag=True, help="Also send probes in each pod of a mesh. The image needs scapy.")
 @cluster_options
 def doctor(
-    references: tuple[str, ...], all_namespaces: bool, selector: str, strict: bool, verbose: bool, **options: Any
+    references: tuple[str, ...],
+    all_namespaces: bool,
+    selector: str,
+    strict: bool,
+    verbose: bool,
+    verify: bool,
+    **options: Any,
 ) -> int:
     """Show each pod's mesh, its state, and the client address that its application sees.
 
@@ -110,8 +117,8 @@ def doctor(
         raise UsageError("a pod's name cannot be combined with -l", "use only one of them")
     kubectl = _connect(options)
     namespace = "" if all_namespaces else options["namespace"] or kubectl.default_namespace
-    survey = Survey(kubectl, namespace, references, selector, _warn)
-    if not _scan(kubectl, survey.subjects, survey.add, options):
+    survey = Survey(kubectl, namespace, references, selector, _warn, with_specs=verify)
+    if not _scan(kubectl, survey.subjects, survey.add, options, pod_specs=survey.specs if verify else None):
         return EXIT_OK
     is_json = options["output_format"] == "json"
     report = survey.report
@@ -185,11 +192,13 @@ def _scan(
     options: dict[str, Any],
     *,
     snapshots: bool = False,
+    pod_specs: dict[str, str] | None = None,
 ) -> bool:
     """Pass each node's result to ``add``. With --dry-run, print the Jobs instead and return False."""
     values = (options[name] for name in ("image", "job_namespace", "image_pull_secret", "timeout", "parallel"))
     image, namespace, secrets, seconds, parallel = values
-    scan = NodeScan(kubectl, JobSettings(image, namespace, secrets, seconds, parallel, snapshots), subjects, _warn)
+    settings = JobSettings(image, namespace, secrets, seconds, parallel, snapshots, pod_specs=pod_specs)
+    scan = NodeScan(kubectl, settings, subjects, _warn)
     if options["dry_run"]:
         jobs = scan.objects()
         listing = {"apiVersion": "v1", "kind": "List", "items": jobs}

@@ -27,6 +27,9 @@ from meshnet.diagnosis.snapshot import Snapshot, Unseen
 
 MAX_ENTRIES = 20
 CLIENT = "client"
+PROBES_PASSED = "verified"
+PROBES_FAILED = "verify-failed"
+UNPROBED = "probes"
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from meshnet.core.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK
 from meshnet.core.model.layout import paragraph, table
 from meshnet.diagnosis.doctor.report import SEVERITIES
 from meshnet.diagnosis.snapshot import Unseen
-from meshnet.kube.checkup import Checkup, Problem
+from meshnet.kube.checkup import PROBES_PASSED, UNPROBED, Checkup, Problem
 
 STATES = ("error", "unknown", "warning", "incomplete", "ok", "skipped")
 MAX_NAMES_SHOWN = 5
@@ -60,7 +60,7 @@ class Report:
 
     def add(self, name: str, checkup: Checkup, *, node: str = "", pid: int = 0) -> None:
         severities = {problem.severity for problem in checkup.problems}
-        if checkup.failure or any(entry.kind in ("rules", "sockets") for entry in checkup.unseen):
+        if checkup.failure or any(entry.kind in ("rules", "sockets", UNPROBED) for entry in checkup.unseen):
             severities.add("unknown")
         state = next((state for state in STATES if state in severities), "incomplete" if checkup.unseen else "ok")
         kinds = tuple(dict.fromkeys(problem.kind for problem in checkup.problems if problem.severity != "note"))
@@ -132,8 +132,13 @@ class Report:
     def text(self, *, verbose: bool = False) -> str:
         limit = None if verbose else MAX_NAMES_SHOWN
         sections = ["\n".join(self._table())] if self.rows else []
-        groups = [group for group in self._sorted_groups() if verbose or group.problem.severity != "note"]
-        sections += ["\n".join(self._describe_group(group, limit)) for group in groups]
+        for group in self._sorted_groups():
+            if group.problem.kind == PROBES_PASSED:
+                members = self._list([row.name for row in group.members], limit)
+                details = group.problem.details if verbose else ()
+                sections.append(_section("verified: ", group.problem.summary, members, *details))
+            elif verbose or group.problem.severity != "note":
+                sections.append("\n".join(self._describe_group(group, limit)))
         for entry, names in self._unseen.items():
             sections.append(_section("not seen: ", entry.summary, self._list(names, limit), entry.remedy))
         for (reason, remedy), places in self._gaps.items():

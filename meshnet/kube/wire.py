@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import zlib
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from meshnet.core.model.text import printable
@@ -18,6 +19,8 @@ NODE = "node"
 MAX_LOG_BYTES = 9 << 20
 """The kubelet rotates a log at 10 MiB, and serves only the last part."""
 MAX_OTHER_LINES = 3
+MAX_ARGUMENT_BYTES = 100_000
+"""Linux refuses an argument of 128 KiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,25 @@ def parse_log(log: str) -> tuple[dict[str, Entry], str]:
         elif line.strip():
             other_lines.append(line)
     return entries, "; ".join(dict.fromkeys(printable(line.strip(), 200) for line in other_lines[-MAX_OTHER_LINES:]))
+
+
+def pack_specs(specs: Mapping[str, str]) -> str:
+    """Return the pods' specs as one argument. If they don't fit, the longest are left to be read from the rules."""
+    shortest_first = sorted(specs.items(), key=lambda item: len(item[1]))
+    while True:
+        text = json.dumps(dict(shortest_first))
+        packed = compress(text)
+        if len(packed) <= MAX_ARGUMENT_BYTES and len(text) < MAX_FILE_BYTES:
+            return packed
+        shortest_first.pop()
+
+
+def unpack_specs(packed: str) -> dict[str, str]:
+    """Return the specs by pod UID. Raises ValueError if the argument is invalid."""
+    specs = json.loads(decompress(packed))
+    if not isinstance(specs, dict):
+        raise ValueError("expected an object")
+    return {uid: str(spec) for uid, spec in specs.items()}
 
 
 def compress(snapshot: str) -> str:

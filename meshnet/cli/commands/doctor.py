@@ -21,7 +21,7 @@ from meshnet.cli.options import (
 )
 from meshnet.core.model.errors import EXIT_FAILED, EXIT_NEGATIVE, EXIT_OK, UsageError
 
-OPTIONS_OF_ALL = ("all_namespaces", "timeout", "subjects", "snapshots")
+OPTIONS_OF_ALL = ("all_namespaces", "timeout", "subjects", "snapshots", "pod_specs")
 
 
 @click.command(cls=StrictCommand)
@@ -41,6 +41,7 @@ OPTIONS_OF_ALL = ("all_namespaces", "timeout", "subjects", "snapshots")
 )
 @click.option("--for-kubectl", "subjects", hidden=True)
 @click.option("--snapshots", is_flag=True, hidden=True)
+@click.option("--probe-pods", "pod_specs", hidden=True)
 @click.option("--from", "source", metavar="CLIENT", help="The address, user or container whose connection should work.")
 @click.option("--to", metavar="HOST:PORT", help="The server of that connection, by address or by name.")
 @click.option("--udp", is_flag=True, help="That connection uses UDP.")
@@ -92,13 +93,13 @@ def doctor(
       meshnet doctor pod.yaml
       sudo iptables-save | meshnet doctor -
     """
-    all_namespaces, timeout, subjects, snapshots = map(options.pop, OPTIONS_OF_ALL)
+    all_namespaces, timeout, subjects, snapshots, pod_specs = map(options.pop, OPTIONS_OF_ALL)
     if all_namespaces:
         thorough = options.pop("thorough")
         names = {*options, "file", "rules", "rules6"}
         reject_with("--all", names, "omit --all to check one namespace or file")
         if subjects is not None:
-            return _scan_for_plugin(subjects, timeout, snapshots)
+            return _scan_for_plugin(subjects, timeout, snapshots, pod_specs)
         return _check_host(timeout, output_format, strict=strict, verbose=verbose or thorough, thorough=thorough)
     if is_given("timeout"):
         raise UsageError("--timeout needs --all", hint="add --all, or omit --timeout")
@@ -126,9 +127,14 @@ def _check_host(timeout: float, output_format: str, *, strict: bool, verbose: bo
     return report.exit_code(strict=strict)
 
 
-def _scan_for_plugin(subjects: str, timeout: float, snapshots: bool) -> int:
+def _scan_for_plugin(subjects: str, timeout: float, snapshots: bool, pod_specs: str | None) -> int:
+    from meshnet.kube import wire
     from meshnet.kube.scan.host import scan_for_plugin
 
-    for line in scan_for_plugin(subjects.split(","), timeout, snapshots=snapshots):
+    try:
+        specs = None if pod_specs is None else wire.unpack_specs(pod_specs)
+    except ValueError as error:
+        raise UsageError(f"invalid --probe-pods: {error}", hint="use kubectl meshnet doctor --verify") from None
+    for line in scan_for_plugin(subjects.split(","), timeout, snapshots=snapshots, specs=specs):
         click.echo(line)
     return EXIT_OK

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from meshnet.api.pod_spec import certain_spec
 from meshnet.core.model.errors import PermissionMissing, UsageError
+from meshnet.core.spec.document import to_document
 from meshnet.diagnosis.mesh import ISTIO_SIDECAR
 from meshnet.kube import wire
 from meshnet.kube.checkup import Checkup, Problem
@@ -25,8 +29,16 @@ class Survey:
     """The pods to check. ``subjects`` is the work for each node, and ``report`` fills up with each ``add``."""
 
     def __init__(
-        self, kubectl: Kubectl, namespace: str, references: Sequence[str], labels: str, warn: Callable[[str], None]
+        self,
+        kubectl: Kubectl,
+        namespace: str,
+        references: Sequence[str],
+        labels: str,
+        warn: Callable[[str], None],
+        *,
+        with_specs: bool = False,
     ) -> None:
+        self.specs: dict[str, str] = {}  # by UID, for the pods whose manifest has one
         self.report = Report("pod")
         self._pods: dict[str, list[Pod]] = {}  # by node
         self._services = ServicePorts(kubectl, namespace, warn)
@@ -37,6 +49,8 @@ class Survey:
             if pod.name not in names:
                 names.add(pod.name)
                 self._sort_in(pod, is_named)
+            if with_specs and (spec := certain_spec(manifest)):
+                self.specs[pod.uid] = sys.intern(json.dumps(to_document(spec)))
         if not names:
             place = f"in namespace {namespace}" if namespace else "in the cluster"
             raise UsageError(f"no matching pods found {place}", "check -n and -l, or use -A for all namespaces")

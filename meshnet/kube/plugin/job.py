@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from meshnet.kube import wire
 from meshnet.kube.objects import Object
 
 NAME = "meshnet-scan"
@@ -15,6 +16,7 @@ TTL_SECONDS = 60
 DEADLINE_MARGIN_SECONDS = 10  # Kubernetes deletes the log at the deadline, so the plugin has to give up first
 POD_SECONDS = 30
 CAPABILITIES = ("NET_ADMIN", "NET_RAW", "SYS_ADMIN", "SYS_PTRACE", "DAC_READ_SEARCH")
+PROBE_CAPABILITIES = ("SETUID", "SETGID", "NET_BIND_SERVICE")  # to send as the proxy, and to open test listeners
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +24,7 @@ class JobSettings:
     """The settings of the Jobs that scan the nodes.
 
     ``seconds`` is the time limit for one node, and ``parallel`` the number of nodes at a time.
+    With ``pod_specs``, which are those in the manifests by pod UID, the Jobs also send probes.
     """
 
     image: str
@@ -31,6 +34,7 @@ class JobSettings:
     parallel: int = 50
     snapshots: bool = False
     run_id: str = field(default_factory=lambda: secrets.token_hex(4))
+    pod_specs: Mapping[str, str] | None = None
 
     def job_name(self, number: int) -> str:
         return f"{NAME}-{self.run_id}-{number}"
@@ -69,6 +73,11 @@ def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
     command = ["meshnet", "doctor", "--all", f"--timeout={pod_seconds:g}", f"--for-kubectl={','.join(subjects)}"]
     if settings.snapshots:
         command.append("--snapshots")
+    capabilities = list(CAPABILITIES)
+    if settings.pod_specs is not None:
+        on_node = {uid: settings.pod_specs[uid] for uid in subjects if uid in settings.pod_specs}
+        command.append(f"--probe-pods={wire.pack_specs(on_node)}")
+        capabilities += PROBE_CAPABILITIES
     return {
         "name": "scan",
         "image": settings.image,
@@ -80,7 +89,7 @@ def _container(settings: JobSettings, subjects: Sequence[str]) -> Object:
         "securityContext": {
             "runAsUser": 0,
             "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"], "add": list(CAPABILITIES)},
+            "capabilities": {"drop": ["ALL"], "add": capabilities},
             # The default profiles hide other containers' processes.
             "appArmorProfile": {"type": "Unconfined"},
             "seLinuxOptions": {"type": "spc_t"},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -42,8 +42,13 @@ def check_host(seconds: float = TIMEOUT_SECONDS, *, thorough: bool = False) -> R
     return report
 
 
-def scan_for_plugin(subjects: Sequence[str], seconds: float, *, snapshots: bool) -> Iterator[str]:
-    """Yield one line for each subject, which is a pod's UID or ``wire.NODE``."""
+def scan_for_plugin(
+    subjects: Sequence[str], seconds: float, *, snapshots: bool, specs: Mapping[str, str] | None = None
+) -> Iterator[str]:
+    """Yield one line for each subject, which is a pod's UID or ``wire.NODE``.
+
+    With ``specs``, which are those that the pods' manifests show, probes are sent in each pod of a mesh.
+    """
     targets, hidden_count = _find_targets()
     # A pod can make more namespaces, but its first process is in the one that Kubernetes gave it.
     by_subject = {wire.NODE if target.is_host else target.pod_uid: target for target in reversed(targets)}
@@ -53,7 +58,9 @@ def scan_for_plugin(subjects: Sequence[str], seconds: float, *, snapshots: bool)
             yield wire.format_entry(wire.Entry(subject, Checkup(failure=f"no process of the pod was found: {absence}")))
     chosen = {by_subject[subject]: subject for subject in subjects if subject in by_subject}
     share = wire.MAX_LOG_BYTES // max(1, len(subjects))
-    for target, entry, _ in _examine_all(list(chosen), seconds, snapshots=snapshots):
+    examined = ((target, entry) for target, entry, _ in _examine_all(list(chosen), seconds, snapshots=snapshots))
+    results = examined if specs is None else _with_probes(examined, specs, seconds)
+    for target, entry in results:
         line = wire.format_entry(replace(entry, subject=chosen[target]))
         is_too_long = len(line) > (wire.MAX_LOG_BYTES if target.is_host else share)  # it would push others out
         yield (
@@ -61,6 +68,22 @@ def scan_for_plugin(subjects: Sequence[str], seconds: float, *, snapshots: bool)
             if is_too_long
             else line
         )
+
+
+def _with_probes(
+    examined: Iterable[tuple[Target, wire.Entry]], specs: Mapping[str, str], seconds: float
+) -> Iterator[tuple[Target, wire.Entry]]:
+    from meshnet.kube.scan.probes import probe_pods
+
+    in_mesh = {}
+    for target, entry in examined:
+        has_mesh = bool(entry.checkup.mesh) or target.pod_uid in specs
+        if has_mesh and not target.is_host and not entry.checkup.failure:
+            in_mesh[target] = entry.checkup
+        else:
+            yield target, entry
+    for target, checkup in probe_pods(in_mesh, specs, seconds):
+        yield target, wire.Entry("", checkup)
 
 
 def _find_targets() -> tuple[list[Target], int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -174,7 +175,8 @@ class Exchange:
             if (listener.transport, listener.port) != (flow.transport, port) or flow.family not in listener.families:
                 continue
             is_suitable = listener.transparent if address is None else listener.address in (None, address)
-            if is_suitable and self._leg.proxy_ports:
+            is_dns_program = self._leg.predicted.disposition == "dns-proxy" and _has_real_owner(listener)
+            if is_suitable and self._leg.proxy_ports and not is_dns_program:
                 return self._stage.proxy or owner_of(listener)
             if is_suitable:
                 return owner_of(listener)
@@ -296,6 +298,10 @@ class Exchange:
         else:
             sender = self._server.sending(value.replace(self._flow, cgroup=None))
             send_raw(sender, segment)
+
+
+def _has_real_owner(listener: ListeningSocket) -> bool:
+    return listener.process is not None and listener.process.pid != os.getpid()
 
 
 def _is_opening(segment: Segment) -> bool:

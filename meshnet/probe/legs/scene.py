@@ -86,9 +86,9 @@ class Scene:
 
     @property
     def families_in_use(self) -> set[Family]:
-        """The families in which the namespace has an address, or the proxy listens."""
+        """The families in which the namespace has an address. If there are none, those in which the proxy listens."""
         families = {attachment.family for attachment in self.attachments}
-        return families.union(*(listener.families for listener in self.proxy_sockets))
+        return families or {family for listener in self.proxy_sockets for family in listener.families}
 
 
 def owner_of(listener: ListeningSocket) -> Identity:
@@ -132,6 +132,7 @@ def find_proxy(spec: Spec, sockets: Sequence[ListeningSocket], processes: Sequen
     """Return the ids with which the proxy connects onward. The spec supplies those that can't be seen."""
     sidecar = spec.sidecar
     mark = sidecar.mark or 0
+    sockets = sorted(sockets, key=lambda sock: sock.port == spec.dns.port)  # DNS often has a program of its own
     owners = [sock.process for sock in sockets if sock.process and sock.process.pid != os.getpid()]
     # A proxy may open its listeners as root, and leave the connections to workers.
     root_programs = {owner.name for owner in owners if owner.uid == 0}

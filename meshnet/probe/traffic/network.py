@@ -13,7 +13,7 @@ import string
 from collections.abc import Iterator
 from dataclasses import replace
 
-from meshnet.core.kernel import links, netns
+from meshnet.core.kernel import debug, links, netns
 from meshnet.core.kernel.netlink import conntrack, flow_routes, link_state
 from meshnet.core.kernel.netlink.interfaces import read_interfaces
 from meshnet.core.kernel.netns import Namespace
@@ -101,7 +101,8 @@ class ProbeTestbed:
     def __enter__(self) -> ProbeTestbed:
         try:
             if self._existing_peer is None and 6 in self.families:
-                links.disable_ipv6_autoconf(self.peer)
+                with debug.suppress(ToolError):  # a container's /proc/sys is read-only, and this only saves noise
+                    links.disable_ipv6_autoconf(self.peer)
             self.veths.append(
                 self._create_veth(self.unused_interface_name(), index=0)
                 if self._existing_peer is None

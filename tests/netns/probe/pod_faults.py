@@ -66,7 +66,7 @@ POLICY_RULES = ["lookup main", "iif eth0 lookup 133", "sport 8080 blackhole", "u
 
 
 def draw_fault(rng, running):
-    kinds = {nothing: 3, delete_rule: 6, delete_route: 2, set_sysctl: 2, add_nft_rule: 4, add_iptables_rule: 2}
+    kinds = {delete_rule: 6, delete_route: 2, set_sysctl: 2, add_nft_rule: 4, add_iptables_rule: 2}
     kinds[add_policy_rule] = 1
     (kind,) = rng.choices(list(kinds), list(kinds.values()))
     return kind(rng, running.pod.pod, running.setup)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import meshnet
-from tests.netns.probe.pod_faults import draw_fault, script
+from tests.netns.probe.pod_faults import draw_fault, nothing, script
 from tests.netns.probe.running_pods import RunningPod, Setup
 from tests.netns.rigging.commands import meshnet as command
 from tests.netns.rigging.shell import run
@@ -18,7 +18,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("envoy", "dnsmasq")]
 
 DRAWS_PER_POD = 6
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 50))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 50))]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -28,8 +28,8 @@ def test_a_probe_fails_whenever_a_request_does(pod, tmp_path, seed):
     mistakes = []
     with RunningPod(pod, setup, tmp_path) as running:
         running.start()
-        for _ in range(DRAWS_PER_POD):
-            with draw_fault(rng, running) as fault:
+        for index in range(DRAWS_PER_POD):
+            with draw_fault(rng, running) if index else nothing() as fault:
                 result = meshnet.verify(netns=pod.name)
                 probes_pass = all(probe.ok for probe in result.probes)
                 wrong = running.wrong_requests(10 if probes_pass else 0.5)

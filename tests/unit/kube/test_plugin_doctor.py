@@ -302,3 +302,11 @@ def test_services_are_optional_and_read_only_if_they_matter(plugin, cluster):
     cluster.checkups[uid(1)] = Checkup(unreachable=(Unreachable(4, "tcp", 8080, "127.0.0.1:8080"),))
     code, _, err = plugin(cluster, "doctor")
     assert code == 0 and "services is forbidden" in err
+
+
+@pytest.mark.parametrize("flags", [(), ("--verify",)])
+def test_only_verify_lets_a_job_send_probes(plugin, cluster, flags):
+    job = next(yaml.safe_load_all(plugin(cluster, "doctor", "--dry-run", *flags)[1]))
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert container["command"][-1].startswith("--probe-pods=") == bool(flags)
+    assert ("SETUID" in container["securityContext"]["capabilities"]["add"]) == bool(flags)

@@ -151,7 +151,7 @@ def _inbound(rules: Selection, is_istio: bool, routing: Iterable[PolicyRule | Ro
         own_pod=is_istio or bool(rules.select("*.own-pod.*")),
         validation_port=_first_port(validation.ports()),
     )
-    if _connects_to_loopback(inbound, rules, routing):
+    if inbound.ports != ALL and _connects_to_loopback(inbound, rules, routing):
         inbound = replace(inbound, connect_to="loopback")
     return _with_udp(inbound, rules)
 
@@ -167,6 +167,8 @@ def _connects_to_loopback(inbound: Inbound, rules: Selection, routing: Iterable[
 def _with_udp(inbound: Inbound, rules: Selection) -> Inbound:
     capture = rules.select("*.in.udp.capture*")
     listeners = capture.listeners()
+    if not listeners and rules.select("*.in.udp.*"):  # the port is lost with its rule, and any other shows the loss
+        listeners = (PortRange(inbound.port.first, inbound.port.first),)
     if not listeners:
         return inbound
     return replace(
@@ -178,7 +180,7 @@ def _outbound(rules: Selection, sidecar: Sidecar) -> Outbound:
     capture = rules.select("nat.out.capture.*", "nat.out.loopback.capture*", "nat.guest.capture.*")
     loopback_ports = rules.select("nat.out.loopback.ports*")
     redirects = rules.select("nat.out.redirect", "nat.*.capture.*", "nat.out.loopback.*")
-    udp_listeners = redirects.select("*-udp").listeners()
+    udp_listeners = redirects.select("*-udp").listeners() or rules.select("raw.out.udp.answer").ports("source")
     tcp_listeners = redirects.select("*.redirect", "*.all", "*.cidrs", "*.ports", "*.capture").listeners()
     has_lost_capture = not (capture or loopback_ports) and bool(rules.select("nat.out.loopback.direct"))
     exclusions = rules.select("nat.out.exclude.*", "*.guest.exclude.*", "mangle.self.exclude.*", "nat.out.group.*")
@@ -218,11 +220,15 @@ def _with_captures(outbound: Outbound, rules: Selection) -> Outbound:
     cidrs = capture.select("*-cidrs")
     senders = capture or rules.select("nat.out.dns-capture")
     ports = delivery or capture
+    port = _first_port(ports.over("tcp").listeners()) or outbound.port
+    udp_port = _first_port(ports.over("udp").listeners())
+    if udp_port is None and capture.over("udp"):
+        udp_port = port
     return replace(
         outbound,
         mode="tproxy" if delivery else "redirect",
-        port=_first_port(ports.over("tcp").listeners()) or outbound.port,
-        udp_port=_first_port(ports.over("udp").listeners()),
+        port=port,
+        udp_port=udp_port,
         cidrs=ALL if cidrs and not cidrs.cidrs() else cidrs.matched_cidrs(),
         ports=capture.select("*-ports").ports(),
         loopback_ports=capture.select("*-loopbackPorts").ports(),
@@ -263,7 +269,8 @@ def _dns(rules: Selection) -> Dns:
 
 
 def _interfaces(rules: Selection, is_istio: bool) -> Interfaces:
-    excluded = rules.select("nat.*.guard.*", "*.out.guard.*", "*.interface.*").interfaces()
+    excluded = rules.select("*.guard.*", "*.interface.*").interfaces()
+    excluded = tuple(name for name in excluded if name != "lo")
     guests = rules.select("*.in.guest.*").interfaces()
     networks: dict[str, InterfaceNetwork] = {}
     for single in rules.select("*.in.network.*-done").each():

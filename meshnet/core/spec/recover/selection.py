@@ -65,9 +65,9 @@ class Selection:
                 if isinstance(part, kind):
                     yield part
 
-    def ports(self) -> tuple[PortRange, ...]:
-        """Return the destination ports."""
-        ranges = [pair for match in self.parts(Port) if match.side == "destination" for pair in match.ranges]
+    def ports(self, side: str = "destination") -> tuple[PortRange, ...]:
+        """Return the destination or source ports."""
+        ranges = [pair for match in self.parts(Port) if match.side == side for pair in match.ranges]
         ranges += [pair for ipset in self._used_sets() for pair in ipset.port_ranges]
         return unique(PortRange(first, last) for first, last in ranges)
 
