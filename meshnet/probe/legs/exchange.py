@@ -44,6 +44,7 @@ class Stage:
     listeners: Sequence[ListeningSocket]
     proxies: Sequence[ListenerConfig]
     proxy: Identity | None
+    always_uses_cookies: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +225,10 @@ class Exchange:
         if self._client and not self._client.send_when_connected(request.payload, self._checkpoints.patience):
             self._raise_stop(REQUEST)
             raise Loss(ANSWERS["tcp"], "arrives, but the connection is not established", is_unexplained=True)
+        # A SYN cookie leaves no socket for the ACK to find, so only TPROXY can lead it to the proxy's listener.
+        needs_tproxy = self._stage.always_uses_cookies and not self._client and self._checkpoints.tproxy_port()
+        if needs_tproxy:
+            self._checkpoints.reset()
         for turn, segment in ((CLIENTS_ACK, _without_data(request)), (REQUEST, request)):
             if self._client is None:
                 self._send_as_client(segment)
@@ -231,6 +236,8 @@ class Exchange:
             is_like_syn = end.is_delivered and _ends(end.segment) == _ends(syn)
             if not (is_like_syn if self._leg.has_local_server else end.is_leaving):
                 raise Loss(turn, "does not go where its SYN went")
+            if needs_tproxy and not self._checkpoints.tproxy_port():
+                raise Loss(turn, "goes to the application, because net.ipv4.tcp_syncookies is 2", "direct")
 
     def _send_reply(self, turn: Turn, reply: Segment) -> None:
         try:

@@ -96,7 +96,8 @@ class LegRun:
             tracer = stack.enter_context(Tracer(family, None, None, rule_numbers(family)))
             checkpoints = Checkpoints(tracer, rules, PATIENCE_SECONDS)
             proxy = self._scene.proxy if self._testbed.spec.intercepts_anything else None
-            stage = Stage(self._outside, checkpoints, listeners, self._proxies, proxy)
+            always_uses_cookies = _always_uses_cookies(self._testbed.pod)
+            stage = Stage(self._outside, checkpoints, listeners, self._proxies, proxy, always_uses_cookies)
             for leg in playable:
                 if self._failed:
                     checkpoints.patience = SHORT_PATIENCE_SECONDS
@@ -173,6 +174,13 @@ class LegRun:
 
     def _skip(self, leg: Leg, reason: str) -> None:
         self.skipped.append(SkippedInterface("", reason, f"{leg.kind} over {leg.flow.transport.upper()}"))
+
+
+def _always_uses_cookies(pod: Namespace) -> bool:
+    try:
+        return links.read_sysctl(pod, "net.ipv4.tcp_syncookies") == "2"
+    except ToolError:  # the kernel has no SYN cookies
+        return False
 
 
 def _group(leg: Leg) -> tuple[LegKind, Family, str]:

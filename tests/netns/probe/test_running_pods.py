@@ -108,3 +108,10 @@ def test_every_command_notices_a_lost_policy_rule(pod, tmp_path):
             assert ["fwmark 0x539" in route for route in result.routes_missing] == [True]
             assert not meshnet.status(**target).ok
             assert [difference.missing for difference in meshnet.diff(**target)] == [True]
+
+
+def test_syn_cookies(pod, tmp_path):
+    with RunningPod(pod, Setup(families=(4,)), tmp_path) as running:
+        running.start()
+        run(pod.pod, "sysctl", "net.ipv4.tcp_syncookies=2")
+        assert bool(meshnet.verify(netns=pod.name)) == (not running.wrong_requests(10))
