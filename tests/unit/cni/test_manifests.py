@@ -199,3 +199,11 @@ def test_repair_is_alive_while_it_writes_its_metrics(tmp_path, age, code) -> Non
         os.utime(metrics, (0, metrics.stat().st_mtime - age))
     probe = [word.replace(path, str(metrics)) for word in repair["livenessProbe"]["exec"]["command"]]
     assert subprocess.run(probe, capture_output=True, timeout=60).returncode == code
+
+
+def test_the_init_container_has_only_the_privileges_for_writing_rules():
+    (container,) = init_container("meshnet:1", [])["spec"]["initContainers"]
+    security = container["securityContext"]
+    assert security["capabilities"] == {"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW"]}
+    assert security["privileged"] is security["allowPrivilegeEscalation"] is False
+    assert security["readOnlyRootFilesystem"]

@@ -6,6 +6,7 @@ from meshnet.core.kernel import modules
 from meshnet.core.model.errors import BusyError, ToolError
 from meshnet.core.model.facts import Facts
 from meshnet.core.model.plan import Plan
+from meshnet.core.reconciler.kernel_support import fallback
 from meshnet.core.reconciler.kernel_support.fallback import refuses_clash_rules
 from meshnet.core.reconciler.kernel_support.gvisor import render_for_gvisor
 from meshnet.core.reconciler.kernel_support.refusals import explained, find_refusals
@@ -78,3 +79,20 @@ def test_gvisor_gets_only_what_it_can_load():
         assert needed in text
     for lacking in ("comment", "multiport", "--tcp-flags", "! --dport"):
         assert lacking not in text
+
+
+@pytest.mark.parametrize(
+    ("refusing", "has_nft", "alternative"),
+    [
+        ([BACKEND], True, "nftables"),
+        ([BACKEND], False, "iptables-nft"),
+        ([BACKEND, "nftables"], True, "iptables-nft"),
+        ([BACKEND, "nftables", "iptables-nft"], True, None),
+        ([], True, None),
+    ],
+)
+def test_another_backend_needs_its_tools_and_its_modules(monkeypatch, refusing, has_nft, alternative):
+    monkeypatch.setattr(fallback, "find_refusals", lambda _kernel, _program, name: ["no"] if name in refusing else [])
+    monkeypatch.setattr(fallback, "has_nft", lambda: has_nft)
+    monkeypatch.setattr(fallback, "create_kernel_access", lambda *_: MemoryHost())
+    assert fallback.Failure(ToolError("refused"), MemoryHost(), program(), BACKEND, ()).alternative == alternative
