@@ -1,5 +1,3 @@
-import ssl
-from contextlib import suppress
 from random import Random
 
 import pytest
@@ -8,14 +6,7 @@ from meshnet.core.model.observed.recording import MAX_CONTENTS, Sighting
 from meshnet.diagnosis.observe.recording.budget import FLOW_PACKETS_PER_SECOND, PACKETS_PER_SECOND, Budget
 from meshnet.diagnosis.observe.recording.contents import classify
 from meshnet.proxy.wire import dns_message
-
-
-def client_hello():
-    output = ssl.MemoryBIO()
-    with suppress(ssl.SSLWantReadError):
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), output, False, "a.test").do_handshake()
-    return output.read()
-
+from tests.unit.diagnosis.doctor.record.wire import client_hello
 
 QUERY = dns_message.build_query("a.test", dns_message.A)
 MESSAGES = {

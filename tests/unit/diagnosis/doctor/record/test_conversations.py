@@ -6,8 +6,7 @@ from meshnet.core.model.observed.recording import ACK, FIN, RST, SYN
 from meshnet.core.model.observed.sockets import Process
 from meshnet.proxy.wire import dns_message
 from tests.unit.diagnosis.conversations.attempts import CLIENT, FAR, GUEST, HOST, NO_RULES, host
-from tests.unit.diagnosis.doctor.record.wire import GET, Wire, status
-from tests.unit.diagnosis.observe.test_contents import client_hello
+from tests.unit.diagnosis.doctor.record.wire import GET, Wire, client_hello, status
 from tests.unit.diagnosis.observed_pods import socket
 
 CONNECT = b"CONNECT a.test:80 HTTP/1.1\r\n\r\n"

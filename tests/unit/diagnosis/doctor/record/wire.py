@@ -1,5 +1,7 @@
 """Write a recording by hand, on the router of ``attempts.host``."""
 
+import ssl
+from contextlib import suppress
 from dataclasses import replace
 
 from meshnet.core.model.observed.recording import ACK, FIN, RST, SYN, Place, Recording, Sighting
@@ -11,6 +13,13 @@ from tests.unit.diagnosis.conversations.attempts import NO_RULES, host
 from tests.unit.simulate.pods import number
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
+
+
+def client_hello():
+    output = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), output, False, "a.test").do_handshake()
+    return output.read()
 
 
 def status(code, body=b"", length=None):
