@@ -206,3 +206,11 @@ def test_a_queue_is_assumed_to_accept():
 def test_a_lost_rule_is_reported_beside_any_error(error, severity):
     _, loss = with_lost_rules([Finding(error, 4, "", (), "")], ("mangle.out.return-path.restore",))
     assert (loss.kind, loss.severity) == ("lost-rules", severity)
+
+
+def test_a_proxy_that_takes_the_queries_for_this_host_s_resolver():
+    rules = table("nat", "-A PREROUTING -p tcp --dport 53 -j REDIRECT --to-ports 7000")
+    wire = Wire()
+    wire.leg(CLIENT, HOST, 53, arrives="eth0").connect().talk(GET)
+    diagnosis = wire.diagnose(host(rules, socket(7000, SING_BOX), socket(53, WEBAPP)))
+    assert "exempt this host's own addresses" in diagnosis.findings[0].fix
