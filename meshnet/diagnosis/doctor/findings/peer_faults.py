@@ -8,6 +8,7 @@ from meshnet.core.model.cidr import Cidr
 from meshnet.core.rules.stops import Stop
 from meshnet.core.rules.trace import Trace
 from meshnet.diagnosis.conversations.answers import Answer
+from meshnet.diagnosis.conversations.capture_rules import describe_hop, destination_nat
 from meshnet.diagnosis.conversations.peers import Peer, client_side, departure, is_private, server_side
 from meshnet.diagnosis.conversations.system import System
 from meshnet.diagnosis.doctor.findings.causes import Cause, as_finding
@@ -48,7 +49,12 @@ def server_fault(system: System, entry: Answer, *, is_unanswered: bool) -> Findi
     inner = peer.answer
     choice = reply_choice(peer.system, inner)
     if choice is None or inner.traces[1].stop not in (None, Stop.NO_ROUTE):
-        return _own_fault(peer)
+        finding = _own_fault(peer)
+        hop = destination_nat(entry.last_request)
+        if finding and hop and finding.kind == "no-listener":
+            details = (*finding.details, f"this host sends it there in {describe_hop(hop)}")
+            return replace(finding, details=details, fix=f"correct that rule's port, or {finding.fix}")
+        return finding
     reply = inner.traces[1]
     if peer.sends_to(system, reply) or reply.end == "delivered":
         return _own_fault(peer)

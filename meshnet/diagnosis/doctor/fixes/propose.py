@@ -55,6 +55,7 @@ from meshnet.diagnosis.doctor.fixes.scope import affected_network, served_networ
 from meshnet.diagnosis.known_proxies import traits_of
 
 MAX_STEPS = 6
+ICMPV6 = Clause("-p ipv6-icmp", "meta l4proto 58")
 REPLIES = Clause("-m conntrack --ctdir REPLY", "ct direction reply")
 
 
@@ -150,6 +151,9 @@ def _whole_path(system: System, failure: Answer, hop: Hop, place: Hop) -> Iterat
     if is_switched:
         clauses.insert(1, commands.network_clause("d", network))
     edit = insert_rule(system, place, [*clauses, ACCEPT], f"accept traffic {commands.joined(clauses).words}")
+    if is_switched and system.family == 6:  # neighbour discovery is bridged too, to and from other addresses
+        discovery = [commands.arrival_clause(link), commands.leaving_clause(link), ICMPV6, ACCEPT]
+        edit = edit.then(insert_rule(edit.system, place, discovery, f"accept ICMPv6 within {link}"))
     is_shared = link == system.uplink != flow.interface and source_nat(answer(edit.system, failure.question).first)
     if (is_switched or is_shared) and _stops_everyday_traffic(system, failure):
         yield value.replace(edit, joins=(flow.interface, link))
