@@ -40,6 +40,7 @@ def diagnose_attempt(
     connections = tuple(socket for socket in recorded if (socket.port, socket.peer_address, socket.peer_port) != client)
     snapshot = replace(snapshot, symptom=symptom, connections=connections)
     diagnosis = without_server_view(diagnose_snapshot(snapshot, settings, thorough=thorough), snapshot)
+    followed = _unless_lost_in_client(followed, diagnosis, snapshot, symptom)
 
     def explain() -> Finding | None:
         if any(gap.kind in ("rules", "sockets") for gap in diagnosis.unseen):
@@ -73,6 +74,18 @@ def _with_rest_of_path(system: System, followed: Followed) -> Followed:
         note = f"the address at the far end is unknown: a later hop must replace {system.format(packet.source)}"
         timeline = replace(timeline, address_note=note)
     return replace(followed, path=path, timeline=timeline)
+
+
+def _unless_lost_in_client(followed: Followed, diagnosis: Diagnosis, snapshot: Snapshot, symptom: Symptom) -> Followed:
+    """Withdraw a datagram's success if the client's own rules stop the reply. No packet confirms that it arrived."""
+    if symptom.transport != "udp" or symptom.source is None or followed.path is None or not followed.is_answered:
+        return followed
+    homes = {attached.name for attached in snapshot.attached if attached.link_with(symptom.family, symptom.source)}
+    if not any(error.kind == "lost-reply" and error.namespace in homes for error in diagnosis.with_severity("error")):
+        return followed
+    summary = "the reply was sent to the client, but nothing shows that its program got it"
+    timeline = replace(followed.timeline, end="unclear", result="unknown", summary=summary)
+    return replace(followed, timeline=timeline, path=replace(followed.path, result="unknown"), is_answered=False)
 
 
 def _system(snapshot: Snapshot, settings: PodSettings, symptom: Symptom) -> System:
