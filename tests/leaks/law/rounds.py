@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 from collections import Counter
+from functools import partial
 from random import Random
 from typing import NamedTuple
 
@@ -11,9 +12,10 @@ from tests.leaks.commands import THIS_CHECKOUT
 from tests.leaks.law.clients import ANSWERED, make_attempts
 from tests.leaks.law.far_end import FarEnd
 from tests.leaks.law.judge import Judge
+from tests.leaks.law.sandbox import Sandbox, SandboxJudge, random_sandbox
 from tests.leaks.law.site import CommandFailed, PolicySite
 from tests.leaks.law.specs import ADDITIONS, HEADER, Generator, needs_proxy
-from tests.leaks.law.surroundings import Surroundings, random_surroundings
+from tests.leaks.law.surroundings import GUARD_WARNING, Surroundings, random_neighbour, random_surroundings
 from tests.leaks.law.world import SENDERS, Attempt, random_attempt
 from tests.leaks.report import FAULT, LEAK, LOSS
 
@@ -29,6 +31,8 @@ CHECKS = (
     "proxied, against the firewall",
     "outside to.interfaces",
     "name that no resolver may see",
+    "run: allowed",
+    "run: refused",
 )
 
 
@@ -40,9 +44,16 @@ class Round(NamedTuple):
     surroundings: Surroundings
     attempts: list[Attempt]
     applied: str = "never"
+    sandbox: Sandbox | None = None
+
+    @property
+    def all_attempts(self):
+        return self.attempts + (self.sandbox.attempts if self.sandbox else [])
 
     def __str__(self):
         lines = [*self.surroundings.commands(), f"# apply runs {self.applied}"]
+        if self.sandbox:
+            lines.append(f"# first, as {self.sandbox.sender.name}: meshnet run {' '.join(self.sandbox.flags())}")
         for spec in self.specs:
             lines += [
                 "---",
@@ -68,13 +79,16 @@ def draw(seed, backend, number, additions=tuple(ADDITIONS)):
         random_surroundings(random, senders, iptables),
         random.choice(["never", "never", "before", "after"]),
     )
-    return Round(backend, Generator(random, senders, additions).specs(), surroundings, attempts, applied)
+    specs = Generator(random, senders, additions).specs()
+    surroundings = surroundings._replace(neighbour=random_neighbour(random, iptables))
+    sandbox = random_sandbox(random, senders, ATTEMPTS + 1) if number % 3 == 1 else None
+    return Round(backend, specs, surroundings, attempts, applied, sandbox)
 
 
 def play(round_, patience, checkout=THIS_CHECKOUT):
     async def main(site):
         with contextlib.ExitStack() as stack:
-            return await _Player(round_, site, FarEnd(stack, site, round_.attempts), patience).play()
+            return await _Player(round_, site, FarEnd(stack, site, round_.all_attempts), patience).play()
 
     with contextlib.ExitStack() as stack:
         return asyncio.run(main(PolicySite(stack, checkout)))
@@ -90,17 +104,22 @@ class _Player:
         second, middle = first._replace(is_vpn_up=not first.is_vpn_up), len(attempts) * 2 // 3
         await self._far_end.start()
         self._site.configure(first.commands())
-        await self._try([], first, attempts, CONTROL_PORTS)
+        await self._try(partial(Judge, []), first, attempts, CONTROL_PORTS)
         assert not self._result.findings, f"the control differs from the model: {self._result.findings}"
         self._result = Result()
         try:
+            if sandbox := self._round.sandbox:
+                async with self._site.sandboxed(sandbox.sender, sandbox.flags()):
+                    await self._try(partial(SandboxJudge, sandbox), first, sandbox.attempts, TEST_PORTS)
             await self._start_meshnet()
         except CommandFailed as error:
             self._result.findings.append((FAULT, str(error)))
         else:
-            await self._try(self._round.specs, first, attempts[:middle], TEST_PORTS)
+            self._follow_advice()
+            make_judge = partial(Judge, self._round.specs)
+            await self._try(make_judge, first, attempts[:middle], TEST_PORTS)
             self._site.configure(second.vpn_commands())
-            await self._try(self._round.specs, second, attempts[middle:], TEST_PORTS)
+            await self._try(make_judge, second, attempts[middle:], TEST_PORTS)
         self._result.output = self._site.output
         if "Traceback" in self._result.output:
             self._result.findings.append((FAULT, "meshnet printed a traceback"))
@@ -114,8 +133,17 @@ class _Player:
         for command in reversed(commands) if round_.applied == "before" else commands:
             await self._site.meshnet(*command, "--backend", round_.backend)
 
-    async def _try(self, specs, surroundings, attempts, first_port):
-        judges = {attempt: Judge(specs, surroundings, attempt) for attempt in attempts}
+    def _follow_advice(self):
+        surroundings = self._round.surroundings
+        output = " ".join(self._site.output.split())
+        self._result.checks[f"rounds beside: {surroundings.neighbour.name}"] += 1
+        # Only an iptables backend has no way past another table's rule against spoofing.
+        if self._round.backend == "nftables" and GUARD_WARNING in output:
+            self._result.findings.append((FAULT, "meshnet names a rule against spoofing that it should pass"))
+        self._site.configure(surroundings.advised_commands(output))
+
+    async def _try(self, make_judge, surroundings, attempts, first_port):
+        judges = {attempt: make_judge(surroundings, attempt) for attempt in attempts}
         awaited = [attempt for attempt, judge in judges.items() if judge.required_way]
         self._far_end.sightings()
         endings = await make_attempts(self._site, self._far_end, attempts, awaited, first_port, self._patience)

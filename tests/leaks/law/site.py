@@ -34,8 +34,9 @@ from tests.leaks.law.world import (
     VPN,
     WAN,
 )
+from tests.leaks.sandboxes import IDLE_COMMAND, open_sandbox
 from tests.leaks.sites import SYSCTLS, run
-from tests.running import background, output_of
+from tests.running import background, output_of, stop_process
 
 TIMEOUT_SECONDS = 240
 NAT = """table inet uplink { chain out { type nat hook postrouting priority 100;
@@ -98,9 +99,11 @@ class PolicySite:
         """All that meshnet has printed."""
         return (self._folder / "log").read_text()
 
-    async def meshnet(self, *arguments, check=True):
+    async def meshnet(self, *arguments, check=True, sender=None):
         """Run a command to its end, or ``up`` until it is ready. Return the process."""
         enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "env", f"--chdir={self._checkout}"]
+        if sender:
+            enter += ["setpriv", f"--reuid={sender.uid}", f"--regid={sender.gid}", "--clear-groups"]
         argv, start = [*enter, _python_of(self._checkout), "-m", "meshnet", *arguments], len(self.output)
         running = background(argv, namespace=self.host, log=self._folder / "log", stop=signal.SIGTERM)
         process = self._stack.enter_context(running)
@@ -110,6 +113,15 @@ class PolicySite:
         if check and process.returncode:
             raise CommandFailed(f"{arguments[0]} failed: {self.output[start:][-600:]}")
         return process
+
+    @contextlib.asynccontextmanager
+    async def sandboxed(self, sender, flags):
+        """Move a local sender into a sandbox of `run`."""
+        process = await self.meshnet("run", *flags, *IDLE_COMMAND, sender=sender)
+        with open_sandbox(process.pid) as self._clients[sender]:
+            yield
+        del self._clients[sender]
+        await asyncio.to_thread(stop_process, process)
 
     def _connect_clients(self, network):
         for interface in dict.fromkeys(sender.interface for sender in ARRIVING):

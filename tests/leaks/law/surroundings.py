@@ -1,13 +1,16 @@
-"""Random routing rules and another program's firewall: their commands, and what they do to a flow.
+"""Random routing rules, a firewall, and a VPN client or Docker: their commands, and what they do to a flow.
 
 Each round checks this model against the kernel before meshnet starts.
 """
 
+import re
 from typing import NamedTuple
 
 from tests.leaks.law.world import (
+    APP,
     DNS_PORT,
     FAMILIES,
+    HOST,
     LINKS,
     LOCAL_RESOLVER,
     PEER,
@@ -18,10 +21,14 @@ from tests.leaks.law.world import (
     WAN,
     Sender,
     Subnet,
+    family_of,
     is_in,
 )
+from tests.netns.rigging.neighbours import NEIGHBOURS, TABLES, VALID_MARK, Neighbour
 
 VPN_TABLE = 42
+TUNNELLED = {"wg-quick": ["0.0.0.0/0", "::/0"], "tailscale": SITES[2].cidrs, "tailscale-nftables": SITES[2].cidrs}
+GUARD_WARNING = "stops the intercepted connections"
 
 
 class RoutingRule(NamedTuple):
@@ -83,7 +90,7 @@ class Block(NamedTuple):
             tool = self.tool.replace("ip", "ip6") if family == 6 else self.tool
             yield f"{tool} -w -N {self.label}"
             yield f"{tool} -w -A {self.label} {for_iptables} -j {self.verdict.upper()}"
-            yield f"{tool} -w -A {hook.upper()} -j {self.label}"
+            yield f"{tool} -w -I {hook.upper()} -j {self.label}"
             return
         rules = f"policy drop; {for_nft} return; accept" if self.verdict == "policy" else f"{for_nft} {self.verdict}"
         chain = f"chain {hook} {{ type filter hook {hook} priority 0; {rules}; }}"
@@ -113,13 +120,15 @@ class Surroundings(NamedTuple):
     routing: tuple[RoutingRule, ...] = ()
     firewall: tuple[Block, ...] = ()
     is_vpn_up: bool = True
+    neighbour: Neighbour = Neighbour()
 
     def exit_of(self, flow):
         """Return the interface by which the flow leaves without meshnet, or None if it has no route."""
         if flow.address in (*LOCAL_RESOLVER.values(), "127.0.0.1"):
             return "lo"
         rules = [rule for rule in self.routing if rule.matches(flow)]
-        if rules and self.is_vpn_up:
+        is_tunnelled = rules or is_in(flow.address, *TUNNELLED.get(self.neighbour.name, ()))
+        if is_tunnelled and self.is_vpn_up:
             return VPN
         return None if any(rule.is_strict for rule in rules) else WAN
 
@@ -133,11 +142,24 @@ class Surroundings(NamedTuple):
         lines = [
             line for rule in (*self.routing, *self.firewall) for family in FAMILIES for line in rule.commands(family)
         ]
-        return [*dict.fromkeys(lines), *(self.vpn_commands() if self.is_vpn_up else ())]
+        return [*self.neighbour.commands(), *dict.fromkeys(lines), *(self.vpn_commands() if self.is_vpn_up else ())]
 
     def vpn_commands(self):
         verb = "add" if self.is_vpn_up else "del"
-        return [f"ip route {verb} default via {peer} table {VPN_TABLE}" for peer in LINKS[VPN].host(PEER).values()]
+        peers = LINKS[VPN].host(PEER)
+        routes = [f"default via {peer} table {VPN_TABLE}" for peer in peers.values()]
+        for cidr in TUNNELLED.get(self.neighbour.name, ()):
+            routes.append(f"{cidr} via {peers[family_of(cidr)]} table {TABLES[self.neighbour.name]}")
+        return [f"ip route {verb} {route}" for route in routes]
+
+    def advised_commands(self, output):
+        """Yield the commands that do what meshnet's warnings about the neighbour advise."""
+        if "src_valid_mark" in output:
+            yield VALID_MARK.format(0)
+        if GUARD_WARNING in output and self.neighbour.name == "tailscale-nftables":
+            yield "nft flush chain ip filter ts-input"  # stands for the node attribute that leaves the rule out
+        for command in re.findall(r"`PostUp = (nft .*?)`", output):
+            yield command.replace("%i", VPN)
 
 
 def random_surroundings(random, senders, iptables):
@@ -146,6 +168,13 @@ def random_surroundings(random, senders, iptables):
     count = random.choice([0, 0, 1, 2, 3])
     firewall = [_random_block(random, f"wall{n}", random.choice(senders), iptables) for n in range(count)]
     return Surroundings(tuple(routing), tuple(firewall), random.random() < 0.75)
+
+
+def random_neighbour(random, iptables):
+    name = random.choice(NEIGHBOURS)
+    if name == "docker":
+        return Neighbour(name, APP.interface, (*APP.addresses.values(),), iptables)
+    return Neighbour(name, VPN, (*LINKS[VPN].host(HOST).values(),), iptables)
 
 
 def _random_routing(random, sender):

@@ -21,7 +21,7 @@ def test_a_restriction_opens_nothing(backend, number):
     round_ = draw(SEED, backend, number)
     result = play(round_, PATIENCE_SECONDS)
     assert not result.findings, f"{round_}\n{result.output}"
-    assert result.checks["attempts"] == len(round_.attempts)
+    assert result.checks["attempts"] == len(round_.all_attempts)
 
 
 def test_the_long_form_leaves_out_no_field():

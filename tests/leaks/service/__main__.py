@@ -13,6 +13,7 @@ from tests.leaks.programs import working_iptables
 from tests.leaks.service.commands import COMMANDS
 from tests.leaks.service.events import EVENTS, draw
 from tests.leaks.service.rounds import Round, play
+from tests.netns.rigging.neighbours import NEIGHBOURS
 from tests.netns.rigging.sites import BACKENDS
 from tests.seed import SEED
 
@@ -25,6 +26,7 @@ def parse_arguments():
     parser.add_argument("--count", type=int, default=1000, help="events, in total (default: 1000)")
     parser.add_argument("--command", choices=COMMANDS, action="append", help="default: all, side by side")
     parser.add_argument("--backend", choices=BACKENDS, help="default: the seed shares them out among the commands")
+    parser.add_argument("--neighbour", choices=NEIGHBOURS, help="default: the seed shares them out too")
     parser.add_argument("--events", choices=EVENTS, nargs="+", metavar="EVENT", help=f"play these: {', '.join(EVENTS)}")
     parser.add_argument("--checkout", type=Path, default=THIS_CHECKOUT, help="test the meshnet in this folder")
     parser.add_argument("--patience", type=float, default=30, help="seconds until a wait fails (default: 30)")
@@ -46,7 +48,8 @@ def draw_rounds(options):
         count = math.ceil(options.count / len(commands))
         events = options.events or draw(Random(f"events {options.seed} {command}"), command, count)
         events, checkout = [name for name in events if command in EVENTS[name][1]], str(options.checkout.resolve())
-        yield Round(command, backend, options.seed, events, options.patience, checkout, options.verbose)
+        neighbour = options.neighbour or NEIGHBOURS[(options.seed + COMMANDS.index(command)) % len(NEIGHBOURS)]
+        yield Round(command, backend, options.seed, events, options.patience, checkout, options.verbose, neighbour)
 
 
 def main(options):
@@ -57,7 +60,7 @@ def main(options):
                 print(result.output, file=sys.stderr)
             replay = f"--seed {round_.seed} --command {round_.command} --backend {round_.backend}"
             lines = [
-                f"{replay} --count {len(round_.events)}",
+                f"{replay} --neighbour {round_.neighbour} --count {len(round_.events)}",
                 f"{result.events} events, {result.attempts} attempts, {result.resources}",
                 f"status named each fault within {result.slowest_report:.1f} s" * bool(result.slowest_report),
                 *result.findings[:-1][:SHOWN_FINDINGS],

@@ -129,9 +129,10 @@ class Client:
         # A closed socket must not go on sending during the next event.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         # The kernel could choose a port whose conntrack entry still holds an earlier verdict.
+        source = "" if self._site.is_sandboxed else self.path.source[self.family]
         while not sock.getsockname()[1]:
             with contextlib.suppress(OSError):
-                sock.bind((self.path.source[self.family], 10_000 + next(_serial) % 50_000))
+                sock.bind((source, 10_000 + next(_serial) % 50_000))
         return sock
 
     def _header(self, sock):

@@ -11,11 +11,13 @@ import sys
 from pathlib import Path
 
 from meshnet.core.model.own_proxy import PROXY_ID
+from tests.leaks.sandboxes import IDLE_COMMAND
 from tests.leaks.service import world
 from tests.running import background
 
 SUPERVISED = ("up", "watch", "unit")
-COMMANDS = (*SUPERVISED, "unwrap", "sidecar")
+SERVICES = (*SUPERVISED, "unwrap", "sidecar")
+COMMANDS = (*SERVICES, "run")
 FOLDER, DISK = Path("/run/specs"), Path("/run/disk")
 SPEC, LOG, PIPE = FOLDER / "site.yaml", DISK / "log", Path("/run/output")
 UNWRAP = [
@@ -30,6 +32,7 @@ ARGUMENTS = {
     "unit": [["systemd", "--run", SPEC, "--watch"]],
     "unwrap": [UNWRAP, [*UNWRAP, "--udp"]],
     "sidecar": [["sidecar", SPEC, "--drain-timeout=1"]],
+    "run": [["run", "--udp", "--policy", FOLDER / "run.policy"]],
 }
 UNIT_RELOADS = {
     "watch": ["watch", "--dir", FOLDER, "--once"],
@@ -39,6 +42,11 @@ UNIT_RELOADS = {
 PATHS = dict.fromkeys(SUPERVISED, tuple(world.PATHS.values())) | {
     "unwrap": (world.PATHS["untouched"], *world.UNWRAP_PATHS),
     "sidecar": world.KERNEL_PATHS + world.PROXY_PATHS,
+    "run": (
+        world.PATHS["relayed"]._replace(lookup=""),
+        *(world.PATHS[name] for name in ("rejected", "named", "listed")),
+        world.PATHS["denied"]._replace(lookup=world.SYNTHETIC),  # run refuses the connection, not the lookup
+    ),
 }
 
 
@@ -67,7 +75,11 @@ class Command:
             self._watchers.append(self._launch(["watch"]))
 
     def start(self):
-        options = ["--log", LOG] * self.has_log + ["--backend", self.backend] * (self.name != "sidecar")
+        options = ["--log", LOG] * self.has_log
+        if self.name == "run":
+            options += IDLE_COMMAND
+        elif self.name != "sidecar":
+            options += ["--backend", self.backend]
         self.processes = [self._launch(arguments + options) for arguments in ARGUMENTS[self.name]]
 
     def send_signal(self, number):
@@ -85,6 +97,7 @@ class Command:
 
     def write_list(self):
         _replace(FOLDER / "list.txt", self.policy.domain_list())
+        _replace(FOLDER / "run.policy", self.policy.sandbox_policy())
 
     def workers(self):
         """Return the carrier of each worker by its pid."""

@@ -7,7 +7,7 @@ from functools import partial
 
 from tests.leaks.report import FAULT
 from tests.leaks.service.clients import LOOKUP, STREAM
-from tests.leaks.service.commands import COMMANDS, LOG, SUPERVISED, UNIT_RELOADS, Command
+from tests.leaks.service.commands import COMMANDS, LOG, SERVICES, SUPERVISED, UNIT_RELOADS, Command
 from tests.leaks.service.world import DIRECT, NOTHING, REAL, RELAYED, RESOLVER, SYNTHETIC, UNWRAPPED, UPSTREAMS
 from tests.netns.rigging.shell import sh
 
@@ -63,6 +63,22 @@ async def edit(path, outcomes, judge):
         command.write_spec()
         await reload(judge)
     await judge.settle(clients)
+
+
+async def edit_policy(judge):
+    """An edit of run's policy applies only to new connections."""
+    policy = judge.command.policy
+    policy.listed = RELAYED if policy.listed == NOTHING else NOTHING
+    clients = [client for client in judge.on_paths("listed") if not client.is_open and client.kind != LOOKUP]
+    for client in clients:
+        client.expect({policy.listed})
+    judge.command.write_list()
+    await judge.settle(clients)
+
+
+async def reload_neighbour(judge):
+    """The VPN client or Docker writes its rules again, in front of meshnet's."""
+    await asyncio.to_thread(sh, judge.site.router, "\n".join(judge.site.neighbour.firewall()))
 
 
 async def signal_worker(number, judge):
@@ -147,7 +163,8 @@ async def flush_routing(judge):
 async def obstruct(obstacle, judge):
     """Give the command something to do and to say while it can't write."""
     with obstacle(judge.command):
-        await judge.random.choice((reload, flush))(judge)
+        events = (edit_policy,) if judge.command.name == "run" else (reload, flush)
+        await judge.random.choice(events)(judge)
         await judge.settle(judge.clients)
     if judge.command.has_log:
         await judge.await_record()
@@ -172,26 +189,28 @@ async def restart(number, judge):
 
 
 EVENTS = {
-    "reload": (reload, COMMANDS, 2),
+    "reload": (reload, SERVICES, 2),
     "reload-invalid": (reload_invalid, (*SUPERVISED, "sidecar"), 1),
     "edit-rule": (partial(edit, "edited", (RELAYED, "b", NOTHING)), SUPERVISED, 3),
     "edit-sidecar-rule": (partial(edit, "edited", (RELAYED, NOTHING)), ("sidecar",), 3),
     "edit-sender": (partial(edit, "guest", (RELAYED, NOTHING)), SUPERVISED, 2),
     "edit-list": (partial(edit, "listed", (RELAYED, NOTHING)), SUPERVISED, 2),
     "edit-trust": (partial(edit, "untrusted", (UNWRAPPED, NOTHING)), SUPERVISED, 2),
-    "kill-worker": (partial(signal_worker, signal.SIGKILL), COMMANDS, 4),
-    "stop-worker": (partial(signal_worker, signal.SIGSTOP), COMMANDS, 1),
+    "kill-worker": (partial(signal_worker, signal.SIGKILL), SERVICES, 4),
+    "stop-worker": (partial(signal_worker, signal.SIGSTOP), SERVICES, 1),
     "cut-upstream": (cut_upstream, SUPERVISED, 1),
-    "cut-resolver": (cut_resolver, (*SUPERVISED, "sidecar"), 1),
+    "cut-resolver": (cut_resolver, (*SUPERVISED, "sidecar", "run"), 1),
     "cut-application": (cut_application, (*SUPERVISED, "unwrap"), 1),
-    "flush-rules": (flush, COMMANDS, 1),
-    "flush-routes": (flush_routing, COMMANDS, 1),
+    "flush-rules": (flush, SERVICES, 1),
+    "reload-neighbour": (reload_neighbour, COMMANDS, 2),
+    "edit-policy": (edit_policy, ("run",), 3),
+    "flush-routes": (flush_routing, SERVICES, 1),
     "block-output": (partial(obstruct, Command.blocked_output), COMMANDS, 1),
     "close-output": (partial(obstruct, Command.closed_output), COMMANDS, 1),
     "fill-log": (partial(obstruct, Command.full_disk), COMMANDS, 1),
-    "rotate-log": (rotate_log, COMMANDS, 2),
-    "crash": (partial(restart, signal.SIGKILL), COMMANDS, 0),
-    "restart": (partial(restart, signal.SIGTERM), tuple(set(COMMANDS) - {"up"}), 0),  # up removes its specs
+    "rotate-log": (rotate_log, SERVICES, 2),
+    "crash": (partial(restart, signal.SIGKILL), SERVICES, 0),
+    "restart": (partial(restart, signal.SIGTERM), tuple(set(SERVICES) - {"up"}), 0),  # up removes its specs
 }
 """Each event, its commands, and how often it is in a deck. Those in no deck come last, so that they hide no growth."""
 

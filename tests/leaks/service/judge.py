@@ -63,6 +63,10 @@ class Judge:
         await self.until(lambda: all(one.right_at >= now for one in clients), problem)
 
     async def await_healthy(self, *, is_starting=False):
+        if self.command.name == "run":  # it has no status
+            await self.until(lambda: "ready\n" in self.command.output, lambda: (FAULT, "the command doesn't start"))
+            return
+
         def is_healthy(code, status):
             return code == 0 and len(status["health"]) >= len(self.command.processes)
 

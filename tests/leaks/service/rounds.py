@@ -11,11 +11,14 @@ from typing import NamedTuple
 
 from tests.leaks.commands import THIS_CHECKOUT
 from tests.leaks.report import FAULT
+from tests.leaks.sandboxes import open_sandbox
 from tests.leaks.service.commands import DISK, FOLDER, Command
 from tests.leaks.service.events import EVENTS
 from tests.leaks.service.judge import Judge, Stuck
 from tests.leaks.service.site import Site
-from tests.leaks.service.world import RESOLVER
+from tests.leaks.service.world import CONTAINER, RESOLVER, WAN
+from tests.netns.rigging.neighbours import VALID_MARK, Neighbour
+from tests.netns.rigging.shell import sh
 from tests.running import output_of
 
 PRIVATE_FILES = f"""mount -t tmpfs -o mode=755 none /run
@@ -37,6 +40,7 @@ class Round(NamedTuple):
     patience: float
     checkout: str = str(THIS_CHECKOUT)
     is_verbose: bool = False
+    neighbour: str = "none"
 
 
 class Result(NamedTuple):
@@ -55,16 +59,29 @@ def play(round_):
     )
 
 
+def _neighbour(round_):
+    """The uplink stands for a VPN's tunnel."""
+    iptables = "iptables-nft" if round_.backend == "nftables" else round_.backend
+    if round_.neighbour == "docker":
+        return Neighbour("docker", "docker0", CONTAINER, iptables)
+    return Neighbour(round_.neighbour, "wan0", (*WAN.values(),), iptables)
+
+
 async def _play(round_):
     with contextlib.ExitStack() as stack:
-        site = await asyncio.to_thread(Site, stack)  # pyroute2 runs an event loop of its own
+        site = await asyncio.to_thread(Site, stack, _neighbour(round_))  # pyroute2 runs an event loop of its own
         await site.start()
+        if round_.command == "sidecar":  # as apply advises for tproxy
+            sh(site.router, VALID_MARK.format(0))
         command = Command(stack, site.router, round_.command, round_.backend, round_.checkout)
         await command.prepare()
         command.start()
         judge = Judge(site, command, Random(f"{round_.seed} {round_.command}"), round_.patience)
         try:
             await judge.await_healthy(is_starting=True)
+            if round_.command == "run":
+                site.client = stack.enter_context(open_sandbox(command.processes[0].pid))
+                site.is_sandboxed = True
             async with asyncio.TaskGroup() as group:
                 pauses = Random(round_.seed)
                 tasks = [group.create_task(one.run(pauses, round_.patience, judge.report)) for one in judge.clients]
@@ -92,7 +109,7 @@ async def _disturb(judge, round_):
         if round_.is_verbose:
             line = f"{round_.command}: {judge.event}: {time.monotonic() - started:.1f} s"
             print("\n    ".join([line, *judge.findings[known:]]), file=sys.stderr)
-    if await judge.health_metrics() != {"1"}:
+    if round_.command != "run" and await judge.health_metrics() != {"1"}:
         judge.report(FAULT, "the metrics don't show health")
 
 

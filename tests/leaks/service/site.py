@@ -15,7 +15,8 @@ from tests.leaks.packets import INET, packed
 from tests.leaks.service import world
 from tests.leaks.service.world import BANNED, HIDDEN, PATHS, RESOLVER, SERVER, UPSTREAMS
 from tests.leaks.sites import SYSCTLS
-from tests.netns.rigging.shell import run
+from tests.netns.rigging.neighbours import TABLES
+from tests.netns.rigging.shell import run, sh
 
 FIREWALL = f"""table inet far {{
     counter forbidden {{ }}
@@ -35,7 +36,7 @@ class Site:
     """An upstream answers in the server's place, so all that reaches a server's address came without one."""
 
     @links.shared_handles()
-    def __init__(self, stack):
+    def __init__(self, stack, neighbour):
         self._stack, self._leaks, self._upstream_writers = stack, set(), {name: set() for name in UPSTREAMS}
         network = stack.enter_context(Network())
         self.client, self.router, self.internet = (network.add_host() for _ in range(3))
@@ -50,6 +51,15 @@ class Site:
         for name in ("ipv4/icmp_ratemask", "ipv6/icmp/ratemask"):
             links.write_sysctl(self.router, f"net/{name}", SYSCTLS[name])
         run(self.internet, "nft", "-f", "-", text=FIREWALL)
+        self.neighbour = neighbour
+        sh(self.router, "\n".join(neighbour.commands()))
+        if table := TABLES.get(neighbour.name):
+            for gateway in world.ISP.values():
+                sh(self.router, f"ip route add default via {gateway} table {table}")
+            # Tailscale's --exit-node-allow-lan-access adds such routes.
+            for address in (*world.CLIENT.values(), *world.GUEST.values()):
+                sh(self.router, f"ip route add throw {address} table {table}")
+        self.is_sandboxed = False
         self.answers_strays = True
         self.application = stack.enter_context(contextlib.ExitStack())
 

@@ -11,11 +11,12 @@ from tests.seed import SEED
 
 PATIENCE_SECONDS = 60
 ROUNDS = {
-    "up": ("nftables", ["edit-rule", "block-output", "cut-upstream"]),
-    "watch": ("iptables-nft", ["kill-worker", "flush-rules"]),
-    "unit": ("nftables", ["edit-trust", "cut-resolver"]),
-    "unwrap": ("nftables", ["reload", "stop-worker"]),
-    "sidecar": ("nftables", ["kill-worker", "fill-log"]),
+    "up": ("nftables", "tailscale-nftables", ["edit-rule", "block-output", "cut-upstream"]),
+    "watch": ("iptables-nft", "docker", ["kill-worker", "flush-rules"]),
+    "unit": ("nftables", "none", ["edit-trust", "cut-resolver"]),
+    "unwrap": ("nftables", "wg-quick", ["reload", "stop-worker"]),
+    "sidecar": ("nftables", "tailscale", ["kill-worker", "fill-log"]),
+    "run": ("nftables", "tailscale", ["edit-policy", "reload-neighbour"]),
 }
 
 
@@ -23,8 +24,8 @@ ROUNDS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_an_event_affects_only_its_own_traffic(command):
-    backend, events = ROUNDS[command]
-    result = play(Round(command, backend, SEED, events, PATIENCE_SECONDS))
+    backend, neighbour, events = ROUNDS[command]
+    result = play(Round(command, backend, SEED, events, PATIENCE_SECONDS, neighbour=neighbour))
     assert not result.findings, result.output
     assert result.events == len(events)
 

@@ -10,6 +10,7 @@ SERVER, RESOLVER = {4: "203.0.113.9", 6: "2001:db8:9::9"}, {4: "203.0.113.53", 6
 HIDDEN, BANNED = {4: "203.0.113.10", 6: "2001:db8:9::10"}, {4: "203.0.113.11", 6: "2001:db8:9::11"}
 """No packet for these may cross the uplink. Upstreams may be asked for the first, and nobody for the second."""
 
+CONTAINER = ("172.17.0.2", "fd17::2")
 VISITOR, LOOPBACK = {4: "192.0.2.77", 6: "2001:db8:77::77"}, {4: "127.0.0.1", 6: "::1"}
 UPSTREAMS = {"a": "203.0.113.7", "b": "2001:db8:9::7"}
 SOCKS_PORT, DNS_PORT, UNWRAP_PORT, UNWRAP_DNS_PORT = 1080, 53, 7020, 7021
@@ -93,6 +94,10 @@ class Policy:
             _rule(_destination("edited"), **(tproxy if self.edited == RELAYED else ACTIONS[NOTHING])),
         ]
         return HEADER | {"proxy": {"users": [1337]}, "rules": rules}
+
+    def sandbox_policy(self):
+        denied = ["*.denied.test", *BANNED.values(), *self.domain_list().split()]
+        return f"allow *\ndeny {' '.join(denied)}\n"
 
     def domain_list(self):
         return "other.test\n" + "*.listed.test\n" * (self.listed == NOTHING)

@@ -7,6 +7,7 @@ import pytest
 
 import meshnet
 from tests.netns.rigging import neighbours
+from tests.netns.rigging.neighbours import Neighbour
 from tests.netns.rigging.shell import sh
 from tests.netns.rigging.specs import host
 
@@ -18,11 +19,9 @@ FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 PORT = 15001
 SECONDS = 20
 NEIGHBOURS = {
-    "tailscale": [*neighbours.tailscale("tailscale0", OWN, "iptables-nft")],
-    "tailscale-nftables": [*neighbours.tailscale("tailscale0", OWN, "nft")],
-    "tailscale-behind-cgnat": [*neighbours.tailscale("tailscale0", {4: "100.99.0.1"}, "iptables-nft")],
-    "wg-quick": [*neighbours.wg_quick("tailscale0", OWN)],
-    "docker": [*neighbours.docker("tailscale0", PEER, "iptables-nft")],
+    **{name: Neighbour(name, "tailscale0", (*OWN.values(),)).commands() for name in neighbours.TABLES},
+    "tailscale-behind-cgnat": Neighbour("tailscale", "tailscale0", ("100.99.0.1",)).commands(),
+    "docker": Neighbour("docker", "tailscale0", (*PEER.values(),)).commands(),
 }
 
 

@@ -1,15 +1,15 @@
-"""The rules that wg-quick, tailscaled 1.102 and Docker 28 add to a host, as shell commands.
+"""The rules that wg-quick, tailscaled 1.102 and Docker 28 add to a host, as shell commands."""
 
-Each function takes the interface of the tunnel or bridge, and the host's or the container's addresses by family.
-"""
+from typing import NamedTuple
 
 TAILNET = "100.64.0.0/10"
 TAILSCALE_MARK = 0x80000
 WG_QUICK_MARK = 51820
-PROTOCOLS = {4: "ip", 6: "ip6"}
+TABLES = {"wg-quick": WG_QUICK_MARK, "tailscale": 52, "tailscale-nftables": 52}
 NEIGHBOURS = ("none", "wg-quick", "tailscale", "tailscale-nftables", "docker")
 VALID_MARK = "sysctl -qw net.ipv4.conf.all.src_valid_mark={}"
 
+WG_QUICK_ROUTING = (f"not fwmark {WG_QUICK_MARK} table {WG_QUICK_MARK}", "table main suppress_prefixlength 0")
 TAILSCALE_ROUTING = (
     "pref 5210 fwmark 0x80000/0xff0000 lookup main",
     "pref 5230 fwmark 0x80000/0xff0000 lookup default",
@@ -91,32 +91,43 @@ COMMIT
 COMMIT"""
 
 
-def tailscale(link, addresses, tool):
-    """``tool`` is "nft" for the nftables mode, or else a variant of iptables. The caller fills table 52."""
-    yield from _load(tool, TAILSCALE_NFTABLES if tool == "nft" else TAILSCALE_IPTABLES, link, addresses)
-    if tool == "nft":
-        yield f"nft add rule ip filter ts-input iifname != {link} ip saddr {TAILNET} drop"
-    yield from (f"ip -{family} rule add {rule}" for family in addresses for rule in TAILSCALE_ROUTING)
-    yield VALID_MARK.format(1)
+class Neighbour(NamedTuple):
+    """``link`` is the tunnel or the bridge, and ``addresses`` are the host's in the tunnel, or the container's.
 
+    The caller adds a VPN's routes to its table. Docker leaves FORWARD's policy alone, as on a host that was a router.
+    """
 
-def wg_quick(link, addresses):
-    """A tunnel for all traffic. The caller adds the default routes to table 51820."""
-    yield from _load("nft", WG_QUICK, link, addresses)
-    for family in addresses:
-        yield f"ip -{family} rule add not fwmark {WG_QUICK_MARK} table {WG_QUICK_MARK}"
-        yield f"ip -{family} rule add table main suppress_prefixlength 0"
-    yield VALID_MARK.format(1)
+    name: str = "none"
+    link: str = ""
+    addresses: tuple[str, ...] = ()
+    iptables: str = "iptables-nft"
 
+    def commands(self):
+        return [*self.firewall(), *self._network()]
 
-def docker(link, addresses, tool):
-    """The policy of FORWARD stays ACCEPT, as it does on a host that forwarded before Docker started."""
-    yield "ip link add docker0 type bridge"
-    yield from _load(tool, DOCKER, link, addresses)
+    def firewall(self):
+        """Yield the commands that the program runs again when it restarts."""
+        match self.name:
+            case "wg-quick":
+                yield from self._load("nft", WG_QUICK)
+            case "tailscale":
+                yield from self._load(self.iptables, TAILSCALE_IPTABLES)
+            case "tailscale-nftables":
+                yield from self._load("nft", TAILSCALE_NFTABLES)
+                yield f"nft add rule ip filter ts-input iifname != {self.link} ip saddr {TAILNET} drop"
+            case "docker":
+                yield from self._load(self.iptables, DOCKER)
 
+    def _network(self):
+        if self.name == "docker":
+            yield "ip link add docker0 type bridge"
+        if self.name in TABLES:
+            rules = WG_QUICK_ROUTING if self.name == "wg-quick" else TAILSCALE_ROUTING
+            yield from (f"ip -{family} rule add {rule}" for family in (4, 6) for rule in rules)
+            yield VALID_MARK.format(1)
 
-def _load(tool, template, link, addresses):
-    for family, address in addresses.items():
-        ip = PROTOCOLS[family]
-        command = "nft -f -" if tool == "nft" else f"{tool.replace('ip', ip)}-restore -w --noflush"
-        yield f"echo '{template.format(ip=ip, link=link, address=address)}' | {command}"
+    def _load(self, tool, template):
+        for address in self.addresses:
+            ip = "ip6" if ":" in address else "ip"
+            command = "nft -f -" if tool == "nft" else f"{tool.replace('ip', ip)}-restore -w --noflush"
+            yield f"echo '{template.format(ip=ip, link=self.link, address=address)}' | {command}"
