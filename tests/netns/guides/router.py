@@ -1,8 +1,12 @@
 """The router on which the guides for hosts are followed."""
 
+from meshnet.core.kernel import links
+from tests.fake_engine import container
 from tests.netns.guides.guide_reader import NamespaceReader
 from tests.netns.rigging.home import ISP, LAN, RELAY, SERVER, WAN
+from tests.netns.rigging.pods import GUEST, GUEST_POD
 
+MAC = "02:42:00:00:00:01"
 LAPTOP = {4: "192.168.1.20", 6: "fd00:1::20"}
 GAME_SERVER = {4: "192.168.1.30", 6: "fd00:1::30"}
 
@@ -28,3 +32,13 @@ class Router(NamespaceReader):
         ssh.listen()
         self.save("/etc/hosts", f"{SERVER[4]} example.com\n", "outside")
         self.start_server(f"microsocks -i {RELAY[4]} -b {RELAY[4]}", 1080, "outside")
+
+
+def add_container(reader, docker, name):
+    """Attach a container to a bridge of the reader's host. It is also a host of the reader, under its name."""
+    guest = reader.add_host(name)
+    reader.network.add_bridge(reader.hosts[""], f"br-{name}", GUEST_POD, {"veth0": (guest, GUEST)})
+    links.set_mac_address(guest, "eth0", MAC)
+    process = reader.spawn("sleep infinity", name)
+    docker.has(container(name, process.pid, mac=MAC))
+    return guest

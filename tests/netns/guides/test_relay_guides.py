@@ -10,11 +10,11 @@ import signal
 import pytest
 
 from meshnet.core.kernel import links
-from tests.fake_engine import FakeDocker, container
+from tests.fake_engine import FakeDocker
 from tests.netns.guides.guide_reader import NamespaceReader, Section, headings_with_steps
-from tests.netns.guides.router import LAPTOP, Router
+from tests.netns.guides.router import LAPTOP, Router, add_container
 from tests.netns.rigging.home import ISP, LOOPBACK, RELAY, SERVER, WAN
-from tests.netns.rigging.pods import GUEST, GUEST_POD
+from tests.netns.rigging.pods import GUEST
 from tests.netns.rigging.sockets import TCP, UDP
 from tests.netns.rigging.unwrapping import v2
 from tests.netns.rigging.wiring import address
@@ -26,10 +26,9 @@ pytestmark = [
 ]
 
 GUIDES = ("proxy", "unwrap", "vps")
-NO_FRP = "Debian doesn't package frp"
+NO_FRP = "make test-partners runs frp"
 LAB = "sudo meshnet lab run"
 LAB_RUNS_APART = "it takes long, so test_the_lab_scenario_passes runs it"
-MAC = "02:42:00:00:00:01"
 PASSWORD = "correct-horse"
 PUBLIC = {4: "198.51.100.25", 6: "2001:db8:1::25"}
 VISITOR = {4: "203.0.113.77", 6: "2001:db8:77::77"}
@@ -43,16 +42,6 @@ HAPROXY = """listen relay
     {}
 """
 TINYPROXY = f"Port 3128\nListen {RELAY[4]}\nBind {RELAY[4]}\nBasicAuth bob {PASSWORD}\n"
-
-
-def add_container(reader, docker, name):
-    """Attach a container to a bridge of the reader's host. It is also a host of the reader, under its name."""
-    guest = reader.add_host(name)
-    reader.network.add_bridge(reader.hosts[""], f"br-{name}", GUEST_POD, {"veth0": (guest, GUEST)})
-    links.set_mac_address(guest, "eth0", MAC)
-    process = reader.spawn("sleep infinity", name)
-    docker.has(container(name, process.pid, mac=MAC))
-    return guest
 
 
 def start_haproxy(reader, port, bind, server):
