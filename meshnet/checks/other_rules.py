@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from meshnet.core.compiler.intent.policy import Policy
 from meshnet.core.kernel.netfilter import nft
@@ -19,25 +21,61 @@ from meshnet.core.model.text import printable
 from meshnet.core.reconciler.session import Session
 from meshnet.host.combined_specs import CombinedSpecs
 
+if TYPE_CHECKING:
+    from meshnet.diagnosis.observe.active_rules import ActiveRules
+    from meshnet.diagnosis.subject import LoadedRules
+
 INTERCEPTS = re.compile(r"tproxy|redirect", re.IGNORECASE)
 RESTRICTS = re.compile(r"drop|reject|mark|queue|tproxy", re.IGNORECASE)
 GUARDS = re.compile(r"(! -i |-i lo |iif(name)? (!=|\"lo\")).*(drop|reject)", re.IGNORECASE)
 MAX_WARNINGS = 5
 
 
+class _Reading:
+    """Reads a namespace's rules at most once, because that takes seconds with thousands of iptables rules."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+
+    def has_foreign(self, pattern: re.Pattern[str]) -> bool:
+        return any(map(pattern.search, self._texts))
+
+    @cached_property
+    def _texts(self) -> list[str]:
+        return list(_foreign_text(self.session))
+
+    @cached_property
+    def parsed(self) -> tuple[LoadedRules, ActiveRules]:
+        from meshnet.diagnosis.observe.namespace import read_namespace
+
+        return read_namespace(self.session.namespace)
+
+
+_readings: WeakKeyDictionary[CombinedSpecs, _Reading] = WeakKeyDictionary()
+
+
+def _reading(combined: CombinedSpecs) -> _Reading:
+    """Return the reading that the checks after one change share."""
+    return _readings.setdefault(combined, _Reading(combined.session))
+
+
+def forget_reading(combined: CombinedSpecs) -> None:
+    _readings.pop(combined, None)
+
+
 def leftover_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Yield a warning for each rule that intercepts beside a new Host, such as one from an old script."""
     session = combined.session
     ports = {capture.port for _, capture in combined.captures(only_new=True) if capture.is_proxied}
-    if not (combined.new_hosts and ports and any(map(INTERCEPTS.search, _foreign_text(session)))):
+    if not (combined.new_hosts and ports and _reading(combined).has_foreign(INTERCEPTS)):
         return
     from meshnet.diagnosis.conversations.system import System
     from meshnet.diagnosis.doctor.checks.leftover_rules import find_leftovers
-    from meshnet.diagnosis.observe.namespace import COMMAND_PREFIXES, read_namespace
+    from meshnet.diagnosis.observe.namespace import COMMAND_PREFIXES
     from meshnet.diagnosis.pod import FAMILIES, PodSettings
     from meshnet.diagnosis.snapshot import Snapshot
 
-    loaded, active = read_namespace(session.namespace)
+    loaded, active = _reading(combined).parsed
     prefix = COMMAND_PREFIXES[session.namespace_ref.kind].format(shlex.quote(session.namespace_ref.text))
     snapshot = Snapshot(loaded, iptables_variants=active.variants, command_prefix=prefix)
     for family in FAMILIES:
@@ -54,9 +92,8 @@ def conflict_warnings(combined: CombinedSpecs) -> list[str]:
         return []
     from meshnet.checks.mark_conflicts import mark_conflicts
     from meshnet.checks.notrack_conflicts import notrack_conflicts
-    from meshnet.diagnosis.observe.namespace import read_namespace
 
-    loaded, _ = read_namespace(combined.namespace)
+    loaded, _ = _reading(combined).parsed
     return [*mark_conflicts(loaded), *notrack_conflicts(loaded)]
 
 
@@ -64,36 +101,38 @@ def spoof_guard_warnings(combined: CombinedSpecs) -> Iterator[str]:
     """Yield a warning for each chain that drops the packets between a local client and its proxy."""
     captures = (capture for _, capture in combined.captures(only_new=True))
     has_local_clients = any(capture.is_proxied and capture.selector.direction == "out" for capture in captures)
-    if not (combined.new_hosts and has_local_clients and any(map(GUARDS.search, _foreign_text(combined.session)))):
+    if not (combined.new_hosts and has_local_clients and _reading(combined).has_foreign(GUARDS)):
         return
     from meshnet.diagnosis.conversations.system import live_systems
     from meshnet.diagnosis.doctor.checks.spoof_guards import check_spoof_guards
-    from meshnet.diagnosis.observe.namespace import read_namespace
     from meshnet.diagnosis.pod import PodSettings
     from meshnet.diagnosis.snapshot import Snapshot
 
-    loaded, _ = read_namespace(combined.namespace)
+    loaded, _ = _reading(combined).parsed
     for system in live_systems(Snapshot(loaded), PodSettings()):
         for finding in check_spoof_guards(system):
             yield f"{finding.summary}. To fix that, {finding.fix}"
 
 
 def passed_rule_warnings(combined: CombinedSpecs) -> list[str]:
-    return relay_warnings(combined.session, combined.specs, lambda: combined.policy) if combined.new_hosts else []
+    return _relay_warnings(_reading(combined), combined.specs, lambda: combined.policy) if combined.new_hosts else []
 
 
 def relay_warnings(session: Session, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
     """Return a warning for each rule that meshnet's proxy passes. ``specs`` are all of the namespace's."""
+    return _relay_warnings(_Reading(session), specs, policy)
+
+
+def _relay_warnings(reading: _Reading, specs: Sequence[AnySpec], policy: Callable[[], Policy]) -> list[str]:
     if not any(isinstance(spec, HostSpec) and spec.uses_own_proxy for spec in specs):
         return []
     try:
-        if not any(map(RESTRICTS.search, _foreign_text(session))):
+        if not reading.has_foreign(RESTRICTS):
             return []
-        from meshnet.diagnosis.observe.namespace import read_namespace
         from meshnet.diagnosis.observe.passed_rules import read_passed_rules
 
-        loaded, _ = read_namespace(session.namespace)
-        return list(map(str, read_passed_rules(session.namespace, loaded, policy())))
+        loaded, _ = reading.parsed
+        return list(map(str, read_passed_rules(reading.session.namespace, loaded, policy())))
     except (MeshnetError, OSError) as error:
         return [str(unchecked(describe_error(error)))]
 

@@ -114,7 +114,9 @@ CHECKS = (
 def run_checks(combined: CombinedSpecs, *stages: Stage, follows_restarts: bool = False) -> list[str]:
     """Return the warnings of the checks in these stages, in the order of the table."""
     checks = (check for check in CHECKS if check.stage in stages and not (follows_restarts and check.is_about_restarts))
-    return [warning for check in checks for warning in check.run(combined)]
+    warnings = [warning for check in checks for warning in check.run(combined)]
+    other_rules.forget_reading(combined)
+    return warnings
 
 
 def missed_clients(session: Session, spec: AnySpec) -> list[str]:

@@ -53,6 +53,9 @@ VERDICT_CHAIN = 2
 OWN_PREFIXES = (CHAIN_PREFIX, ISTIO_PREFIX)
 UNLISTED_RULE = '-m comment --comment "a rule that iptables cannot list"'
 
+RawRule = Mapping[int, bytes]
+"""A rule's netlink attributes. Most rules are never parsed, because iptables lists them."""
+
 
 class RuleOutline(NamedTuple):
     """What netlink tells about a rule without decoding its matches. ``jump`` is the chain that it leads to, or ""."""
@@ -78,7 +81,7 @@ def save_own_rules(restore_tool: str, family: Family, table: str, *, counters: b
     chains = _read_chains(family, table)
     own = {name: rules for name, rules in chains.items() if name.startswith(OWN_PREFIXES) and is_safe_chain_name(name)}
     built_in = {name: chains.get(name, []) for name in BUILT_IN_CHAINS[table]}
-    if not own and all(rule.text == UNLISTED_RULE for rules in built_in.values() for rule in rules):
+    if not own and all(_parse_rule(rule).text == UNLISTED_RULE for rules in built_in.values() for rule in rules):
         return ""
     lines = [f"*{table}"]
     lines += [f":{name} ACCEPT [0:0]" for name in built_in]
@@ -87,13 +90,13 @@ def save_own_rules(restore_tool: str, family: Family, table: str, *, counters: b
     shared = [{name: rules} for name, rules in built_in.items() if rules]
     for group in (*shared, own):
         for rule, line in _list_rules(restore_tool, table, group):
-            lines.append(f"{rule.counters} {line}" if counters else line)
+            lines.append(f"{_parse_rule(rule).counters} {line}" if counters else line)
     return "\n".join([*lines, "COMMIT", ""])
 
 
 def find_deletions(family: Family, table: str, lines: Sequence[str]) -> dict[int, bytes]:
     """Return a netlink request for each line that deletes one of meshnet's tagged rules, by the line's index."""
-    chains = _read_chains(family, table)
+    chains = {name: list(map(_parse_rule, rules)) for name, rules in _read_chains(family, table).items()}
     requests = {}
     for index, line in enumerate(lines):
         if not line.startswith("-D "):
@@ -120,38 +123,38 @@ def delete_rules(requests: Sequence[bytes]) -> None:
 
 
 def _list_rules(
-    restore_tool: str, table: str, chains: Mapping[str, Sequence[RuleOutline]]
-) -> Iterator[tuple[RuleOutline, str]]:
+    restore_tool: str, table: str, chains: Mapping[str, Sequence[RawRule]]
+) -> Iterator[tuple[RawRule, str]]:
     """Return each rule with its ``-A`` line. The names come from the namespace, so they stay off the command line."""
     script = "\n".join([f"*{table}", *(f"-S {name}" for name in chains), "COMMIT", ""])
     result = run([restore_tool, "--noflush"], text=script)
     lines = [line for line in result.out.split("\n") if line.startswith("-A ")]
-    outlines = [rule for rules in chains.values() for rule in rules]
-    if not result.ok or len(lines) != len(outlines):
-        lines = [f"-A {name} {rule.text}" for name, rules in chains.items() for rule in rules]
-    return zip(outlines, lines, strict=True)
+    all_rules = [rule for rules in chains.values() for rule in rules]
+    if not result.ok or len(lines) != len(all_rules):
+        lines = [f"-A {name} {_parse_rule(rule).text}" for name, rules in chains.items() for rule in rules]
+    return zip(all_rules, lines, strict=True)
 
 
 def _table_request(family: Family, table: str) -> bytes:
     return nfgenmsg(PROTOCOL_FAMILY[family]) + text_attribute(RULE_TABLE, table)
 
 
-def _read_chains(family: Family, table: str) -> dict[str, list[RuleOutline]]:
+def _read_chains(family: Family, table: str) -> dict[str, list[RawRule]]:
     with Netlink(NETFILTER, f"table {table}") as netlink:
         chain_messages = netlink.dump(nft_table.GET_CHAIN, nfgenmsg(PROTOCOL_FAMILY[family]))
         rule_messages = netlink.dump(GET_RULE, _table_request(family, table))
-    chains: dict[str, list[RuleOutline]] = {}
+    chains: dict[str, list[RawRule]] = {}
     for body in chain_messages:
         attrs = parse_attributes(body, NFGENMSG_SIZE)
         if decode_string(attrs[nft_table.CHAIN_TABLE]) == table:
             chains[decode_string(attrs[nft_table.CHAIN_NAME])] = []
     for body in rule_messages:
         attrs = parse_attributes(body, NFGENMSG_SIZE)
-        chains.setdefault(decode_string(attrs[RULE_CHAIN]), []).append(_parse_rule(attrs))
+        chains.setdefault(decode_string(attrs[RULE_CHAIN]), []).append(attrs)
     return chains
 
 
-def _parse_rule(attrs: Mapping[int, bytes]) -> RuleOutline:
+def _parse_rule(attrs: RawRule) -> RuleOutline:
     comment = nft_table.parse_comment(attrs.get(RULE_USERDATA, b""))
     jump = ""
     counters = "[0:0]"
