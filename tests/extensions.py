@@ -26,6 +26,7 @@ from meshnet.core.rules.extensions.owner import Owner, SocketExists, not_owned_b
 from meshnet.core.rules.extensions.ports import Port
 from meshnet.core.rules.extensions.protocol import TCP, Protocol
 from meshnet.core.rules.extensions.reject import PROHIBITED, RESET, Reject
+from meshnet.core.rules.extensions.set_address import HideAddress, RestoreAddress
 from meshnet.core.rules.extensions.sockets import HasSocket
 from meshnet.core.rules.extensions.tcp_flags import INITIAL_SYN, NOT_INITIAL_SYN, TcpFlags
 from meshnet.core.rules.extensions.tproxy import Tproxy
@@ -158,6 +159,8 @@ TARGETS = [
         "-j REDIRECT --to-ports 15006-15009",
         "redirect to :15006-15009",
     ),
+    (HideAddress("source"), "mangle", "", "ip saddr set 127.0.0.1"),
+    (RestoreAddress("destination", "reply"), "mangle", "", "ip daddr set ct reply ip saddr"),
     (KeepDestination(), "nat", "-j DNAT --to-destination :1-65535", "dnat to :1-65535"),
     (
         Translate("DNAT", (10 << 24 | 1, 10 << 24 | 1), (80, 90)),

@@ -21,6 +21,7 @@ from tests.leaks.report import FAULT, LEAK, LOSS
 
 ATTEMPTS = 160
 CONTROL_PORTS, TEST_PORTS = 20_000, 21_000
+BACKEND_ADVICE = "Proxied connections would then hang. Use --backend nftables"
 CHECKS = (
     "allowed: direct",
     "allowed: relayed",
@@ -91,7 +92,12 @@ def play(round_, patience, checkout=THIS_CHECKOUT):
             return await _Player(round_, site, FarEnd(stack, site, round_.all_attempts), patience).play()
 
     with contextlib.ExitStack() as stack:
-        return asyncio.run(main(PolicySite(stack, checkout)))
+        result = asyncio.run(main(PolicySite(stack, checkout)))
+    has_only_losses = {verdict for verdict, _ in result.findings} == {LOSS}
+    if has_only_losses and round_.backend != "nftables" and BACKEND_ADVICE in result.output:
+        result = play(round_._replace(backend="nftables"), patience, checkout)
+        result.checks["rounds that needed nftables, as meshnet advised"] += 1
+    return result
 
 
 class _Player:

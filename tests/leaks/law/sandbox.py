@@ -57,7 +57,7 @@ def random_sandbox(random, senders, first_number):
     rules = [f"*.{zone}{port}" for zone in ZONES for port in ("", f":{random.choice(PORTS)}")]
     if way == DIRECT:
         rules += [cidr for site in SITES for cidr in site.cidrs]
-    allowed = random.sample(rules, random.choice([0, 2, 5]))
+    allowed = random.sample(rules, random.choice([0, 4, 7]))
     denied = random.sample(rules, random.choice([0, 1, 2]))
     has_udp = way == DIRECT and random.random() < 0.7
     attempts = [random_attempt(random, first_number + offset, [sender]) for offset in range(SANDBOX_ATTEMPTS)]

@@ -2,6 +2,8 @@
 
 import contextlib
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -10,6 +12,7 @@ from tests.netns.rigging import neighbours
 from tests.netns.rigging.neighbours import Neighbour
 from tests.netns.rigging.shell import sh
 from tests.netns.rigging.specs import host
+from tests.running import background
 
 pytestmark = pytest.mark.root
 
@@ -18,6 +21,13 @@ PEER = {4: "100.64.0.3", 6: "fd7a::3"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 PORT = 15001
 SECONDS = 20
+UDP_PROXY = f"""import signal, socket
+listener = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+listener.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+listener.bind(("::", {PORT}))
+print("ready")
+signal.pause()
+"""
 NEIGHBOURS = {
     **{name: Neighbour(name, "tailscale0", (*OWN.values(),)).commands() for name in neighbours.TABLES},
     "tailscale-behind-cgnat": Neighbour("tailscale", "tailscale0", ("100.99.0.1",)).commands(),
@@ -34,10 +44,10 @@ def ends(scratch):
         yield here, peer
 
 
-def intercepting(action, users='"*"'):
+def intercepting(action, users='"*"', transport="all"):
     return host(
         f"proxy: {{users: [1337]}}\n"
-        f"rules: [{{from: {{users: [{users}]}}, transport: all, action: {action}, port: {PORT}}}]"
+        f"rules: [{{from: {{users: [{users}]}}, transport: {transport}, action: {action}, port: {PORT}}}]"
     )
 
 
@@ -130,3 +140,14 @@ def test_native_rules_in_iptables_tables_stop_no_command(ends, backend):
 def test_rules_for_a_tailnets_names_warn_about_the_exit_node(ends, senders, warns):
     changes = meshnet.apply(host(f"rules: [{{from: {{{senders}}}, to: {{domains: [a.test]}}, action: reject}}]"))
     assert any("exit node" in warning for warning in changes.warnings) == warns
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("capability", "warns"), [("", True), (",+net_bind_service", False)])
+def test_doctor_names_a_udp_proxy_that_cannot_answer_from_low_ports(ends, capability, warns):
+    user = ["setpriv", "--reuid=1337", f"--inh-caps=+net_admin{capability}", f"--ambient-caps=+net_admin{capability}"]
+    with background([*user, sys.executable, "-Suc", UDP_PROXY], stdout=subprocess.PIPE) as proxy:
+        assert proxy.stdout.readline()
+        meshnet.apply(intercepting("tproxy", transport="udp"))
+        kinds = {finding.kind for finding in meshnet.doctor().with_severity("error")}
+    assert ("no-net-bind-service" in kinds) == warns

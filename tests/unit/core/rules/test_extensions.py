@@ -54,7 +54,7 @@ def test_target_round_trip(target, table, iptables, nft):
         assert text.endswith(iptables)
         assert parse_rule(text, 4).target == target
     if nft:
-        assert render_nft(target, required, None) == nft
+        assert render_nft(target, required, 4 if nft.startswith("ip ") else None) == nft
         assert parse_nft_rule(nft, {})[1].target == target
 
 
