@@ -8,7 +8,7 @@ FLOWS ?= 20000
 # The tests start meshnet thousands of times, so let Python cache its bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-docs test-load test-leaks test-fresh test-run test-cluster test-istio test-hosts test-containers test-kernels lint docs site bench bench-datapath bench-lists bench-names bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean test-package binary deb
+.PHONY: setup demo lab fuzz fuzz-scripts test test-unit test-slow test-long test-docs test-load test-leaks test-fresh test-run test-cluster test-istio test-hosts test-containers test-partners test-kernels lint docs site bench bench-datapath bench-lists bench-names bench-record bench-rules bench-seal bench-watch bench-proxy cni-binary wheel clean test-package binary deb
 
 # Install at once what test, test-slow and lint need, which includes a dozen servers and a browser.
 setup:
@@ -94,6 +94,10 @@ test-hosts: setup-systems binary deb
 # Real Docker, Compose, podman and WireGuard, each test on a machine of its own; `CONTAINERS='-k podman'` selects.
 test-containers: setup-containers
 	MESHNET_TEST_STRICT=1 $(PYTHON) -m pytest -n $(shell nproc) --timeout 3600 -o 'python_files=check_*.py' tests/systems/containers $(CONTAINERS)
+
+# The guides with whichever of frp, sing-box and Tailscale (with its testcontrol) are on the PATH; `PARTNERS='-k frp'` selects.
+test-partners: setup-partners
+	env -u MESHNET_TEST_STRICT $(PYTHON) -m pytest --timeout 900 -o 'python_files=check_*.py' tests/systems/partners $(PARTNERS)
 
 # Debian's kernels, ARM and 32 bits under QEMU; `KERNELS="5.10 6.1"` selects guests, and GUEST=--help lists the options.
 test-kernels: setup-kernels

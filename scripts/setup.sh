@@ -36,6 +36,7 @@ all) packages=("${slow[@]}") extras=(probe envoy test-unit test test-slow lint l
 fuzz) packages=("${netfilter[@]}") extras=(probe test-unit) ;;
 load) packages=("${netfilter[@]}" "${front_proxies[@]}") extras=(envoy test-unit) ;;
 leaks) packages=("${netfilter[@]}" "${libiptc[@]}" curl dnsmasq-base microsocks) extras=(test-unit libiptc) ;;
+partners) packages=("${netfilter[@]}" curl microsocks haproxy socat bind9-dnsutils) extras=(probe test-unit) ;;
 bench) packages=("${bench[@]}") extras=(probe envoy test-unit) ;;
 peers) packages=("${bench[@]}" "${front_proxies[@]}" go-mmproxy redsocks v2ray dnsperf) extras=(envoy test-unit) ;;
 fresh) packages=(python3 git "${debootstrap[@]}") extras=() ;;
