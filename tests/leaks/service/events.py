@@ -66,10 +66,10 @@ async def edit(path, outcomes, judge):
 
 
 async def edit_policy(judge):
-    """An edit of run's policy applies only to new connections."""
+    """An edit of run's policy applies to new connections and to every datagram."""
     policy = judge.command.policy
     policy.listed = RELAYED if policy.listed == NOTHING else NOTHING
-    clients = [client for client in judge.on_paths("listed") if not client.is_open and client.kind != LOOKUP]
+    clients = [client for client in judge.on_paths("listed") if client.kind not in (STREAM, LOOKUP)]
     for client in clients:
         client.expect({policy.listed})
     judge.command.write_list()
