@@ -151,3 +151,13 @@ def test_doctor_names_a_udp_proxy_that_cannot_answer_from_low_ports(ends, capabi
         meshnet.apply(intercepting("tproxy", transport="udp"))
         kinds = {finding.kind for finding in meshnet.doctor().with_severity("error")}
     assert ("no-net-bind-service" in kinds) == warns
+
+
+def test_a_chain_that_iptables_cannot_use_leads_to_the_nftables_backend(ends):
+    sh(ends[0], "nft 'table ip mangle { chain OUTPUT { type filter hook output priority -150; }; }'")
+    with pytest.raises(meshnet.MeshnetError) as caught:
+        meshnet.apply(intercepting("tproxy"), backend="iptables-nft")
+    assert "--backend nftables" in caught.value.hint
+    meshnet.apply(intercepting("tproxy"), backend="nftables")
+    with listening(PORT) as proxy:
+        assert_reaches(proxy, 4)

@@ -38,6 +38,7 @@ COMMIT
 -I PREROUTING -m conntrack --ctstate RELATED,ESTABLISHED -j CONNMARK --restore-mark --mask 0xff0000
 -I OUTPUT -m conntrack --ctstate NEW -m mark ! --mark 0/0xff0000 -j CONNMARK --save-mark --mask 0xff0000
 COMMIT"""
+# If iptables has not created mangle OUTPUT first, tailscaled gives it the type filter.
 TAILSCALE_NFTABLES = """table {ip} filter {{
     chain ts-input {{ iifname lo {ip} saddr {address} accept; iifname {link} accept; udp dport 41641 accept; }}
     chain ts-forward {{

@@ -16,6 +16,7 @@ from tests.netns.rigging.sockets import TCP, UDP
 from tests.waiting import wait_until
 
 PARTNERS = ("tailscale", "tailscaled", "testcontrol")
+CONTROL = "10.99.0.1"  # with a public address, a second login insists on HTTPS
 CONTROL_PORT = 9911
 PEER = "100.64.0.1"
 OWN = "100.64.0.2"
@@ -44,8 +45,9 @@ class Tailnet:
         reader = self._reader
         control = reader.start_server("testcontrol", CONTROL_PORT, "outside")
         relay_port = re.search(r"DERP httpsrv listener: \S+:(\d+)", control.log.read_text())[1]
+        reader.output(f"ip address add {CONTROL} dev lo", "outside")
         path = reader.folder / "relay"
-        reader.spawn(f"socat TCP-LISTEN:{CONTROL_PORT},bind={ISP[4]},fork TCP:127.0.0.1:{CONTROL_PORT}", "outside")
+        reader.spawn(f"socat TCP-LISTEN:{CONTROL_PORT},bind={CONTROL},fork TCP:127.0.0.1:{CONTROL_PORT}", "outside")
         reader.spawn(f"socat UNIX-LISTEN:{path},fork TCP:127.0.0.1:{relay_port}", "outside")
         reader.start_server(f"socat TCP-LISTEN:{relay_port},bind=127.0.0.1,fork UNIX:{path}", relay_port)
 
@@ -53,7 +55,7 @@ class Tailnet:
         reader = self._reader
         daemon = reader.spawn(f"{ENVIRONMENT} TS_DEBUG_FIREWALL_MODE={self._mode} {TAILSCALED}", host)
         wait_until(lambda: "tailscaled.sock" in reader.output("ss -Hlx", host), process=daemon)
-        reader.output(f"tailscale up --login-server=http://{ISP[4]}:{CONTROL_PORT} --timeout=60s", host)
+        reader.output(f"tailscale up --login-server=http://{CONTROL}:{CONTROL_PORT} --timeout=60s", host)
         return daemon
 
     def _await_peer(self):
@@ -82,6 +84,7 @@ def test_a_server_sees_the_clients_of_a_vps(reader, tailnet, docker):
     section.follow("On the server")
     assert visit() == LAPTOP
     tailnet.restart()
+    wait_until(lambda: reader.output("ss -Hltn sport = 2525"))
     assert visit() == LAPTOP
     reader.interrupt(signal.SIGINT)
 
@@ -95,8 +98,12 @@ def test_a_restricted_user_reaches_magic_dns_and_a_peer(reader, tailnet, backend
             assert reader.ask(reader.router, PEER, 80, kind, uid=ALICE) == OWN
         assert reader.shell(f"sudo -u alice curl -sSf http://{SERVER[4]}/").returncode in (7, 56)
 
-    flags = f"--from-user alice --allow example.com,{PEER} --log log.json --backend {backend}"
-    reader.leave_running(f"meshnet up {flags}", ["ready"], "")
+    command = f"meshnet up --from-user alice --allow example.com,{PEER} --log log.json"
+    if backend == "iptables-nft" and "type filter" in reader.output("nft list chain ip mangle OUTPUT"):
+        # Such a chain doesn't reroute marked packets, and iptables-nft can't add to it.
+        assert "--backend nftables" in reader.output(f"{command} --backend {backend} # exits with 3")
+        return
+    reader.leave_running(f"{command} --backend {backend}", ["ready"], "")
     check()
     tailnet.restart()
     check()

@@ -44,6 +44,8 @@ EXTENSION_REVISION = 2
 EXTENSION_KIND = 3
 
 HINTS = {
+    "CHAIN_ADD failed (File exists)": "another program, such as Tailscale in its nftables mode, has created this chain "
+    "with a type that iptables can't use: pass --backend nftables",
     "missing kernel module": "use the nftables backend, because this kernel lacks modules that iptables needs",
     "do you need to insmod": "use the nftables backend, because this kernel does not support iptables-legacy",
 }
