@@ -67,7 +67,7 @@ def build_machines() -> None:
         build_image(PAUSE, recipe, root / "usr/bin/catatonit")
 
 
-def build_meshnet_image() -> None:
+def build_meshnet_image(name: str = MESHNET, *options: str) -> None:
     """Build this checkout's image. After a change to the source, only the last layer is built again."""
     if not image_id(BASE):
         base = debootstrap("base", "ca-certificates")
@@ -77,8 +77,8 @@ def build_meshnet_image() -> None:
         shutil.rmtree(base)
         (CACHE / "base.tar").unlink()
     print_progress("build the image of this checkout")
-    run(*BUILD, "-f", CHECKOUT / "scripts/Containerfile", "--build-arg", f"BASE={BASE}", "-t", MESHNET, CHECKOUT)
-    save(MESHNET)
+    run(*BUILD, "-f", CHECKOUT / "scripts/Containerfile", f"--build-arg=BASE={BASE}", *options, "-t", name, CHECKOUT)
+    save(name)
 
 
 def build_envoy_image() -> None:

@@ -318,6 +318,10 @@ def _loop(system: System, failure: Answer, trace: Trace) -> Cause:
         name = f"the proxy {process}" if process else f"the proxy (uid {behaviour.uid})"
     known = [f"{field} {number}" for field, number in system.owner_ids]
     known = known or [f"mark {mark:#x}" for mark in system.matched_marks]
+    if behaviour.uses_client_address:  # Istio's rules take such a connection for the pod's call to itself
+        reason = "the proxy connects from its client's address, and the rules redirect that connection back to it"
+        if cause := _istio_without_return_path(system, failure, (reason,)):
+            return cause
     details = [failure.conversation.summary]
     details.append(f"the rules know the proxy by {' or '.join(known)}" if known else "no rule exempts the proxy")
     details += [
@@ -474,7 +478,7 @@ def _istio_without_return_path(system: System, failure: Answer, details: tuple[s
     """Find an Istio pod in REDIRECT mode whose proxy keeps the client's address, as an EnvoyFilter makes it do."""
     is_istio = system.mesh is not None and system.mesh.is_istio_sidecar
     is_tproxied = isinstance(proxy_target(failure.question.rule, system.family), Tproxy)
-    if not is_istio or is_tproxied or system.restored_marks:
+    if not is_istio or failure.flow.direction != "in" or is_tproxied or system.restored_marks:
         return None
     summary = "inbound connections fail, because the pod's rules have no return path for the replies"
     advice = (
