@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -263,7 +264,17 @@ peer.recv(100)
 @pytest.mark.slow
 @pytest.mark.parametrize(("answer", "end"), [("502", "unclear"), ("", "onward-failed")])
 @pytest.mark.parametrize("is_dropped", [True, False])
-def test_an_onward_connection_that_never_leaves(scene, is_dropped, answer, end):
+def test_an_onward_connection_that_never_leaves(scene, monkeypatch, is_dropped, answer, end):
+    sample = recorder._Recorder._sample
+
+    def sample_while_connecting(self):
+        # On a busy machine, samples are further apart than the gateway's socket lives.
+        monkeypatch.setattr(recorder._Recorder, "_sample", sample)
+        with self.namespaces[0].entered():
+            wait_until(lambda: ":0051 02 " in Path("/proc/thread-self/net/tcp").read_text())  # SYN-SENT to port 81
+        sample(self)
+
+    monkeypatch.setattr(recorder._Recorder, "_sample", sample_while_connecting)
     upstream = SERVER[4] if is_dropped else SERVER[4] + "0"
     if is_dropped:
         scene.nft("output", "tcp dport 81 drop")

@@ -106,3 +106,9 @@ def test_planned_rule_is_accepted_without_parsing():
     text = NAT.replace("-j FOREIGN", rule, 1)
     assert rule in [entry.rule for entry in observed(text, planned=(rule,)).managed.tables[0].entries]
     assert rule not in [entry.rule for entry in observed(text).managed.tables[0].entries]
+
+
+@pytest.mark.parametrize(("count", "ending"), [(1, "-j MESHNET_OUT"), (2, "-j MESHNET_OUT and 1 more")])
+def test_one_notice_counts_the_foreign_rules_that_refer_to_meshnet(count, ending):
+    (notice,) = observed(NAT.replace("COMMIT", "-A OUTPUT -m odd -j MESHNET_OUT\n" * count + "COMMIT")).notices
+    assert notice.text.endswith(ending)
