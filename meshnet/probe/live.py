@@ -72,8 +72,10 @@ def verify_by_tracing(
     judged = []
     for probe, result in zip(probes, results, strict=True):
         gap = None if result.ok else _find_obstacle(probe, result, testbed, judge, has_drift)
-        skipped += [gap] if gap else []
-        judged += [] if gap else [result]
+        if gap:
+            skipped.append(gap)
+        else:
+            judged.append(result)
     return Verification(tuple(judged), tuple(dict.fromkeys(skipped))), stand_ins
 
 

@@ -19,7 +19,8 @@ VALID = {
 INVALID = {
     "apply diff compile verify remove explain doctor compare": {"backend": ["nft", None]},
     "apply diff compile verify remove explain doctor trace watch": {"netns": [5, "a\0"], "pid": [0, True, "1/../2"]},
-    "apply diff compile verify": {"spec": [None, []]},
+    "apply compile": {"spec": [None, []]},
+    "diff verify": {"spec": [[]]},
     "compile": {"families": [(), 4, ("ipv4",), (4, 5)]},
     "remove": {"drain": [-1, True, "60", float("nan")], "dry_run": ["no"], "progress": [1]},
     "verify trace": {"peer": [1]},

@@ -47,8 +47,10 @@ def pod_legs(spec: Spec, scene: Scene, layout: NetworkLayout, predict: Predictor
         ]
         for attachment in attachments[:MAX_INTERFACES] or [temporary_attachment(layout, family)]:
             chooser = _Chooser(spec, scene, layout, attachment, predict)
-            legs += chooser.inbound("tcp") if spec.inbound.active else ()
-            legs += chooser.inbound("udp") if spec.inbound.udp_active else ()
+            if spec.inbound.active:
+                legs += chooser.inbound("tcp")
+            if spec.inbound.udp_active:
+                legs += chooser.inbound("udp")
             legs += chooser.outbound()
     return list(dict.fromkeys(legs))
 
@@ -209,8 +211,9 @@ class _Chooser:
         addresses = self._attachment.peers[:1]
         if dns.capture == "resolvers":
             listed = [cidr for cidr in dns.resolvers if cidr.family == self._family]
-            local = [cidr for cidr in listed if LOOPBACK[self._family].covers(cidr)]
-            addresses = tuple(cidr.network for cidr in (listed if self._reaches_other_networks() else local))
+            if not self._reaches_other_networks():
+                listed = [cidr for cidr in listed if LOOPBACK[self._family].covers(cidr)]
+            addresses = tuple(cidr.network for cidr in listed)
         for address in addresses[:MAX_EXAMPLES]:
             yield "udp", address, DNS_PORT
             if dns.capture != "off":

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from meshnet.core.kernel import links
-from tests.netns.probe.test_deleted_rules import deletions
+from meshnet.core.model.rule_id import find_rule_ids
 from tests.netns.rigging import foreign
 from tests.netns.rigging.pods import CLIENT, POD
 from tests.netns.rigging.shell import run, sh
@@ -63,6 +63,22 @@ IPTABLES = [
     "-I INPUT -m conntrack --ctstate INVALID -j DROP",
 ]
 POLICY_RULES = ["lookup main", "iif eth0 lookup 133", "sport 8080 blackhole", "uidrange 1337-1337 prohibit"]
+
+
+def deletions(namespace, backend, family):
+    """Return (rule id, command, input) for deleting each rule from the present ones."""
+    if backend != "nftables":
+        lines = run(namespace, foreign.tool(backend, family, "save")).splitlines(keepends=True)
+        command, start = [foreign.tool(backend, family, "restore")], ""
+    else:
+        lines = run(namespace, "nft", "list", "ruleset").splitlines(keepends=True)
+        command, start = ["nft", "-f", "-"], "flush ruleset\n"
+    return [
+        (rule_id, command, "".join([start, *lines[:index], *lines[index + 1 :]]))
+        for index, line in enumerate(lines)
+        for rule_id in find_rule_ids(line)
+        if rule_id.step  # not the comment of a table
+    ]
 
 
 def draw_fault(rng, running):

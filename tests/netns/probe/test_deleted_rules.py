@@ -4,8 +4,8 @@ import pytest
 
 import meshnet
 from meshnet.core.kernel import links
-from meshnet.core.model.rule_id import find_rule_ids
 from meshnet.probe.listen import Listeners, listener_configs
+from tests.netns.probe.pod_faults import deletions
 from tests.netns.rigging import foreign
 from tests.netns.rigging.shell import run
 from tests.netns.rigging.sites import BACKENDS
@@ -39,22 +39,6 @@ UNNOTICEABLE = {
     "raw.out.dns.direct-udp": "the query isn't translated, so without a firewall its answer arrives in any zone",
 }
 """Why no probe can miss a rule."""
-
-
-def deletions(namespace, backend, family):
-    """Return (rule id, command, input) for deleting each rule from the present ones."""
-    if backend != "nftables":
-        lines = run(namespace, foreign.tool(backend, family, "save")).splitlines(keepends=True)
-        command, start = [foreign.tool(backend, family, "restore")], ""
-    else:
-        lines = run(namespace, "nft", "list", "ruleset").splitlines(keepends=True)
-        command, start = ["nft", "-f", "-"], "flush ruleset\n"
-    return [
-        (rule_id, command, "".join([start, *lines[:index], *lines[index + 1 :]]))
-        for index, line in enumerate(lines)
-        for rule_id in find_rule_ids(line)
-        if rule_id.step  # not the comment of a table
-    ]
 
 
 def unnoticed_by_probes(namespace, desired, backend, family, choose=list):

@@ -10,8 +10,9 @@ from packaging.requirements import Requirement
 CHECKOUT = Path(__file__).resolve().parents[3]
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
 REQUIREMENTS = {
-    "image-requirements.txt": PROJECT["project"]["dependencies"],
     "image-build-requirements.txt": PROJECT["build-system"]["requires"],
+    "image-requirements.txt": PROJECT["project"]["dependencies"],
+    "image-probe-requirements.txt": PROJECT["project"]["optional-dependencies"]["probe"],
 }
 
 
@@ -25,5 +26,5 @@ def test_the_pins_satisfy_the_project(file):
 
 def test_the_image_installs_nothing_else():
     commands = re.findall(r"bin/pip [^&]*?\binstall ([^&]*)", (CHECKOUT / "scripts/Containerfile").read_text())
-    assert [command.replace("\\", "").split()[-1] for command in commands] == [*sorted(REQUIREMENTS), "dist/*.whl"]
+    assert [command.replace("\\", "").split()[-1] for command in commands] == [*REQUIREMENTS, "dist/*.whl"]
     assert all("--no-deps" in command for command in commands)

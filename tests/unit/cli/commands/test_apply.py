@@ -50,6 +50,9 @@ class FakeSession:
 
     last: FakeSession
 
+    def note(self, *texts):
+        self.notices += map(Notice, texts)
+
     def __enter__(self) -> FakeSession:
         if self.error is not None:
             raise self.error

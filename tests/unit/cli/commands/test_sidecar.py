@@ -25,7 +25,7 @@ class FakePod(FakeNamespace):
         super().__init__()
         self.settings: Settings | None = None
 
-    def start(self, _namespace, settings, _read_again):
+    def start(self, _namespace, settings, *_for_reloads):
         assert self.inside
         self.settings = settings
 
