@@ -62,8 +62,9 @@ puts them back. All specs together can list 8 interfaces. They use the packet ma
 The [guide](../guides/vps.md) has an example.
 """,
     "upstreams": """\
-Each key is a name for `via`. `socks5h://` means the same as `socks5://`, because the upstream always looks up the
-names. The password is read by the process that runs the proxy, and again when its file changes. It is never stored.
+Each key is a name for `via`. `socks5h://` means the same as `socks5://`. The upstream gets the destination's name,
+unless meshnet [has to check its address](relay.md#what-a-relay-checks).
+The password is read by the process that runs the proxy, and again when its file changes. It is never stored.
 """,
     "names": """\
 Change a range if another program or a network uses it. Each range needs at least 1,024 addresses.

@@ -186,8 +186,9 @@ INBOUND = (
         "validationPort",
         SingleValue(PORT, optional=True),
         "Set this to 15002 for a pod with Istio's istio-validation container, or it never starts. The proxy user's "
-        "connections to this port on 127.0.0.6 or ::6 are then redirected to inbound.port. 15002 also marks the "
-        "proxy as Istio's, so own-pod connections, DNS and guests follow the exclusions as under Istio's rules.",
+        "connections to this port on 127.0.0.6 or ::6 are then redirected to inbound.port. With 15002, meshnet also "
+        "assumes that the proxy is Istio's, and ignores the exclusions that Istio's rules ignore for own-pod "
+        "connections, DNS and guests.",
     ),
 )
 
