@@ -129,6 +129,7 @@ docs: setup-python
 # Build a searchable site in build/site, and fail on broken links. (With --quiet, mkdocs would ignore them.)
 site: setup-python
 	$(PYTHON) -m pip install --quiet --disable-pip-version-check --root-user-action ignore -c scripts/constraints.txt mkdocs-material
+	$(PYTHON) scripts/gen_docs.py --options
 	NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build
 	@echo "To browse and search the site, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 

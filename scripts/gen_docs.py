@@ -1,10 +1,11 @@
-"""Regenerate the reference pages for the spec, the command line and the kernel's features.
+"""Regenerate the reference pages for the spec and the kernel's features.
 
-Tests fail if one is out of date.
+Tests fail if one is out of date. With --options, write the page that repeats --help instead, which only the site has.
 """
 
 from __future__ import annotations
 
+import argparse
 import inspect
 import sys
 import textwrap
@@ -123,8 +124,16 @@ def _option_row(option: click.Option) -> str:
     return f"| `{usage}` | {' '.join(description.split())} |"
 
 
-if __name__ == "__main__":
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Regenerate the reference pages.")
+    parser.add_argument("--options", action="store_true", help="write only the site's page of commands and options")
+    if parser.parse_args().options:
+        (REFERENCE / "options.md").write_text(render_options(), encoding="utf-8")
+        return
     (REFERENCE / "spec.md").write_text(render_reference(), encoding="utf-8")
     (REFERENCE / "host.md").write_text(render_host_reference(), encoding="utf-8")
     (REFERENCE / "requirements.md").write_text(render_requirements(), encoding="utf-8")
-    (REFERENCE / "options.md").write_text(render_options(), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
