@@ -27,6 +27,7 @@ validation:
 
 nav:
   - index.md
+  - Tutorial: guides/tutorial.md
   - Install: guides/install.md
   - How it works:
       - Which command to use: background/which-command.md

@@ -11,7 +11,7 @@ from tests.netns.rigging.pages import DOCS, NGINX, block, page
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("curl", "microsocks", "nginx", "nsenter")]
 
-GUIDES = ("apply", "front-proxy", "gateway", "hosts", "keep-applied", "proxies", "status", "udp", "verify")
+GUIDES = ("apply", "front-proxy", "gateway", "hosts", "keep-applied", "proxies", "status", "verify")
 
 
 def start_other_programs(reader, guide):

@@ -1,4 +1,4 @@
-"""Follow the README and the guides to run, doctor, the sidecar, Envoy, explain and the lab, with real traffic.
+"""Follow the README, the tutorial and the guides to run, doctor, the sidecar, Envoy, explain and the lab.
 
 A numbered step or a code block fails its page's test unless the test takes it, ``NOT_RUN`` lists it, or
 tests/unit/docs/test_examples.py runs it. A command must exit with 0, unless its comment names another code, and print
@@ -20,6 +20,7 @@ from tests.netns.guides.guide_reader import FENCE, Section, commands, has_lines,
 from tests.netns.guides.router import LAPTOP, Router
 from tests.netns.rigging.commands import MESHNET_INIT, ROOT
 from tests.netns.rigging.home import SERVER, WAN
+from tests.netns.rigging.pages import block
 from tests.netns.rigging.sandboxed import PYTHON, public_install
 from tests.netns.rigging.sidecars import workers_of
 from tests.running import TIMEOUT_SECONDS
@@ -31,6 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.needs("curl", "mic
 README = "../../README"
 NOT_RUN = {
     README: {
+        "-j TPROXY": "tests/unit/docs/test_explanations.py compares these rules with the compiled ones",
         "make demo": "it installs packages; make test-fresh runs it, and this test runs the demo itself",
         "make lab": "it installs packages; make test-fresh runs it",
         "python3 -m venv": "pip needs the internet; make test-fresh runs it",
@@ -319,7 +321,7 @@ def test_doctor(reader):
         with allowing_only_example_com(reader):
             assert "[name-rejected]" in reader.output("meshnet doctor --from alice --to example.org:443 || test $? = 1")
 
-        create_pod(Page("sidecar", reader))
+        create_pod(Page("tutorial", reader))
         start_envoy(Page("envoy", reader), "--admin 127.0.0.1:15999")
         command = f"meshnet doctor {page.code('--netns NAME').replace('NAME', 'pod')}"
         lines = page.text("not seen: cannot read").splitlines()
@@ -335,14 +337,24 @@ def allowing_only_example_com(reader):
     press_ctrl_c(reader, process)
 
 
-def create_pod(page):
-    """Follow the first three steps of the sidecar's guide, and return the web server."""
+def start_web_server(page):
+    """Create the tutorial's namespaces, and return the web server."""
     page.reader.output('echo "127.0.0.1 $(uname -n)" >> /etc/hosts')  # the web server looks up its host's name
     page.run("Create the namespaces")
     wait_until(lambda: page.reader.output("ip netns exec pod ss -Hltn sport = 80"))
-    page.reader.save(page.code("pod.yaml"), page.text("Save this spec"))
-    assert "no proxy listens" in page.run("Apply it.")
     return page.reader.running["job"]
+
+
+def apply_default_spec(page):
+    page.reader.save(page.code("pod.yaml"), page.text("Save the default spec"))
+    page.run("Apply it.")
+
+
+def create_pod(page):
+    """Set up the tutorial's pod without its proxy, and return the web server."""
+    server = start_web_server(page)
+    apply_default_spec(page)
+    return server
 
 
 def clients(server):
@@ -350,19 +362,53 @@ def clients(server):
     return re.findall(r'(?m)^(\S+) - - .* "GET ', server.log.read_text())
 
 
-def test_sidecar(reader):
-    with following("sidecar", reader) as page:
-        server = create_pod(page)
-        proxy = page.start("Start the proxy")
-        page.run("In another root shell")
-        assert clients(server) == ["10.99.0.1"]
+def test_tutorial(reader):
+    with following("tutorial", reader) as page:
+        server = start_web_server(page)
+        reader.save(page.code("usual.yaml"), page.text("Save this one"))
+        assert "no proxy listens" in page.run("Load its rules")
+        proxy = page.start("In the second shell, start")
+        page.run("send a request from the client")
         press_ctrl_c(reader, proxy)
 
+        apply_default_spec(page)
+        page.run("Preview the rules")
+        proxy = page.start("Start the proxy")
+        page.run("Repeat the request")
+        page.run("Send test packets")
+        assert clients(server) == [page.code("127.0.0.6"), page.code("10.99.0.1")]
+
+        page.run("Delete the policy rule")
+        page.run("Repair the pod")
+        page.run("send a request from the client")
+
+        press_ctrl_c(reader, proxy)
+        reader.stop(server, signal.SIGTERM)
+        remove, delete = typed_commands(page.take("meshnet remove"))
+        page.type(*remove)
+        assert not has_rules(reader, "ip netns exec pod")
+        page.type(*delete)
+        assert reader.output("ip netns") == ""
+
+
+def test_udp_spec_works_in_the_tutorials_pod(reader):
+    tutorial = Page("tutorial", reader)
+    start_web_server(tutorial)
+    reader.save("pod.yaml", block("udp", "yaml"))
+    assert "UDP from other hosts to port 443" in tutorial.run("Apply it.")
+    tutorial.start("Start the proxy")
+    tutorial.run("Send test packets")
+
+
+def test_sidecar(reader):
+    tutorial = Page("tutorial", reader)
+    create_pod(tutorial)
+    with following("sidecar", reader) as page:
         ((command, _),) = typed_commands(page.take("MESHNET_SPEC="))
         log_option = page.code("--log FILE").replace("FILE", "connections.json")
         proxy = reader.spawn(f"ip netns exec pod env {command} {log_option}")
         wait_until_shown(["ready"], proxy.log.read_text)
-        page.type(*typed_commands(page.take("In another root shell"))[0])
+        tutorial.run("send a request from the client")
         entry = json.loads(wait_until(lambda: reader.output("cat connections.json")))
         example = json.loads(page.text('"refusal_reason": null'))
         measured = {key: entry[key] for key in ("time", "client", "sent", "received", "seconds")}
@@ -374,19 +420,12 @@ def test_sidecar(reader):
         reader.save("pod.yaml", page.text("connectTo: loopback}"))
         local_server = reader.spawn("ip netns exec pod python3 -m http.server --bind 127.0.0.1 8080")
         wait_until(lambda: reader.output("ip netns exec pod ss -Hltn sport = 8080"))
-        reader.output(typed_commands(page.take("Apply it."))[0][0])
-        proxy = page.start("Start the proxy")
+        reader.output(typed_commands(tutorial.take("Apply it."))[0][0])
+        proxy = tutorial.start("Start the proxy")
         reader.output("ip netns exec client curl -sSf http://10.99.0.2:8080/")
         assert clients(local_server) == ["10.99.0.1"]
 
         press_ctrl_c(reader, proxy)
-        reader.stop(server, signal.SIGTERM)
-        remove, delete = typed_commands(page.take("To undo it"))
-        page.type(*remove)
-        assert not has_rules(reader, "ip netns exec pod")
-        page.type(*delete)
-        assert reader.output("ip netns") == ""
-
         reader.output("ip link set lan0 down && ip link set lan0 name br-lan up")
         reader.output("meshnet apply docs/examples/router.yaml")
         proxy = page.start("docs/examples/router.yaml", ["ready"])
@@ -397,27 +436,11 @@ def test_sidecar(reader):
 @pytest.mark.needs("envoy")
 def test_readme(reader):
     with following(README, reader) as page:
-        reader.output("ip address add 203.0.113.7/32 dev lo", "outside")
-        reader.start_server("microsocks -i 203.0.113.7 -b 203.0.113.7", 1080, "outside")
-        process = page.start("meshnet up --from-user")
-        assert reader.output("sudo -u alice curl -sS http://example.com/") == "203.0.113.7"
-        press_ctrl_c(reader, process)
-        assert reader.output(f"sudo -u alice curl -sS http://{SERVER[4]}/") == WAN[4]
-
-        server = reader.start_server("python3 -m http.server --bind 127.0.0.1 8000", 8000)
-        process = page.start("meshnet unwrap --listen 127")
-        sender = reader.socket(reader.router, "127.0.0.1")
-        sender.connect(("127.0.0.1", 8080))
-        sender.sendall(f"PROXY TCP4 {SERVER[4]} {WAN[4]} 40000 80\r\nGET / HTTP/1.0\r\n\r\n".encode())
-        wait_until_shown(page.text("GET / HTTP/1.0").splitlines(), server.log.read_text)
-        sender.close()
-        press_ctrl_c(reader, process)
-        assert not has_rules(reader)
-
         table = page.take("The client's addresses are") + page.take("rules in the pod")
         page.type("meshnet demo", blocks(table)[0][1].replace("\n\n", "\n").splitlines())
 
-        assert page.text("kind: Host") in (ROOT / page.code("docs/examples/front-proxy.yaml")).read_text()
+        assert page.text("kind: Interception") in (ROOT / page.code("docs/examples/minimal.yaml")).read_text()
+        assert page.text("rule del") == Page("tutorial", reader).text("Delete the policy rule")
         page.run("ip netns add scratch")
         assert reader.output("ip netns") == ""
 
@@ -440,8 +463,8 @@ def test_lab(reader):
 @pytest.mark.needs("envoy")
 def test_envoy(reader):
     with following("envoy", reader) as page:
-        page.take("follow steps 1 to 3")
-        server = create_pod(Page("sidecar", reader))
+        page.take("keep the pod of")
+        server = create_pod(Page("tutorial", reader))
         envoy = start_envoy(page)
         page.run("send a request")
         assert clients(server) == ["10.99.0.1"]
@@ -474,8 +497,8 @@ def start_envoy(page, options=""):
     [("proxy-protocol", "tcp", "send-proxy-v2"), ("x-forwarded-for", "http", "option forwardfor")],
 )
 def test_load_balancer(reader, header, mode, setting):
-    sidecar_guide = Page("sidecar", reader)
-    server = create_pod(sidecar_guide)
+    tutorial = Page("tutorial", reader)
+    server = create_pod(tutorial)
     for address in ("10.0.0.7", SERVER[4]):
         reader.output(f"ip -n client address add {address}/32 dev lo")
     reader.output("ip -n client link set lo up")
@@ -484,8 +507,8 @@ def test_load_balancer(reader, header, mode, setting):
         assert header in spec
         reader.save("pod.yaml", spec.replace("proxy-protocol", header))
         page.take("Apply the spec")
-        reader.output(typed_commands(sidecar_guide.take("Apply it."))[0][0])
-        sidecar_guide.start("Start the proxy")
+        reader.output(typed_commands(tutorial.take("Apply it."))[0][0])
+        tutorial.start("Start the proxy")
 
         page.take("Make the balancer send the header")
         separator = " " if mode == "tcp" else "\n"  # an option of the server, or a line of its own
@@ -498,14 +521,14 @@ def test_load_balancer(reader, header, mode, setting):
 
 
 def test_explain(reader):
-    sidecar_guide = Page("sidecar", reader)
-    create_pod(sidecar_guide)
+    tutorial = Page("tutorial", reader)
+    create_pod(tutorial)
     with following("explain", reader) as page:
         assert "inbound-proxy: intercepted" in page.run("explain --netns pod")
         page.run("Describe the packet as for")
         page.take("Read the last line")
         inbound, follow = typed_commands(page.take("--peer client"))
-        proxy = sidecar_guide.start("Start the proxy")
+        proxy = tutorial.start("Start the proxy")
         output = page.type(*inbound)
         assert "the real path matches the prediction" in output
         assert str(*workers_of(proxy)) in output.splitlines()[-1], output

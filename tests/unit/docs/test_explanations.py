@@ -22,7 +22,7 @@ def compiled_lines(spec):
         yield f"-t {table} {rule}" if line.startswith("-") else f"ip {line}"
 
 
-@pytest.mark.parametrize("name", ["original-source", "return-path"])
+@pytest.mark.parametrize("name", ["original-source", "return-path", "../../README"])
 def test_quoted_rules_are_the_compiled_ones(name):
     page = PAGES / f"{name}.md"
     specs = [*map(yaml.safe_load, code_blocks(page, "yaml"))] or [POD, {**POD, "inbound": {"mode": "redirect"}}]
