@@ -36,7 +36,6 @@ nav:
       - Rules for domains: background/domain-rules.md
       - The port clash: background/port-clash.md
       - Differences from Istio's rules: background/profiles.md
-      - How the kernel behaves: background/kernel.md
   - Use a proxy:
       - For a user, a service or a LAN: guides/proxy.md
       - For Docker and podman: guides/containers.md

@@ -1,4 +1,14 @@
-"""Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md."""
+"""Deprecated names that keep working. Tables map the old name to today's. See docs/reference/upgrading.md.
+
+To move or rename a module:
+
+1. Move the module and its tests with ``git mv``, and update the imports.
+2. If a release had the module, add it to ``MODULES`` in ``compat.py``, so that its old path still imports. A package
+   that moves as a whole is one row in ``MOVED_PACKAGES``. Update the entries that led to the old path, and list a
+   package that is gone in ``PACKAGES``. A renamed class keeps its old name as an alias in its module.
+3. Run ``make lint``, ``tests/unit/test_moved_modules.py`` and ``tests/compat/``, which checks the surface of every
+   release.
+"""
 
 from __future__ import annotations
 

@@ -134,9 +134,8 @@ A list file has addresses of either family, and each entry means the same as in 
 | JSON, as from AWS, Azure, Google, Oracle or GitHub | All addresses in the file count. Filter it with `jq` first. |
 | sing-box rule set in JSON | Takes `ip_cidr`, and refuses other conditions. For its names, use `domainFiles` too. |
 
-Two addresses in a row are a range if the header says so, as in `first,last`, if the row has a country code, or if they
-start and end blocks of 16 addresses. Later rows then follow. Otherwise the row is an error, because it could mean two
-hosts. So is anything that a list can't express, such as Clash's `DOMAIN` rules or ipset's `nomatch`.
+A row that could mean either a range or two hosts is an error, unless a header such as `first,last` decides it. So is
+anything that a list can't express, such as Clash's `DOMAIN` rules or ipset's `nomatch`.
 
 Comments start with `#`, or with `;` at the start of a line or after a space. An entry that stands alone after ` ;`
 still counts. A file may have blank lines, a byte order mark and CRLF line ends. It must be a regular file of at most
@@ -174,24 +173,12 @@ state in labels 33-127.
 
 ## Errors and warnings
 
-Besides invalid values, these are errors:
+Each error and warning names its fix. meshnet warns about a rule or an entry that an earlier rule hides. That check
+leaves out keywords and list files, and ends after 100 entries that overlap with earlier rules. The rules can use
+{MAX_PROXY_PORTS} different ports for `tproxy`, and as many for `redirect`.
 
-- An empty list in `from` or `to`. Leave the key out instead.
-- A `tproxy` or `redirect` rule for all local users, if neither `proxy` nor an earlier `direct` rule exempts the proxy.
-- A mark in `proxy.marks` whose low 12 bits are 0x539, which is meshnet's own.
-- More than {MAX_PROXY_PORTS} different ports for `tproxy`, or for `redirect`.
-- `routing.replyVia` without `routing.replyPorts`, or `replyPorts` or `replyMacs` without `replyVia`.
+These also get a warning:
 
-These get a warning:
-
-- A rule that can never match: earlier rules or `proxy` decide all of its traffic, it selects both arriving and local
-  traffic, or its sources and destinations share no family.
-- A CIDR, port or interface in a rule that an earlier rule with another result hides. Keywords and list files are not
-  checked, and neither is anything after the first 100 entries that overlap with earlier rules.
-- A domain that an earlier rule with another result hides, whose port is not in `to.ports`, or that stands beside `any`.
-- `names` or `proxy.ports` without a rule that uses them, `proxy.originalSource` with only meshnet's own proxy, and
-  several `workers` for UDP alone.
-- A `direct` rule that exempts nothing because it comes too late.
 - A list file without entries, which matches nothing, unless it has the line `# meshnet: empty`. If the applied list
   has entries, `apply` refuses such a file as [a failed download](../guides/keep-applied.md#a-failed-download).
 - `redirect` for UDP other than DNS, because the proxy can't learn a datagram's destination.

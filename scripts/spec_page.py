@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from meshnet.core.model.spec import Spec
-from meshnet.core.spec.dump import to_yaml
 from meshnet.core.spec.schema import host_properties, interception_properties, schema
 from scripts import host_text
 
@@ -17,6 +15,13 @@ INTRODUCTION = """\
 
 A spec is a YAML or JSON document that describes which traffic is sent through a proxy. This page is about
 `kind: Interception`, which is for a pod and its sidecar. For a router or a server, use [`kind: Host`](host.md).
+
+```yaml
+apiVersion: meshnet/v1
+kind: Interception
+inbound: {excludePorts: [9090]}
+outbound: {excludePorts: [5432]}
+```
 
 Only `apiVersion` and `kind` are required. Every other field has a default, and a section can be omitted, empty or
 null. In a list field, `[]` means none, and some fields accept `"*"` for all. To validate specs in an editor or in CI,
@@ -48,33 +53,8 @@ about the common cases.
 INVALID_COMBINATIONS = """\
 ## Invalid combinations
 
-meshnet also rejects a spec whose fields conflict. It checks these rules:
-
-- Outbound interception, inbound UDP and DNS capture require a `sidecar` uid, gid or mark. Otherwise the proxy's own
-  traffic would loop back to it.
-- `inbound.port` and `inbound.udpPort` can be a range only in `redirect` mode. The UDP range has at most 64 ports, one
-  for each port in `inbound.udpPorts`.
-- `inbound.udpPorts` requires `inbound.udpPort`, which must differ from `outbound.udpPort` and `dns.port`.
-- `outbound.originalSource` requires guest interfaces. `outbound.originalPort` also requires it and `tproxy` mode.
-- `routing.replyVia` and `routing.replyPorts` require each other. `routing.replyMacs` excludes interception.
-- `inbound.connectTo: loopback` requires an explicit `inbound.ports` list, and likewise for UDP. With `"*"`, clients
-  could reach every service on localhost.
-- The proxy ports in use must all differ: `inbound.port`, `inbound.tunnelPort`, `outbound.port`, `outbound.udpPort`
-  and `dns.port`. As an exception, `outbound.udpPort` can equal `outbound.port`.
-- An `inbound.clientAddress` other than `connection` requires `inbound.trustedPeers` and inbound interception.
-- `inbound.trustedPeers` must be empty if `inbound.clientAddress` is `connection`, and must never contain a /0.
-- `outbound.loopbackPorts` must not include a port that the proxy listens on, or the proxy would connect to itself.
-- Marks must differ from each other and fit in `marks.mask`.
-- An interface can appear in only one of `interfaces.exclude`, `interfaces.guest` and `interfaces.networks`.
-- Each `interfaces.networks` entry needs a different interface. It can have one CIDR per family, which must not be a /0.
-- `outbound.otherwise: reject` cannot be combined with `interfaces.guest` or `interfaces.networks`, because forwarded
-  traffic cannot be rejected.
-
-Two more rules apply only to the meshnet profile:
-
-- An `outbound.cidrs` entry must not be in `outbound.excludeCidrs`, lie inside `outbound.loopbackCidr`, or be `::1`.
-  Such an entry would have no effect.
-- Every address in a list must belong to a family that is enabled in `families`.
+meshnet also rejects a spec whose fields conflict, such as two listeners on one port. The error names the field
+and the fix.
 
 The istio profile rejects these settings, because istio-iptables has no equivalent:
 
@@ -93,8 +73,6 @@ def render_reference() -> str:
     spec_schema = schema() | {"properties": interception_properties()}
     parts = [
         INTRODUCTION,
-        "## All fields with their defaults\n",
-        f"```yaml\n{to_yaml(Spec(), complete=True)}```\n",
         "## Top-level fields\n",
     ]
     sections = {

@@ -1,7 +1,12 @@
 """The specs that are applied to a network namespace: one file for each namespace, which only root can reach.
 
-A change needs the namespace's lock. Reading doesn't, because a file is only ever replaced whole. The format is
-described in docs/reference/apply.md, and ``store_format.py`` implements it.
+A change needs the namespace's lock. Reading doesn't, because a file is only ever replaced whole. The format is in
+``store_format.py``.
+
+Each ``apply`` and ``remove`` deletes the files of namespaces that are certainly gone. Before Linux 6.18, and in a
+container, it searches ``/proc`` for them, and deletes nothing if it can't inspect every process. Before Linux 5.14
+there is no cookie, so a new namespace can't be told from a dead one with the same inode. Outside the namespace of
+process 1, meshnet then uses a file only if the namespace still has one of its rules or routes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,28 @@
 """The file format of the store: two lines of JSON. The first names the version and the namespace.
 
 Long lists of domains follow as an appendix. Only a file with one has version 2, so older releases can read the others.
+
+The lines have these keys:
+
+- Line 1, ``meshnet_store``: The version of the format: 2 if the file has an appendix, and otherwise 1.
+- Line 1, ``boot``, ``cookie``: The boot id and the cookie. If they differ, the file is a dead namespace's, and is
+  ignored.
+- Line 1, ``handle``, ``pid_namespace``: The namespace's file handle and the writer's PID namespace, which tell when the
+  file can be deleted.
+- Line 2, ``backend``, ``rule_ids``: The backend, and the ids of the rules that were loaded.
+- Line 2, ``probe_packets``: Optional: the packets that each rule counted during ``verify``.
+- Line 2, ``specs[].spec``: The spec as JSON.
+- Line 2, ``specs[].lists``: For each list file, its ``count``, and in ``ipv4`` and ``ipv6`` the first and last address
+  of each range as one hexadecimal string. ``meant_empty`` is true if it was emptied on purpose. A short list of names
+  has them in ``domains``, separated by spaces. One that is over 64 KiB or has exceptions is in the appendix, with
+  ``offset``, ``size`` and ``sha256``. ``notes`` and ``omission`` are for its warnings, and ``stamp`` identifies the
+  state of its file.
+- Line 2, ``specs[].path``, ``source``: The absolute path of the spec's file, or ``""``. Its name as it was typed, and
+  its line numbers.
+- Line 2, ``specs[].users``, ``groups``, ``resolvers``, ``node``: The ids and addresses that the spec's user names,
+  group names and keywords stood for when it was applied.
+- Line 2, ``specs[].containers``: If it names any: ``[engine, bridge, MAC address, addresses]`` for each of their
+  networks, used while the engine can't be asked.
 """
 
 from __future__ import annotations

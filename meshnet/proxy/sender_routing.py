@@ -1,6 +1,11 @@
 """Find out who a client is to the kernel's policy rules, and by which interface its own packets would leave.
 
 Most hosts have no rule that tells a sender from the proxy. Then nothing is asked for a connection.
+
+Where the client's route differs from its own, the proxy binds its socket to that interface, and adds a policy rule for
+the client's table. The rule has protocol 111, and matches only user 60909 with a mark from 0x5c0-0x5ff. Under a strict
+``rp_filter``, a second rule routes root's packets from that interface's address the same way, so that replies pass the
+filter. These rules are not drift, and are deleted with the last spec that needs the proxy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""Deliver the data that a command sent before it exited, as the kernel would without a proxy."""
+"""Deliver the data that a command sent before it exited, as the kernel would without a proxy.
+
+Background processes keep running, but lose their connections. Giving up resets the connection, so that a partial upload
+doesn't look complete.
+
+meshnet gives up, and turns the command's success into exit code 1, on Ctrl-C, on SIGTERM, or if no upload makes
+progress for 30 seconds. It gives up but keeps the exit code if a server is not connected after 5 seconds, or if a
+background process still sends after 2.
+
+With ``--with``, it also waits until that proxy closes its connections or is silent for 2 seconds. If a background
+process has a connection open, the whole wait is limited to 30 seconds.
+"""
 
 import asyncio
 import contextlib

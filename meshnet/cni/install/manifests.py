@@ -1,6 +1,22 @@
 """Builds the Kubernetes manifests that deploy the CNI plugin.
 
 The agent is the DaemonSet pod that installs the plugin on each node.
+
+Its pod behaves like this:
+
+- Priority: ``system-node-critical``, so that a node under disk pressure admits the agent. With ``--profile gke``
+  outside ``kube-system``, the manifests add the ResourceQuota that GKE requires for that.
+- Mounts: The node's ``/`` is mounted read-only, with ``HostToContainer`` propagation, so the agent keeps no unmounted
+  volume busy. ``/`` must be a shared mount, as it is under systemd. The installer's own root is read-only.
+- Readiness: The node has this agent's plugin and entry, and the plugin can write rules. On k3s, the bundled iptables
+  counts.
+- Liveness: Fails if the installer has stalled for three minutes, or repair for fifteen. An outage of the API server
+  doesn't affect it.
+- Repair's log: One line when a pod's state changes. The metrics are in that container's ``/run/meshnet-repair.prom``.
+- Restarts: The agent exits if the node replaces a CNI directory, as a refresh of MicroK8s does, to get new mounts.
+- API requests: After a failed watch or taint removal it waits about a second. That doubles, up to between 30 and 60
+  seconds.
+- Certificates: A new cluster CA reaches the plugin's kubeconfig within seconds of reaching the agent's pod.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds the directories and the network that the node's runtime uses for pods, or refuses if they can't be known."""
+"""Finds the directories and the network that the node's runtime uses for pods, or refuses if they can't be known.
+
+If both runtimes are configured, the kubelet's endpoint decides, and then which one has a socket. containerd 1 and 2
+merge imported files differently, so the installer tries both ways, and uses the result that has the network's binaries.
+If the result is still ambiguous, or a file is unreadable, it changes nothing.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 The files don't always tell. A node may have two runtimes, and containerd's versions merge imported files differently.
 Each possible reading is therefore a ``Runtime`` of its own, and ``placement.py`` chooses between them.
+
+containerd reads /etc/containerd/config.toml, its ``imports`` and conf.d/*.toml; k3s and MicroK8s have their own file.
+Its pods use the first .conf, .conflist or .json file by name, which is also assumed if no runtime is found.
+
+CRI-O reads /etc/crio/crio.conf and crio.conf.d/. Its pods use ``cni_default_network``, or else the first valid file
+whose plugins all have a binary.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Compute the steps that bring nftables tables in line with a plan. Each table is replaced in one transaction."""
+"""Compute the steps that bring nftables tables in line with a plan. Each table is replaced in one transaction.
+
+A packet can miss both the old and the new rules of one transaction. Recreated base chains briefly coexist with the old
+ones, and a packet can find both empty (``nft_do_chain``), so meshnet keeps them. Rules take effect just before their
+set is filled, so it creates sets earlier. A packet can pass mangle before a change and nat after it, so it switches
+from REDIRECT to TPROXY in two transactions.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,21 @@
 Each program chain becomes a regular chain: ``MESHNET_OUT`` in the nat table becomes ``nat_out``. Each hook in use gets
 a base chain with the priority of the corresponding iptables table. A match with several values becomes a named set,
 shared by all rules that use the same values.
+
+nftables differs from iptables in these ways:
+
+- **``tproxy`` neither ends evaluation nor drops packets if no socket listens, and **``skgid !=`` doesn't match packets
+  without an owner. iptables does both, so meshnet adds rules.
+- ``socket`` also finds wildcard listeners, unlike iptables' match. ``socket wildcard`` never matches TIME-WAIT or
+  half-open sockets. ``socket transparent <= 1`` matches any socket.
+- In an inet table, ``tproxy`` must name the family exactly if the rule matches on an address.
+- After TPROXY, ``fib saddr . mark . iif oif missing drop`` also drops local traffic on ``lo`` (Linux 7.3).
+- In prerouting, ``oifname`` is empty, so ``oifname != "lo"`` matches every packet.
+- nft accepts rules without effect: an owner match in prerouting, ``iifname`` in output, a conntrack match at raw
+  priority, or a zone at any other. A mark reroutes only in a chain of type ``route``.
+
+Every rule has an id and a counter, so that ``verify`` can list those that no packet reached. With those counters,
+verdict maps would be no shorter, so meshnet uses none.
 """
 
 from __future__ import annotations

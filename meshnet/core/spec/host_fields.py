@@ -1,4 +1,18 @@
-"""The fields of ``kind: Host``. Like ``fields``, they drive decoding, writing, the JSON Schema and the reference."""
+"""The fields of ``kind: Host``. Like ``fields``, they drive decoding, writing, the JSON Schema and the reference.
+
+To add a field:
+
+1. Add it to ``core/model/host_spec.py``, and to the table in ``core/spec/host_fields.py``. Reject invalid combinations
+   in ``host_checks.py``.
+2. Translate it in ``core/compiler/intent/host.py``. A new key of a rule also needs a field in
+   ``core/model/captures.py``.
+3. Generate the matches for such a key in ``core/compiler/passes/selectors.py``. What an action does is in
+   ``captures.py``.
+4. Teach it to ``core/compiler/meaning.py`` and ``packet_space.py``, and to ``probe/cases/conditions.py`` for
+   ``verify``.
+5. Generate random values for it in ``tests/random_hosts.py`` and ``tests/leaks/law/specs.py``.
+6. Describe it in ``scripts/host_text.py``, and run ``make docs``.
+"""
 
 from __future__ import annotations
 

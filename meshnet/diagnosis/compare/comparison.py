@@ -1,4 +1,9 @@
-"""Check whether two rule sets treat every packet the same, and find a counterexample if they don't."""
+"""Check whether two rule sets treat every packet the same, and find a counterexample if they don't.
+
+``compare`` simulates one packet against both rule sets, and records every condition that they test. The result holds
+for all packets that meet the same conditions. It then changes one condition at a time, until every combination is
+covered.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Choose the test connection with which a pod finds out whether the CNI plugin has loaded its rules."""
+"""Choose the test connection with which a pod finds out whether the CNI plugin has loaded its rules.
+
+The embedded proxy connects to the pod's own address in each family. With Envoy, or with a spec that doesn't intercept
+such a connection, the test needs an extra rule, so inject sets ``inbound.validationPort: 15000``. Envoy tests only
+IPv4, unless the spec has only IPv6. If a spec allows no test at all, inject warns.
+"""
 
 from __future__ import annotations
 

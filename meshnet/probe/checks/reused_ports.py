@@ -1,4 +1,4 @@
-"""Connect to a TPROXY pod from ports that were in use before. docs/background/port-clash.md explains each case.
+"""Connect to a TPROXY pod from ports that were in use before. ``passes/port_clash.py`` explains each case.
 
 Test listeners play the proxy and the application, so neither may be running.
 """

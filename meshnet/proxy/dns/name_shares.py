@@ -2,6 +2,13 @@
 
 The counts are in the table's file. All workers therefore share them, and they outlast a worker or a restart. A place
 is charged to the client that first asked for its name, until it gets another name or is released.
+
+Each client may hold 1/8 of the table. A host on a link is identified by its MAC address, and this host's own programs
+by their group. A host behind a router or a tunnel is identified by its IP address, and may hold only 1/64 once its /24
+or /64 network has 1/8.
+
+A host behind a router could use many addresses, so its whole network is limited to 3/8 of the table, and all such
+networks together to 3/4. A host that forges MAC addresses gets a quota for each.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Such a parent must exist, because NXDOMAIN says that nothing below a name does (RFC 8020). A client that validates
 DNSSEC also needs the parent's keys.
+
+Such a client needs the DS and DNSKEY records of each zone above a name, so meshnet looks those up for the parents of
+every listed, allowed name. It does the same for the targets of that name's CNAME records, until five minutes after
+their TTL. The lookup takes the route of the allowed name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Choose the reply to one query from the treatment of its name, and start the lookup that it needs."""
+"""Choose the reply to one query from the treatment of its name, and start the lookup that it needs.
+
+An answer with a synthetic address keeps the name's CNAME records, so programs such as Kerberos learn the canonical
+name. The address stands for the name that was asked for, and an alias doesn't allow its target.
+
+If other rules apply to the target, the answer has a TTL of 0, so that no cache reuses the address for the target. A
+query with the DNSSEC OK flag then gets the address without the CNAME records. Recursive resolvers such as Unbound set
+that flag, and would look the target up themselves.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,15 @@
 
 The worker routes it like a real one, and opens the onward socket, but neither looks a name up nor connects. Nothing is
 counted or logged, and the table of names stays as it is.
+
+``verify`` asks about these parts of a spec:
+
+- ``domains``, ``domainFiles``: The decision for a lookup, for TCP and for UDP. Up to four entries of each list are
+  tried, each with a name below it and a near miss. A digest compares all entries.
+- Addresses: Each probe that reached the proxy, and an allowed name that is given a listed address.
+- ``via``: The worker must choose the upstream's URL, and must have read its password.
+- ``to.interfaces``: The onward socket must be bound to one of the interfaces. A refusal, as while a VPN is down, passes
+  with a note.
 """
 
 from __future__ import annotations

@@ -1,6 +1,17 @@
 """Test the upstreams and resolvers that keep clients waiting, and go on testing those that fail until they recover.
 
 Nothing is sent while clients get their answers. A test tells a broken upstream or resolver from one broken destination.
+
+These are the tests, as the other side's log shows them:
+
+- An upstream: A request for ``0.0.0.0:0``, which it should refuse.
+- An upstream that missed a site: Connections without data to a few recent sites, or ``OPTIONS /`` where CONNECT is
+  forbidden. One success passes.
+- An HTTP upstream that refused the login: A request for ``meshnet.invalid:443``.
+- A resolver: A query for the NS records of the root.
+
+After a refused login, the pause between tests doubles from 30 seconds to five minutes, because an upstream may lock the
+account. A new password is used at once.
 """
 
 from __future__ import annotations

@@ -6,6 +6,21 @@ the original destination from the ``original_dst`` filter. If the spec preserves
 
 A *declared* port is an application port given with ``--http`` or ``--tcp``. It gets a dedicated filter chain and
 cluster. All other ports use the *passthrough* chain, which forwards plain TCP.
+
+The listeners and clusters have these names:
+
+- ``virtualInbound``: Accepts inbound traffic on port 15006. It is transparent in TPROXY mode, and has the
+  ``original_src`` filter if the spec keeps the client's address.
+- ``virtualOutbound``: Accepts outbound traffic on port 15001.
+- ``inbound-80-ipv4`` and similar: Forwards to an application port declared with ``--http`` or ``--tcp``. HTTP ports get
+  an access log.
+- ``InboundPassthroughClusterIpv4``, ``…Ipv6``: Handles connections to undeclared ports. The source is 127.0.0.6 or
+  ``::6``, unless the spec keeps the client's address.
+- ``…FromPod``, ``…-from-pod``: The same for the pod's connections to itself, which can't be bound to ``lo``.
+- ``PassthroughCluster``: Forwards outbound traffic, with ``sidecar.mark`` if the spec sets it.
+
+For a ``Host`` spec, the listener for the first TCP port is ``virtualOutbound``, and the others are
+``virtualOutbound-PORT``.
 """
 
 from __future__ import annotations

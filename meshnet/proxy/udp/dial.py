@@ -1,4 +1,18 @@
-"""Open the upstream socket of a UDP flow, on a source port that no other flow can be mistaken for."""
+"""Open the upstream socket of a UDP flow, on a source port that no other flow can be mistaken for.
+
+A client may send from a port that the proxy already uses with that client's address. The rules keep the two flows
+apart, but need some kernel modules for that. Without the modules, they do so only for listed ``udpPorts`` and on a
+``redirect`` gateway.
+
+A UDP socket keeps others from binding its port on all addresses, unless both set ``SO_REUSEADDR``. The proxy sets that
+for inbound flows, and avoids the ports of servers:
+
+- From the client's address: 61000 to 65535, then from 32768 as those fill up, and lower ones last.
+- The same, if the rules can't keep the flows apart: 1024 to 32767, which clients without NAT don't use.
+- From the client's address to ``connectTo: loopback``: The client's own.
+- From a local address: An ephemeral port. Keep ``--max-flows`` of both directions below their number, 28,232 by
+  default, if both can be full.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""UDP flows, and the bounded table that decides which one makes room for the next."""
+"""UDP flows, and the bounded table that decides which one makes room for the next.
+
+Three quarters of the table are protected for established flows, in which the client has sent again after an answer. A
+flood of single datagrams therefore can't displace them.
+"""
 
 from __future__ import annotations
 

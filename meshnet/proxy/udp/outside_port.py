@@ -2,6 +2,9 @@
 
 A call or a game learns its address from one server and gives it to other peers, so all must see the same one
 (RFC 4787 section 4.1). As behind Linux's NAT, only a peer that the client has sent to gets through.
+
+If two names have the same address and port, the proxy uses a separate outside port for each, to tell their replies
+apart.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keep the open UDP flows of ``up`` and ``run`` in line with the rules, the routes and the upstreams."""
+"""Keep the open UDP flows of ``up`` and ``run`` in line with the rules, the routes and the upstreams.
+
+A socket that keeps sending recovers by itself. A flow that was refused or couldn't connect is tried again with its next
+datagram, at most twice a second. When the rules change, open flows are checked again. A flow that is now rejected ends,
+and a flow with a new route is reopened. A flow whose replies have stopped follows its name to a new address.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,17 @@ becomes a placeholder (``core/rules/unread.py``), and a packet that reaches one 
 
 Scripts are followed, never run. ``prose.py`` tells commands from text, ``shell/`` follows a stated subset of shell, and
 ``tools/`` applies the commands to empty tables. A change that depends on anything unknown is refused.
+
+A note says when a result relies on one of these assumptions about a script:
+
+- Under ``set -e`` or before ``|| exit``, setup commands such as ``modprobe``, ``mkdir -p`` and ``ip route add``
+  succeed.
+- ``modprobe`` and ``sysctl -w`` succeed before ``&&`` and a firewall command, unless the line also has ``||``.
+- A program that meshnet doesn't know leaves the rules alone, unless its arguments include a firewall command or a
+  script.
+- Next to ``iptables-legacy``, plain ``iptables`` is ``iptables-nft``.
+- An ipset exists if a rule uses it.
+- The tools accept the parts of a rule that meshnet can't simulate. Packets that reach such a rule are undecided.
 """
 
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Check each row of the table in docs/background/profiles.md with real packets."""
+"""Check each row in docs/background/profiles.md and kept_for_istio.md with real packets."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ if TYPE_CHECKING:
     from tests.netns.rigging.pods import Pod
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "background" / "profiles.md"
+TABLES = PAGE.read_text() + Path(__file__).with_name("kept_for_istio.md").read_text()
 ROW = re.compile(r"^\| `(?P<flags>[^`]+)` \| (?P<packet>[^|]+) \| (?P<istio>[^|]+) \| (?P<meshnet>[^|]+) \|", re.M)
 PACKET = re.compile(
     r"(?P<origin>\w+)(?: uid (?P<uid>\d+))?(?: gid (?P<gid>\d+))?(?: mark (?P<mark>\w+))?(?: as (?P<source>\w+))?"
     r" -> (?P<to>[\w.]+):(?P<port>\d+)"
 )
-ROWS = [match.groupdict() for match in ROW.finditer(PAGE.read_text())]
+ROWS = [match.groupdict() for match in ROW.finditer(TABLES)]
 PROFILES = ("istio", "meshnet")
 
 
@@ -49,7 +50,7 @@ def foreign_tool(variant: str) -> str:
 
 
 def test_all_table_rows_are_parsed() -> None:
-    assert len(ROWS) == PAGE.read_text().count("\n| `") >= 15
+    assert len(ROWS) == TABLES.count("\n| `") >= 15
 
 
 @pytest.mark.slow

@@ -168,7 +168,7 @@ REPAIRED = {
 
 @pytest.mark.parametrize("sidecar", REPAIRED, ids=str)
 def test_each_difference_repairs_a_request_and_the_rest_is_kept(switching, sidecar):
-    """The rows of the tables in docs/background/profiles.md."""
+    """The rows of the tables in docs/background/profiles.md and kept_for_istio.md."""
     problems = []
     for table in (KEPT, REPAIRED):
         for flags, name in table.get(sidecar, ()):

@@ -97,7 +97,7 @@ NFT_UNCERTAIN = (
 
 
 class Script:
-    """``is_in_subset`` is true if the script uses only what docs/reference/rule-input.md lists."""
+    """``is_in_subset`` is true if the script uses only what ``simulate/readers/shell`` lists."""
 
     def __init__(self, seed):
         self._rng = rng = random.Random(seed)

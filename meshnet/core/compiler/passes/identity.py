@@ -1,4 +1,14 @@
-"""Exempt outbound traffic based on its sender: the sidecar itself, and processes that the spec doesn't select."""
+"""Exempt outbound traffic based on its sender: the sidecar itself, and processes that the spec doesn't select.
+
+The rules allow for this behaviour of the kernel:
+
+- The owner match checks the credentials that a socket was created with, so a proxy must drop root first. It works only
+  in OUTPUT and POSTROUTING. Forwarded and kernel-generated packets have no owner.
+- The owner match can be added only from the user namespace that owns the network namespace (``owner_check``), and ids
+  are that namespace's. Anything else gives EINVAL.
+- nft's ``socket cgroupv2 level N != PATH`` skips cgroups less than N levels deep. iptables' ``! --path`` matches them.
+- A rule refers to one instance of a cgroup. systemd reuses a cgroup directory that already exists.
+"""
 
 from __future__ import annotations
 

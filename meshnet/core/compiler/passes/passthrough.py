@@ -1,4 +1,13 @@
-"""Rules for the passthrough address, the source of the sidecar's connections to the application."""
+"""Rules for the passthrough address, the source of the sidecar's connections to the application.
+
+For an address other than ``::6`` and those in 127.0.0.0/8:
+
+- meshnet adds it to ``lo``, so the proxy can bind it without capabilities, and deletes it with the rules. That ends the
+  connections that use it. An address that was on ``lo`` before stays.
+- It has host scope (IPv4) or is deprecated (IPv6), so the kernel doesn't prefer it as the source of other connections.
+- Packets from or to it are dropped when they arrive on another interface, so a neighbour can't pose as the proxy.
+- Packets from it are dropped when they leave by another interface, so a process in the pod can't pose as its owner.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,27 @@
 """Keep a client's connections apart from those that the proxy makes in its name.
 
 Both have the same addresses and destination port, so only the source port tells them apart, and the client and the
-proxy choose theirs independently. docs/background/port-clash.md explains each step.
+proxy choose theirs independently. docs/background/port-clash.md has the limits.
 
 The proxy's connections therefore get a separate conntrack zone. ``core/reconciler/conntrack/zones.py`` moves open ones
 when the zone changes. If a change fails, ``core/reconciler/kernel_support/fallback.py`` loads these rules alone to see
 whether the kernel lacks a module, and the spec is then compiled without them.
+
+On a TPROXY gateway, the servers' replies have the zone too. They belong to one of the proxy's sockets, so a rule can
+recognise them, and no port has to change.
+
+Inbound TPROXY takes these further steps:
+
+- NAT moves the proxy's source port into 1024-32767. Clients without NAT use higher ports, so they never clash.
+- A SYN from that range is redirected if it matches one of the application's sockets. TPROXY would find that socket, and
+  drop the SYN.
+- Every other SYN passes a DNAT to ports 1-65535. This changes the destination port only if conntrack still holds a
+  closed connection with the same reply addresses and ports. The port then becomes 1 or the next free one. Otherwise NAT
+  would change the client's source port after the socket lookup, and later packets could reach the wrong socket.
+- A repeated SYN for the changed port skips TPROXY, and the reset that it may cause is dropped. It ends a TIME-WAIT
+  socket that an earlier clash left there. The next SYN starts afresh.
+- A SYN for the changed port that also matches one of the application's sockets is dropped. It has reused the entry of a
+  connection that the server reset. NAT can't redirect it, so it would be refused.
 """
 
 from __future__ import annotations

@@ -2,6 +2,22 @@
 
 A connection mark or a label remembers the proxy's connections, and a policy rule delivers their replies locally.
 Towards a server on any host, the proxy needs no socket mark: a new connection from a foreign address identifies it.
+
+Keeping a client's address has these traps:
+
+- A redirect loop continues only if replies return to the sidecar. External clients may get a reset, while one local
+  request causes a thousand connections.
+- Rules that reset in IPv4 may loop in IPv6. Without ``route_localnet``, 127.0.0.1 can't reply to an external address,
+  but ``::1`` can.
+- A mark can't reroute a reply from 127.0.0.1, because the first route lookup fails before mangle OUTPUT. It takes
+  ``route_localnet``, or a policy rule for that source.
+- Connecting to 127.0.0.1 or ``::1`` never clashes with the client's tuple, even from the client's port.
+- A zone for one direction decides lookups for that direction alone (``nf_ct_zone_equal``). See ``port_clash.py``.
+- Early demux finds a socket before source NAT in INPUT, and before forwarding. If NAT then changes the source port, the
+  packet still goes to that socket if it is transparent (``nf_nat_ipv4_local_in``). Before Linux 6.7, that applies to
+  any socket.
+- A proxy accepts connections before the server listens. The client gets a reset afterwards, which makes ZooKeeper start
+  a new election.
 """
 
 from __future__ import annotations

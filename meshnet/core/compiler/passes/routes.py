@@ -1,4 +1,21 @@
-"""Policy routing that delivers packets with the inbound mark locally, whatever their destination."""
+"""Policy routing that delivers packets with the inbound mark locally, whatever their destination.
+
+The routes allow for this behaviour of the kernel:
+
+- OUTPUT sees the interface of the first route lookup, even after a mark has rerouted the packet. POSTROUTING sees the
+  final one.
+- A packet that re-enters on ``lo`` keeps its route, mark and conntrack entry. It skips routing, validation and nat.
+- The reverse path check ignores ports, unless a policy rule that selects them applies to an interface other than
+  ``lo``.
+- IPv6 accepts a datagram from outside whose source is one of the host's own addresses.
+- NAT can't make ``::1`` reachable from another interface. A socket can bind ``::6`` only once it is added to ``lo``.
+- The kernel deletes the first policy rule that matches the request, so ``fwmark 1`` can delete ``fwmark 1 iif eth0``.
+  NLM_F_ECHO reports which one it was.
+- meshnet's policy rule precedes those of multi-network plugins (512 and up) and VRFs (1000), which would route a reply
+  away.
+- IPv4 routes are deleted with their link's last address, unless they use a nexthop object. That is deleted with the
+  link's carrier.
+"""
 
 from __future__ import annotations
 

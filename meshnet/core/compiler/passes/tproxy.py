@@ -5,6 +5,20 @@ labels, and an ``Interception`` with its connection mark.
 
 The labels spell the proxy's port, with one label for each hexadecimal digit, so open connections keep their proxy while
 other specs come and go. ``late_marks.py`` sets the packet mark after other programs' rules.
+
+The rules allow for this behaviour of the kernel:
+
+- TPROXY drops packets that belong to a non-transparent socket (``nf_tproxy_get_sock_v4``), so packets of existing
+  sockets must skip it. SYNs must not: they also match the application's listener, or a transparent socket in TIME-WAIT,
+  and would bypass the proxy.
+- A reply to a guest matches no local socket, so it looks like inbound traffic. ``--ctdir REPLY`` exempts it.
+- In mangle, packets of a redirected connection match no socket either. After a switch to TPROXY, they need ``--ctstate
+  DNAT``.
+- A sidecar's connections to its own pod must be marked in one direction only, or TPROXY diverts the replies too.
+- A packet that TPROXY has assigned to a socket is never forwarded (``ip_forward``). Without a policy rule, it is
+  dropped.
+- TPROXY prefers a connected UDP socket to its listener, and drops the datagram if that socket isn't transparent.
+- If source validation uses TPROXY's mark, every source looks local, so packets are dropped as martians.
 """
 
 from __future__ import annotations

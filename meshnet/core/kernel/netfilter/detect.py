@@ -4,6 +4,13 @@ iptables has two variants, nft and legacy. If both have rules, one can override 
 variant that is already in use. "Managed" rules were created by meshnet, and all other rules are "foreign".
 
 ``inspect_iptables`` reads the namespace without changing it, and ``choose_backend`` picks a backend from the result.
+
+If a new backend accepts iptables syntax, subclass ``Xtables`` (``core/kernel/netfilter/xtables.py``). Register it in
+``detect.py``, and in ``xtables_adapter`` in ``core/reconciler/kernel_access.py``. It must pass
+``tests/netns/core/test_xtables_contract.py``.
+
+A backend with a different syntax needs a renderer like ``core/render/nftables.py`` and a reconciler like
+``core/reconciler/nft_reconcile.py``.
 """
 
 from __future__ import annotations

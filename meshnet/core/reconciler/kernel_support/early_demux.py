@@ -2,6 +2,9 @@
 
 NAT resolves a clash by changing a source port, but early demux has by then chosen the socket of the other connection.
 Linux 6.7 corrects that choice, and so do the older kernels to which a distribution has backported the fix.
+
+meshnet therefore first makes two datagrams clash in a temporary namespace, and changes nothing if both arrive. Without
+CAP_SYS_ADMIN and CAP_NET_RAW it can't run this test, and decides by the kernel's version.
 """
 
 from __future__ import annotations
