@@ -286,12 +286,13 @@ def test_rules_flushed_under_watch(wire):
     watch.process.send_signal(signal.SIGSTOP)  # holds the gap open
     wire.flush_rules()
     assert wire.leaving() == SELECTED
-    near, far = wire.connect("local", 4, REJECTED, wire.listen(wire.site.server, 4, REJECTED))
+    near, _ = wire.connect("local", 4, REJECTED, wire.listen(wire.site.server, 4, REJECTED))
     watch.process.send_signal(signal.SIGCONT)
     watch.expect("repaired")
     assert wire.leaving() == set()
-    near.send(b"still open")
-    assert far.recv(99) == b"still open"
+    watch.expect("warning", "that passed while the rules were missing")
+    with pytest.raises(ConnectionError):
+        near.send(b"still open")
 
 
 @pytest.mark.slow
