@@ -120,7 +120,9 @@ class Exchange:
             if self._client.error and not self._checkpoints.has_packets():
                 raise Loss(self._first_turn, f"cannot be sent: {self._client.error}", f"not sent: {self._client.error}")
         else:
-            self._send_as_client(replace(self._opening, flag_bits=SYN, sequence=craft.INITIAL_SEQUENCE))
+            # Each leg has its own numbers, so that a late segment of an earlier leg isn't taken for its answer.
+            sequence = self._opening.source_port << 8
+            self._send_as_client(replace(self._opening, flag_bits=SYN, sequence=sequence))
         arrival = self._follow(self._first_turn, _is_opening)[-1]
         if self._flow.transport == "tcp" and arrival.is_delivered:
             self._cleanup.callback(self._reset, arrival.segment)
@@ -250,8 +252,11 @@ class Exchange:
 
     def _reset(self, syn: Segment) -> None:
         """End the handshake, or else the listener would repeat its SYN-ACK when the checkpoints are gone."""
+        reset = replace(self._opening, flag_bits=RST, sequence=_after(syn))
         with suppress(OSError):
-            self._send_as_client(replace(self._opening, flag_bits=RST, sequence=_after(syn)))
+            # Conntrack has seen the request, and the listener hasn't, so each expects another number.
+            self._send_as_client(replace(reset, sequence=_after(reset)))
+            self._send_as_client(reset)
 
     def _check_reply(self, turn: Turn, end: Sighting) -> None:
         """Raise Loss unless a reply has come back to the client, from the address that the client called."""

@@ -93,6 +93,14 @@ def test_no_datagram_reaches_a_program_and_nothing_stays(pod, tmp_path, mode):
         assert "SYN-RECV" not in run(pod.pod, "ss", "-tan")
 
 
+def test_no_handshake_stays_open_behind_nat(pod, tmp_path):
+    setup = Setup("init", "envoy", profile="istio", mode="redirect", families=(4,), keeps_source=False)
+    with RunningPod(pod, setup, tmp_path) as running:
+        running.start()
+        assert meshnet.verify(netns=pod.name)
+        assert "SYN-RECV" not in run(pod.pod, "ss", "-tan")
+
+
 def test_every_command_notices_a_lost_policy_rule(pod, tmp_path):
     target = {"netns": pod.name}
     with RunningPod(pod, Setup("init", families=(4,)), tmp_path) as running:
