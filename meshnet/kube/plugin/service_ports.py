@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from meshnet.core.model.errors import MeshnetError
 from meshnet.core.model.text import printable
-from meshnet.diagnosis.mutual_tls import DISABLE_FOR_PORT
 from meshnet.kube.checkup import Checkup, Problem
 from meshnet.kube.objects import Object, mapping_at, objects_at, text_at, value_at
 from meshnet.kube.plugin.endpoints import port_key
@@ -66,7 +65,8 @@ class ServicePorts:
 def excluded_port_problem(service: str, port: int) -> Problem:
     summary = f"sidecars call Service {service} with mutual TLS, but port {port} bypasses the proxy that decrypts it"
     fix = "intercept the port, by changing the annotation traffic.sidecar.istio.io/excludeInboundPorts or "
-    fix += f"includeInboundPorts. Or {DISABLE_FOR_PORT.format(port=port)}"
+    # After a change to a PeerAuthentication instead, running sidecars may keep sending mutual TLS.
+    fix += "includeInboundPorts. Or set tls: {mode: DISABLE} for the Service's port in a DestinationRule"
     details = ("their requests fail, in HTTP with status 503, while clients without a sidecar get an answer",)
     return Problem("error", "excluded-port", summary, fix, details=details)
 

@@ -38,16 +38,16 @@ def test_an_excluded_port(apps, sidecar, plain):
     assert apps.explain("web", sidecar, port)["result"] == "fails"
     assert apps.explain("web", plain, port)["result"] == "works"
 
-    disable_mutual_tls(apps, "web", port)
+    policy = {"portLevelSettings": [{"port": {"number": port}, "tls": {"mode": "DISABLE"}}]}
+    apps.configure("DestinationRule", "web", host="web", trafficPolicy=policy)
     sidecar.expect("client", "http-other", apps.service("web"))
     assert apps.doctor()[0]["web"]["state"] == "ok"
     assert apps.explain("web", sidecar, port)["result"] == "works"
 
 
-def test_an_excluded_port_that_a_destination_rule_keeps_plain(apps, sidecar):
+def test_an_excluded_port_that_a_peer_authentication_keeps_plain(apps, sidecar):
     port = PORTS["http-other"]
-    policy = {"portLevelSettings": [{"port": {"number": port}, "tls": {"mode": "DISABLE"}}]}
-    apps.configure("DestinationRule", "web", host="web", trafficPolicy=policy)
+    disable_mutual_tls(apps, "web", port)
     apps.start("web", annotated("traffic.sidecar.istio.io/excludeInboundPorts", str(port)))
     sidecar.expect("127.0.0.6 mtls", "http", apps.service("web"))
     sidecar.expect("client", "http-other", apps.service("web"))
