@@ -27,6 +27,7 @@ MODULES_THAT_START_PROGRAMS = {
     "apply and remove": {
         "core/kernel/netfilter/detect.py",
         "core/kernel/netfilter/ipsets.py",
+        "core/kernel/netfilter/mixed_tables.py",
         "core/kernel/netfilter/nft.py",
         "core/kernel/netfilter/xtables.py",
     },

@@ -20,6 +20,8 @@ def lost_facts(part, facts):
     assert observed
     # A key that was null may have any value now.
     observed |= {(subject, re.split("[:=]", fact)[0]) for subject, fact in observed if " | " in subject}
+    # An argument may have become optional.
+    observed |= {(subject, "requires=1") for subject, fact in observed if fact == "requires=0"}
     return [
         f"{release.name}: {subject}: {fact}"
         for release in RELEASES

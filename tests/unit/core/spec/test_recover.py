@@ -1,7 +1,7 @@
 """A pod's rules add up to a spec that compiles to the same rules."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 
 import meshnet
 from meshnet.core.compiler.pipeline import compile_spec
@@ -62,10 +62,11 @@ def test_usual_pods(text, backend):
 
 
 @pytest.mark.slow
-@settings(max_examples=30, derandomize=True)
+@settings(max_examples=30, derandomize=True, phases=[Phase.generate])
 @given(specs())
 def test_any_sidecar(drawn):
     outbound = replace(drawn.outbound, mode="redirect", users="*", original_source=False, original_port=False)
+    outbound = replace(outbound, groups=outbound.groups or "*")  # settings for nobody leave no rule to read them from
     sidecar = replace(drawn.sidecar, uids=drawn.sidecar.uids or (1337,))
     desired = replace(drawn, sidecar=sidecar, outbound=outbound, routing=replace(drawn.routing, return_path=False))
     plan, rules, network = installed(desired)
