@@ -39,8 +39,7 @@ def doctor(plugin, name):
     return report["pods"][0], report["findings"]
 
 
-@pytest.mark.parametrize("client", ["sidecar", "plain"])
-@pytest.mark.parametrize("name", SERVICES)
+@pytest.mark.parametrize(("name", "client"), [(name, client) for name in SERVICES for client in ("sidecar", "plain")])
 def test_explain_agrees_with_the_real_request(plugin, name, client):
     answer = SERVICES[name]["answers"][client].removesuffix(" mtls")
     path = explain(plugin, name, client)
