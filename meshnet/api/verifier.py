@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
 
 from meshnet.checks.table import missed_clients
 from meshnet.core.compiler.intent.real_addresses import with_admitted
@@ -16,6 +18,7 @@ from meshnet.core.kernel.release import EARLY_DEMUX_FIX, linux_version
 from meshnet.core.model.cidr import Family
 from meshnet.core.model.errors import BusyError, MeshnetError, StoreError, ToolError, UnsupportedError, describe_error
 from meshnet.core.model.host_spec import AnySpec, HostSpec
+from meshnet.core.model.routing import Route
 from meshnet.core.model.rule_id import RuleId, find_rule_ids
 from meshnet.core.model.spec import Spec
 from meshnet.core.model.value import replace
@@ -23,8 +26,9 @@ from meshnet.core.reconciler import requirements
 from meshnet.core.reconciler.kernel_support.early_demux import REMEDY
 from meshnet.core.reconciler.session import Session
 from meshnet.core.reconciler.unreadable import UnknownStateError
+from meshnet.diagnosis.observe.active_rules import ActiveRules
 from meshnet.diagnosis.observe.namespace import read_namespace
-from meshnet.diagnosis.subject import rules_from_spec
+from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.host import applied_specs, store
 from meshnet.host.health.supervised import connect_workers
 from meshnet.host.losses import Losses, find_losses
@@ -71,9 +75,7 @@ class Verifier:
         self._policy = compile_policy(self._specs, session.facts_of(self._specs))
         self._has_stand_ins = False
         subject = replace(self._build_subject(), routing=spec.routing)
-        self._loaded, self._active = read_namespace(session.namespace)
-        routes = self._loaded.network.routes if self._loaded.network else ()
-        self._scene = read_scene(session.namespace, subject.interception or subject.intent.sidecar, routes)
+        self._scene = read_scene(session.namespace, subject.interception or subject.intent.sidecar, self._read_routes())
         self._subject = self._with_families_in_use(subject)
         self._drift = self._find_drift()
 
@@ -112,6 +114,18 @@ class Verifier:
             has_untested_legs=legs.has_untested_legs,
         )
 
+    @cached_property
+    def _observed(self) -> tuple[LoadedRules, ActiveRules]:
+        """All rules of the namespace. Raises MeshnetError if they can't be read, which only tracing needs."""
+        return read_namespace(self._session.namespace)
+
+    def _read_routes(self) -> tuple[Route, ...]:
+        with suppress(MeshnetError):  # the probes that need the rules report it
+            loaded, _ = self._observed
+            if loaded.network:
+                return loaded.network.routes
+        return ()
+
     def _note_older_rules(self, installed_ids: Collection[RuleId]) -> None:
         """Name the groups of rules that an earlier release didn't write, or that this kernel can't load."""
         drifted_ids = find_rule_ids("\n".join(self._drift))
@@ -137,11 +151,11 @@ class Verifier:
     def _probe_legs(self, first_packets: tuple[ProbeResult, ...]) -> Verification:
         namespace = self._session.namespace
         try:
-            result = probe_legs(
-                namespace, self._subject, self._scene, first_packets, self._loaded.rules, self._active.rule_numbers
-            )
+            loaded, active = self._observed
+            result = probe_legs(namespace, self._subject, self._scene, first_packets, loaded.rules, active.rule_numbers)
         except MeshnetError as error:  # for example without nftables, which the other probes may not need
             return Verification((), (SkippedInterface("", error.message, "replies"),), has_untested_legs=True)
+        self._notices += result.notices
         self._answered.update(probe for probe in result.probes if probe.leg in SIMULATED_LEGS)
         return result
 
@@ -183,7 +197,7 @@ class Verifier:
         passed = {probe: probe in self._answered for probe in sent if probe.ok and not probe.blocked_by}
         clashes = {(probe.family, CLASH_PROBE_NEEDS) for probe in passed if probe.name == CLASH_PROBE}
         try:
-            loaded = self._loaded
+            loaded, _ = self._observed
             proof = Proof(loaded.rules, lambda rule: is_istio or bool(rule.id))
             proof.add_rules(self._proven_ids | clashes)
             sets = loaded.network.sets if loaded.network else ()
@@ -332,8 +346,9 @@ class Verifier:
         self, progress: Callable[[int, int], None] = lambda *_: None
     ) -> tuple[Verification, list[ListenerConfig]]:
         namespace = self._session.namespace
-        rules = self._loaded.rules
-        numbers = self._active.rule_numbers
+        loaded, active = self._observed
+        rules = loaded.rules
+        numbers = active.rule_numbers
         has_drift = bool(self._drift)
         return verify_by_tracing(
             namespace, self._subject, rules, numbers, peer=self._peer, progress=progress, has_drift=has_drift

@@ -51,7 +51,23 @@ def probe_legs(
         by_family = {rule_set.family: rule_set for rule_set in rules}
         for family in subject.families:
             run.play(legs, by_family.get(family, RuleSet(family)), rule_numbers)
-    return Verification(tuple(run.results), tuple(dict.fromkeys(run.skipped)), has_untested_legs=bool(run.skipped))
+    return Verification(
+        tuple(run.results),
+        tuple(dict.fromkeys(run.skipped)),
+        notices=tuple(_limits(scene, legs)),
+        has_untested_legs=bool(run.skipped),
+    )
+
+
+def _limits(scene: Scene, legs: Sequence[Leg]) -> Iterator[str]:
+    """Yield what a running pod lacks, so that its legs show less than they seem to."""
+    if not scene.proxy_sockets:
+        return
+    if scene.attachments and not any(attachment.remote for attachment in scene.attachments):
+        yield "the pod has no default route, so only clients and servers in its own subnet were tested"
+    probed = {(leg.flow.transport, leg.flow.port) for leg in legs if leg.kind is LegKind.PROXY_TO_APPLICATION}
+    if probed and probed.isdisjoint((sock.transport, sock.port) for sock in scene.listeners):
+        yield "no application listens on an intercepted port of the pod's address, so a test listener stood in"
 
 
 def _choose_legs(

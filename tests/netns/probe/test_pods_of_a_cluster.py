@@ -82,4 +82,5 @@ def test_istios_loop_fails_only_a_proxy_that_has_it(pod, uid, works):
         servers.start("envoy", uid, 15001, 15006, gid=1337, transparent=True, net_admin=True)
         result = meshnet.verify(netns=pod.name)
     assert bool(result) == works, result.answer
+    assert any(notice.startswith("no application listens") for notice in result.notices)
     assert works or result.answer.endswith("proxy to application, the SYN is sent to the proxy's port 15006 instead")
