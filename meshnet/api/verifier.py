@@ -31,7 +31,7 @@ from meshnet.diagnosis.observe.namespace import read_namespace
 from meshnet.diagnosis.subject import LoadedRules, rules_from_spec
 from meshnet.host import applied_specs, store
 from meshnet.host.health.supervised import connect_workers
-from meshnet.host.losses import Losses, find_losses
+from meshnet.host.losses import Losses, find_losses, is_written_by_istio
 from meshnet.host.probe_counts import record_probes
 from meshnet.probe.cases.clash import CLASH_PROBE, CLASH_PROBE_NEEDS
 from meshnet.probe.cases.subject import Subject, without_cgroups
@@ -270,7 +270,9 @@ class Verifier:
         except UnknownStateError as error:  # packets can still be sent
             self._notices.append(error.message)
             return ()
-        if drift:
+        if drift and is_written_by_istio(self._session.installed_plan()):
+            self._notices.append("Istio wrote these rules, so only the probes judge them")
+        elif drift:
             self._notices.append("the namespace does not match the spec; run `meshnet diff` for details")
         return tuple(drift)
 

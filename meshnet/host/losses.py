@@ -43,7 +43,7 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
     session.compile(specs)  # for the istio profile, this makes Istio's own rules count as installed
     installed = session.installed_plan()
     present = _count_ids(installed)
-    if not present and any(installed.rules()):  # istio-iptables wrote them, and only probes can judge them
+    if is_written_by_istio(installed):
         return Losses()
     known_ids = set(stored.rule_ids or present)
     facts = session.facts
@@ -64,6 +64,11 @@ def find_losses(session: Session, specs: Sequence[AnySpec], stored: Stored) -> L
     else:
         lost = _without_newer_rules(absent, known_ids)
     return Losses(tuple(lost), tuple(_lost_routing(plan, installed)))
+
+
+def is_written_by_istio(installed: Plan) -> bool:
+    """Return whether istio-iptables wrote the rules. They have no ids, so only probes can judge them."""
+    return any(installed.rules()) and not _count_ids(installed)
 
 
 def _count_ids(plan: Plan) -> Counter[RuleId]:

@@ -116,7 +116,8 @@ def read_scene(namespace: Namespace, spec: Spec, routes: Sequence[Route]) -> Sce
             recent = _recent_connections(family) if spec.intercepts_anything else []
             peers = {address for ends in recent for address, _ in ends if _is_peer(family, address, own)}
             called_ports += [port for _, (address, port) in recent if address in peers]
-            attachments += _attachments(_usable(addresses, running - ports_of_bridges), routes, peers)
+            on_routed_links = [address for address in addresses if address.link not in ports_of_bridges]
+            attachments += _attachments(_usable(on_routed_links, running), routes, peers)
     return Scene(
         tuple(attachments),
         listeners,

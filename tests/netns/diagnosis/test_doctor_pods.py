@@ -402,7 +402,7 @@ def test_verify_with_a_running_proxy(sidecar: Sidecar, spec: str, backend: str) 
     before = snapshot(sidecar.pod.pod)
     result = meshnet.verify(load_text(spec, ""), netns=sidecar.pod.name)
     assert result.ok, str(result)
-    assert "the proxy is running" in result.notices[0] and {probe.family for probe in result.probes} == {4, 6}
+    assert not result.has_stand_ins and {probe.family for probe in result.probes} == {4, 6}
     assert snapshot(sidecar.pod.pod) == before
 
 
@@ -412,7 +412,9 @@ def test_verify_detects_wrong_proxy_port(sidecar: Sidecar) -> None:
     sidecar.start_envoy(1337, 15001, 15016)
     result = meshnet.verify(load_text(REDIRECT, ""), netns=sidecar.pod.name)
     assert not result.ok
-    assert {probe.observed for probe in result.probes if not probe.ok} == {"refused: nothing listens on port 15006"}
+    assert result.answer.endswith("the SYN is refused, because nothing listens on 10.77.0.2:15006")
+    first_packets = [probe for probe in result.probes if not probe.leg]
+    assert {probe.observed for probe in first_packets if not probe.ok} == {"refused: nothing listens on port 15006"}
 
 
 @pytest.mark.slow

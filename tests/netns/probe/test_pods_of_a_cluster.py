@@ -84,3 +84,12 @@ def test_istios_loop_fails_only_a_proxy_that_has_it(pod, uid, works):
     assert bool(result) == works, result.answer
     assert any(notice.startswith("no application listens") for notice in result.notices)
     assert works or result.answer.endswith("proxy to application, the SYN is sent to the proxy's port 15006 instead")
+
+
+def test_rules_that_istio_wrote(istio_pod):
+    for tool in ("iptables", "ip6tables"):
+        sh(istio_pod.pod, f"{tool}-save | sed 's/-m comment --comment [^ ]* //' | {tool}-restore")
+    result = meshnet.verify(netns=istio_pod.name)
+    assert result and "Istio wrote these rules, so only the probes judge them" in result.notices
+    sh(istio_pod.pod, "iptables -t nat -F PREROUTING")
+    assert meshnet.verify(netns=istio_pod.name).answer.startswith("traffic bypasses the proxy: from client to proxy")
