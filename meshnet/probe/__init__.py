@@ -5,4 +5,6 @@ doesn't need to complete the handshake, so it can use any source address.
 
 For a ``Host``, or beside a running server, it reads the kernel's trace instead, and ``traffic/sink.py`` drops each
 probe at the end. ``cases/captures.py`` picks flows whose prediction changes without the rule.
+
+Those probes end with their first packet. ``legs`` then tests both directions of the connections that a request needs.
 """

@@ -48,6 +48,7 @@ FEATURES = f"""
     netns/core/test_routing
     netns/service/test_kernel_refusals::test_a_flood_is_bounded_and_counted
     netns/service/test_spec_sets::test_the_next_apply_moves_the_flows_of_a_killed_one
+    netns/probe/test_legs
     netns/probe/test_trace::test_inbound_packet
     netns/probe/test_trace::test_long_lists
     netns/proxy/test_udp_ports
