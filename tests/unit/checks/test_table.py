@@ -1,6 +1,7 @@
 """The table of checks: stages, limits, and checks that fail."""
 
 from itertools import count
+from unittest.mock import Mock
 
 from meshnet.checks import table
 from meshnet.checks.table import Check, Stage, run_checks
@@ -17,7 +18,7 @@ def test_a_failure_keeps_the_earlier_warnings_and_the_later_checks(monkeypatch):
         raise OSError("no such file")
 
     monkeypatch.setattr(table, "CHECKS", (Check("the file", fails), Check("more", lambda _: ["last"])))
-    first, failure, last = run_checks(None, Stage.BEFORE)
+    first, failure, last = run_checks(Mock(), Stage.BEFORE)
     assert (first, last) == ("first", "last")
     assert failure.startswith("cannot check the file: ") and "no such file" in failure
 
@@ -29,5 +30,5 @@ def test_stages_and_units_select_the_checks(monkeypatch):
         Check("c", lambda _: ["loaded"], Stage.LOADED),
     )
     monkeypatch.setattr(table, "CHECKS", checks)
-    assert run_checks(None, Stage.BEFORE, Stage.AFTER) == ["restart", "after"]
-    assert run_checks(None, *Stage, follows_restarts=True) == ["after", "loaded"]
+    assert run_checks(Mock(), Stage.BEFORE, Stage.AFTER) == ["restart", "after"]
+    assert run_checks(Mock(), *Stage, follows_restarts=True) == ["after", "loaded"]
