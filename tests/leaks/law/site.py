@@ -36,6 +36,7 @@ from tests.leaks.law.world import (
 )
 from tests.leaks.sandboxes import IDLE_COMMAND, open_sandbox
 from tests.leaks.sites import SYSCTLS, run
+from tests.netns.rigging.commands import as_user
 from tests.running import background, output_of, stop_process
 
 TIMEOUT_SECONDS = 240
@@ -103,7 +104,7 @@ class PolicySite:
         """Run a command to its end, or ``up`` until it is ready. Return the process."""
         enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "env", f"--chdir={self._checkout}"]
         if sender:
-            enter += ["setpriv", f"--reuid={sender.uid}", f"--regid={sender.gid}", "--clear-groups"]
+            enter += as_user(sender.uid, gid=sender.gid)
         argv, start = [*enter, _python_of(self._checkout), "-m", "meshnet", *arguments], len(self.output)
         running = background(argv, namespace=self.host, log=self._folder / "log", stop=signal.SIGTERM)
         process = self._stack.enter_context(running)

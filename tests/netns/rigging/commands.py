@@ -29,9 +29,9 @@ mount --move /mnt "$checkout" && cd "$checkout" && exec "$@"
 """Mount a world-readable tmpfs over an inaccessible parent directory, and expose only the checkout inside it."""
 
 
-def as_user(uid: int, *options: str) -> tuple[str, ...]:
+def as_user(uid: int, *options: str, gid: int | None = None) -> tuple[str, ...]:
     """Return a command prefix that switches to another user, who can read the checkout even if it is under /root."""
-    setpriv = ("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", *options)
+    setpriv = ("setpriv", f"--reuid={uid}", f"--regid={uid if gid is None else gid}", "--clear-groups", *options)
     inaccessible = [str(directory) for directory in ROOT.parents if not directory.stat().st_mode & 0o001]
     if not inaccessible:
         return setpriv
