@@ -153,7 +153,7 @@ def meshnet() -> None:
     """
     if not gc.isenabled():  # see __main__.py
         gc.freeze()
-        if click.get_current_context().invoked_subcommand in ("doctor", "explain"):
+        if click.get_current_context().invoked_subcommand in ("doctor", "explain", "verify"):
             gc.set_threshold(500_000)  # they soon exit, and most of their objects live until then
         gc.enable()
 

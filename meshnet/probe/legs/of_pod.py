@@ -94,16 +94,18 @@ class _Chooser:
     def inbound(self, transport: Transport) -> Iterator[Leg]:
         """Yield the legs of requests to each port of the application."""
         ports = self._served_ports(transport)
-        for client in self._attachment.peers:
+        for index, client in enumerate(self._attachment.peers):
+            limit = MAX_EXAMPLES if index else None  # the second client differs only in its route, so a few ports do
             requests = [self._request(client, transport, number) for number in ports]
-            intercepted = list(filter(self._is_intercepted, requests))
-            for request in intercepted or self._spare_request(client, transport):
+            intercepted = list(filter(self._is_intercepted, requests)) or self._spare_request(client, transport)
+            direct = list(filter(self._is_served_directly, requests))
+            for request in intercepted[:limit]:
                 yield self._leg(LegKind.CLIENT_TO_PROXY, request)
                 yield from self._to_application(request)
-                yield from self._to_own_pod(request)
-            for request in requests:
-                if self._is_served_directly(request):
-                    yield self._leg(LegKind.CLIENT_TO_APPLICATION, request)
+            if intercepted:
+                yield from self._to_own_pod(intercepted[0])
+            for request in direct[:limit]:
+                yield self._leg(LegKind.CLIENT_TO_APPLICATION, request)
 
     def outbound(self) -> Iterator[Leg]:
         """Yield the legs of the application's requests and DNS queries."""
