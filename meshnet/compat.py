@@ -8,6 +8,16 @@ To move or rename a module:
    package that is gone in ``PACKAGES``. A renamed class keeps its old name as an alias in its module.
 3. Run ``make lint``, ``tests/unit/test_moved_modules.py`` and ``tests/compat/``, which checks the surface of every
    release.
+
+To upgrade from a build older than 0.1.0, apply ``meshnet cni manifests`` again, set ``removeRulesOnDelete`` if running
+containers can leave a CNI network, and move your own rules out of meshnet's nftables table. These changes since that
+build have no alias:
+
+- ``trace --follow -o json`` prints an object for each packet, with the former list in ``rules``.
+- ``trace`` exits with 1 if nothing listens on the proxy's port.
+- ``doctor`` exits with 1 for warnings only with ``--strict``, and finds unreachable rules only with ``--thorough``.
+- The demo's client is 10.244.9.20, and many titles that key the outcomes of ``lab run -o json`` are reworded.
+- ``cni install`` needs ``--network`` for podman and nerdctl, and giving ``--netns`` twice is an error.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The CPU time of a DNS query on a router, with ``meshnet up`` and with dnsmasq. dnsperf sends the queries.
 
 Each proxy has a network of its own. They take turns, so that other load on the machine affects both.
+
+A new source port, which libc uses for each lookup, costs more because meshnet must then ask conntrack which resolver
+the query was for.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A router that sends its LAN through a SOCKS server, with meshnet's own proxy, redsocks, v2ray or sing-box."""
+"""A router that sends its LAN through a SOCKS server, with meshnet's own proxy, redsocks, v2ray or sing-box.
+
+meshnet's client connects to a name from a list, and the others' to an address. sing-box runs only if it is on the PATH.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from meshnet.core.model import hooks, spec
 from tests.compat.bench import RELEASES
 from tests.compat.surface import OBSERVERS, ROOT_OBSERVERS
 
-# The releases contradict each other here, and the later one wins. docs/reference/upgrading.md lists these.
+# The releases contradict each other here, and the later one wins. meshnet/compat.py lists these.
 SUPERSEDED = {"d04878e": ("doctor --rules shadowed.rules", "trace --follow")}
 LONG = ("demo", "follow", "lab", "pod_results")
 

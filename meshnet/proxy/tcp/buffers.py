@@ -2,6 +2,8 @@
 
 On a short path the kernel grows a receive buffer to megabytes at once, and data in it can't be given back. So a stream
 has small buffers until it has moved more than a stalled receiver would take, and only a few have large ones at a time.
+
+With small buffers, a stream costs about twice the CPU time.
 """
 
 from __future__ import annotations

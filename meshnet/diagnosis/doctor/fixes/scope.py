@@ -1,4 +1,9 @@
-"""Decide whom a firewall's exception should serve: the one client that was asked about, or its whole network."""
+"""Decide whom a firewall's exception should serve: the one client that was asked about, or its whole network.
+
+A firewall exception serves the client's whole network if its clients are containers, or if their traffic is redirected,
+bridged or for the internet. Otherwise, or if the firewall tells those clients apart, it serves only the client in
+``--from``.
+"""
 
 from __future__ import annotations
 
