@@ -41,22 +41,17 @@ The entries of a list are alternatives. Every key narrows the rule, except that 
 
 `proxy` needs [`meshnet up`](../guides/proxy.md) or the systemd service to run meshnet's own proxy, and so do domains
 with any action. The proxy relays TCP and UDP. It rejects the other protocols, and UDP that its upstream can't carry.
-[Domain rules and DNS](names.md) describes what happens to DNS.
 
 `forward` matches arriving TCP and UDP in the families of its `address`, and leaves the other family to later rules. It
 overrides other programs' MASQUERADE, and lowers the TCP segment size to fit the route. The server must answer through
 this host, with `routing.replyInterfaces` in a tunnel, or `routing.replyVia` on a LAN.
 
-A server answers the clients on its own subnet directly, so their forwarded connections time out. With `hairpin: true`,
-those clients get this host's address, and all others keep theirs. The subnet is the `attached` network that contains
-`address`. In IPv6, every prefix of that interface counts. `from` must still select the clients, so list the LAN's
-interface beside the uplink. With `br_netfilter`, clients behind the same bridge port as the server also need that port
-in hairpin mode, and `apply` says so.
+Without `hairpin`, forwarded connections from the server's own subnet time out, because the server answers them
+directly. `from` must also select those clients, so list the LAN's interface beside the uplink.
 """,
     "routing": """\
 `replyInterfaces` also serves published container ports, and overrides MASQUERADE for them. It lowers the TCP segment
-size to fit the interface. On Ethernet, replies go to the gateway of a route through that interface in any table, or to
-the other address of a /30 or smaller subnet. The kernel deletes the routes with their interface, and `meshnet watch`
+size to fit the interface. The kernel deletes the routes with their interface, and `meshnet watch`
 puts them back. All specs together can list 8 interfaces. They use the packet marks 0x540-0x547 and the routing tables
 10900-10907. Only connections from before `apply` use bits 0xf000 of the connection mark.
 The [guide](../guides/vps.md) has an example.
@@ -78,20 +73,10 @@ at most 1,024 ports.
 A rule selects either arriving or local traffic, and `direct` without `from` covers both. Traffic on `lo` is local.
 Names are looked up when the spec is applied. A cgroup that doesn't exist then is left out, with a warning.
 
-`containers` matches the bridge and the MAC address that a container has on each of its networks. `apply`, `status` and
-`watch` ask `docker` and `podman` for them. A name is a container's, else an id of at least 12 characters, else a
-Compose service with all of its replicas.
-See the [guide](../guides/containers.md#send-a-container-through-a-proxy).
-
-| Container | Result, with a warning |
-|---|---|
-| Stopped or missing | It has no rule until `watch` or `apply` finds it running. |
-| Its engine can't be asked | Its rules stay as they are. |
-| In another container's network, or in a pod | The rule applies to all containers in that network namespace. |
-| On the host's network | Not selected. Use `users` or `cgroups`. |
-| On macvlan or ipvlan | That traffic bypasses the host. Apply a spec with `--container`. |
-
-Traffic between containers on one bridge passes through the rules only if `br_netfilter` is on.
+`containers` takes a name, an id of at least 12 characters, or a Compose service with all its replicas. It matches the
+container's bridge and MAC address, so it covers all containers that share that namespace. A stopped container has no
+rule until `watch` or `apply` finds it running. For a container on the host's network, use `users` or `cgroups`. On
+macvlan or ipvlan, apply a spec inside it with `--container`.
 """,
     "to": f"""\
 | Keyword | Addresses |
@@ -102,24 +87,19 @@ Traffic between containers on one bridge passes through the rules only if `br_ne
 | `private` | 10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16 and fc00::/7 |
 | `attached` | The networks on the host's interfaces that are up, including the uplink's. It also works in `from`. |
 
-`attached` has the subnet or peer of each address, and the IPv6 prefixes that routers advertise as on-link. It leaves
-out loopback and link-local addresses. `apply` reads the networks, and `meshnet watch` or the service follows their
-changes, such as a new delegated prefix. Until then, `status` reports drift, and the rule still matches the previous
-networks. So use `attached` to exempt traffic, and name an interface for what must never pass. A DHCP server or a
-router advertisement decides how large the uplink's network is, so list CIDRs on a network that you don't trust.
+Only `apply` and `watch` update `attached` when the networks change. So use it to exempt traffic, and name an interface
+to block traffic. DHCP or a router advertisement sets the size of the uplink's network, so list CIDRs instead if you
+don't trust that network.
 
 Any other CIDR means exactly its addresses, even those of the host. So a `direct` rule for `private` also exempts
 the host's private addresses from a later rule for `host`, and one without `to` doesn't exempt `host` at all.
 
-`interfaces` narrows a `direct` rule to the connections that are routed through one of them, as for
-[a VPN](../guides/proxy.md#confine-a-user-to-a-vpn). A connection of the selected clients that uses such an interface is
-pinned to that entry of the list, even if the peer opened it. If the routes change, or the entry is replaced, its
-packets are dropped instead of leaking through another interface. With a later `reject`, the rule also
-[confines meshnet's proxy](relay.md#interfaces). All specs together can list 8 entries.
+`interfaces` restricts a `direct` rule to connections that are routed through one of them, as for
+[a VPN](../guides/proxy.md#confine-a-user-to-a-vpn). Each connection then stays on that interface, even if the peer
+opened it. If the routes change, its packets are dropped. All specs together can list 8 entries.
 
-For local traffic, meshnet checks the route before any rule changes the packet's mark, so route a user with
-`ip rule add uidrange`, not with a mark. Arriving traffic is routed only after `tproxy`, `redirect` and `forward`. So
-`interfaces` can't exempt it from those, and the later `reject` holds for what another spec or program redirects.
+Route a local user with `ip rule add uidrange`, because meshnet checks the route before any rule sets a mark.
+`interfaces` can't exempt arriving traffic from `tproxy`, `redirect` or `forward`, which act before routing.
 
 A list file has addresses of either family, and each entry means the same as in `cidrs`. Keywords work only in `cidrs`.
 
@@ -138,7 +118,7 @@ A row that could mean either a range or two hosts is an error, unless a header s
 anything that a list can't express, such as Clash's `DOMAIN` rules or ipset's `nomatch`.
 
 Comments start with `#`, or with `;` at the start of a line or after a space. An entry that stands alone after ` ;`
-still counts. A file may have blank lines, a byte order mark and CRLF line ends. It must be a regular file of at most
+still counts. A list must be a regular file of at most
 {MAX_LIST_BYTES >> 20} MiB.
 The lists of a spec can have {MAX_ENTRIES:,} entries together. For a spec from standard input or a pipe, paths are
 relative to the working directory. `apply` stores the content, and `meshnet watch` reloads a list that changes.
@@ -160,26 +140,18 @@ Specs with different names are active together, beside at most one `Interception
 [The kill switch](../guides/status.md#what-the-kill-switch-stopped) needs conntrack labels. meshnet keeps its
 state in labels 33-127.
 
-- Selected traffic under another program's [NOTRACK rule](other-programs.md#notrack) is dropped.
+- Selected traffic under another program's NOTRACK rule is dropped.
 - After a conntrack flush, local proxied connections may hang. A confined server's connections from outside recover
   only when the peer sends something.
-- While a rule redirects local UDP, as `action: proxy` does, the datagrams of `proxy` have their own conntrack zone.
-  When that starts or ends, the proxy's open UDP flows may get another source port.
-- A closed socket has no owner. Without a conntrack entry, its data is dropped if any user's would be.
 - On a router whose conntrack was off, the first `apply` waits one second to learn the open connections. Idle forwarded
   ones that the spec selects hang.
 - With an iptables backend, `iptables-save` warns "cannot open /etc/xtables/connlabel.conf" for each label rule. To stop
   that, create the file with the line `0 unused`.
 
-## Errors and warnings
+## Other limits
 
-Each error and warning names its fix. meshnet warns about a rule or an entry that an earlier rule hides. That check
-leaves out keywords and list files, and ends after 100 entries that overlap with earlier rules. The rules can use
-{MAX_PROXY_PORTS} different ports for `tproxy`, and as many for `redirect`.
-
-These also get a warning:
-
-- A list file without entries, which matches nothing, unless it has the line `# meshnet: empty`. If the applied list
-  has entries, `apply` refuses such a file as [a failed download](../guides/keep-applied.md#a-failed-download).
-- `redirect` for UDP other than DNS, because the proxy can't learn a datagram's destination.
+- The rules can use {MAX_PROXY_PORTS} different ports for `tproxy`, and as many for `redirect`.
+- With `redirect`, most proxies can't learn a datagram's destination, so use `tproxy` for UDP other than DNS.
+- meshnet warns about an entry that an earlier rule hides. That check skips keywords and list files, and stops after
+  100 overlapping entries.
 """

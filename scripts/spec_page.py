@@ -31,23 +31,11 @@ The defaults describe a sidecar, which intercepts both directions. There is one 
 `routing.returnPath`, `routing.replyVia`, or `outbound.mode: tproxy` with guest interfaces, an omitted `inbound` or
 `outbound` section means `mode: none`. If it then intercepts nothing, an omitted `sidecar` section means any process.
 
-Values are parsed strictly, and an invalid one is an error:
+Values are [parsed strictly](#value-types), so a service name as a port, or an IPv4 address with leading zeros, is an
+error. meshnet then exits with code 2, and reports up to 100 problems as `file:line: field: problem: how to fix it`.
 
-- Ports are decimal numbers, not service names.
-- IPv4 addresses are four decimal numbers without leading zeros.
-- A CIDR must not have host bits set.
-- User and group names are looked up on the machine that reads the file. `inject`, the CNI plugin and
-  `MESHNET_SPEC` need ids.
-- Each list has a maximum length, shown in the tables below. The whole file is limited to 4 MiB.
-
-If a spec is invalid, meshnet exits with code 2 and reports up to 100 problems in this format:
-
-```
-file:line: field: problem: how to fix it
-```
-
-A valid field can have no effect, such as `outbound.ports` while `outbound.cidrs` is `"*"`. `apply` and `compile` warn
-about the common cases.
+User and group names are looked up on the machine that reads the file. `inject`, the CNI plugin and `MESHNET_SPEC`
+need ids.
 """
 
 INVALID_COMBINATIONS = """\
@@ -82,12 +70,11 @@ def render_reference() -> str:
     for key, section in sections.items():
         parts += [
             f"## {key}\n",
-            f"{section['description']}\n",
             _format_field_table(section["properties"], spec_schema["$defs"], key),
         ]
         for field_key, field_schema in section["properties"].items():
             if _is_section(field_schema.get("items", {})):
-                parts += [f"### {key}.{field_key}\n", "Each entry has these fields.\n"]
+                parts.append(f"### {key}.{field_key}\n")
                 parts.append(_format_field_table(field_schema["items"]["properties"], spec_schema["$defs"]))
     type_rows = [
         f"| {definition['title']} | {definition['description']} |"
@@ -154,7 +141,7 @@ def _format_field_table(
             is_section_list = _is_section(field_schema.get("items", {}))
             link = f"[entries](#{section}{key.lower()})"
             accepted_values = (
-                f"list of up to {field_schema['maxItems']} {link}"
+                f"list of {link} (max. {field_schema['maxItems']:,})"
                 if is_section_list
                 else _describe_type(field_schema, definitions)
             )
@@ -174,7 +161,7 @@ def _describe_type(field_schema: dict[str, Any], definitions: dict[str, dict[str
         return f"`{{{', '.join(field_schema['properties'])}}}`"
     if field_schema.get("type") == "array":
         item_type = _describe_type(field_schema["items"], definitions)
-        return f"list of up to {field_schema['maxItems']} items ({item_type})"
+        return f"list of {item_type} (max. {field_schema['maxItems']:,})"
     if "$ref" in field_schema:
         definition = definitions[field_schema["$ref"].removeprefix("#/$defs/")]
         if "enum" in definition:

@@ -1,4 +1,8 @@
-"""Find ``forward`` rules that fail for clients on the server's own subnet, or whose ``hairpin`` has no effect."""
+"""Find ``forward`` rules that fail for clients on the server's own subnet, or whose ``hairpin`` has no effect.
+
+The subnet is the ``attached`` network that contains ``address``. In IPv6, every prefix of that interface counts. With
+``br_netfilter``, clients behind the same bridge port as the server also need that port in hairpin mode.
+"""
 
 from collections.abc import Iterator
 

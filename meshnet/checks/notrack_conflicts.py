@@ -2,6 +2,9 @@
 
 Of a zone and a NOTRACK, the first decides, and iptables can't place meshnet's rule after another table. In meshnet's
 own raw table, a ``Host``'s rule is the last one, but an ``Interception``'s is among the first.
+
+If the zone comes first, the proxy's datagrams are tracked but their replies aren't, so a flow that NAT changes loses
+its replies. The nftables backend avoids that by setting the zone right before conntrack, at priority -201.
 """
 
 from __future__ import annotations

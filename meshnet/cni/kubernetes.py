@@ -1,6 +1,8 @@
 """A minimal Kubernetes API client for the plugin and the node agent.
 
 Importing a full client library would take longer than setting up a pod.
+
+``Retry-After`` is honoured within the request's time limit.
 """
 
 from __future__ import annotations

@@ -11,4 +11,6 @@ The code uses these terms:
 - capture: One decision of a spec: which traffic it selects, and whether that is proxied, forwarded, rejected or direct.
 - managed, foreign: Created by meshnet, or by other software.
 - per-pod programs: ``meshnet-init`` and ``meshnet-cni``, which start once for each pod.
+
+In the code, a *sender* is whoever a packet comes from. Messages and the manual call that the client.
 """

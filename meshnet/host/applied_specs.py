@@ -3,6 +3,10 @@
 The stored specs are compiled with the new one. The new store is written before the rules change and renamed afterwards,
 so that a failure of either rolls the rules back. The stored rule ids tell which installed rules the store accounts for.
 A ``Session`` alone stores nothing, so the per-pod programs load none of this.
+
+Rules without a stored spec restrict the next change. If they are a ``Host``'s, only that spec can be applied, or
+removed by name. If they are from 0.2.0 or a per-pod program, an ``Interception`` replaces them, and a ``Host`` is
+refused. A store that exists but can't be replaced is an error.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Parse a list of domains, in any of the formats in ``domain_formats/``.
 
 Most lines show their format, so a file may mix them. The first such line decides what the other lines mean.
+
+Toward the limit on entries, a name with all names below it counts once, and so does an entry that is repeated in a
+file.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ Each ``apply`` and ``remove`` deletes the files of namespaces that are certainly
 container, it searches ``/proc`` for them, and deletes nothing if it can't inspect every process. Before Linux 5.14
 there is no cookie, so a new namespace can't be told from a dead one with the same inode. Outside the namespace of
 process 1, meshnet then uses a file only if the namespace still has one of its rules or routes.
+
+The file is ``DEVICE.INODE.COOKIE.json``. ``stat -Lc %d.%i /proc/self/ns/net`` prints the first two numbers, and the
+third is the namespace's ``SO_NETNS_COOKIE``.
 """
 
 from __future__ import annotations

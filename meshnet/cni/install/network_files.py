@@ -6,6 +6,10 @@ Other programs find their files by name, so none is renamed. The entry goes in t
 - a file in the list's folder of plugins, if the list has no "plugins";
 - the main network of Multus, so that Multus can still withdraw by deleting its own file;
 - a copy of a single-plugin configuration, as a list that sorts just before it.
+
+An edit preserves the file's mode and owner. If the file is a symbolic link, its target is edited, which the agent can
+do only inside the directory of networks. An entry with ``capabilities`` but without ``kubernetes`` needs the runtime's
+annotations, so it goes in a copy of Multus's file.
 """
 
 from __future__ import annotations

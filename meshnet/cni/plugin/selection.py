@@ -3,6 +3,10 @@
 A pod either has a spec in its own annotation, or is selected as by Istio's CNI plugin (see
 ``spec/dialects/istio_annotations``). The Kubernetes API is queried only when necessary, so that pods outside the mesh
 start without delay. For the same reason, the modules that convert annotations are imported on demand.
+
+With ``kubernetes`` configured, the runtime's annotations still decide for a pod that has ``meshnet/spec`` or no
+sidecar. The agent gets no rules, and neither does a container whose ``CNI_ARGS`` lack ``K8S_POD_NAMESPACE`` or
+``K8S_POD_NAME``.
 """
 
 from __future__ import annotations

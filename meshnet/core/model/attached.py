@@ -1,4 +1,8 @@
-"""The networks on a host's own interfaces, which the keyword ``attached`` and the field ``hairpin`` refer to."""
+"""The networks on a host's own interfaces, which the keyword ``attached`` and the field ``hairpin`` refer to.
+
+They are the subnet or peer of each address, and the IPv6 prefixes that routers advertise as on-link. Loopback and
+link-local addresses are left out.
+"""
 
 from __future__ import annotations
 

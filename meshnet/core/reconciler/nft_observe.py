@@ -2,6 +2,9 @@
 
 Versions of ``nft`` print the same rule differently, so ``core/render/rewrite.py`` regenerates each rule before it is
 compared. If ``nft`` can't print a table, only an explicit ``apply`` or a CNI ADD tries to replace it.
+
+A table is meshnet's if it has the comment ``meshnet:table``. The comparison covers rules, set elements, counters, chain
+policies and the dormant flag. An unknown expression counts as a change.
 """
 
 from __future__ import annotations

@@ -18,6 +18,9 @@ nftables differs from iptables in these ways:
 
 Every rule has an id and a counter, so that ``verify`` can list those that no packet reached. With those counters,
 verdict maps would be no shorter, so meshnet uses none.
+
+A rule whose id ends in ``.no-listener`` drops the packet if the proxy isn't listening, and one in ``.no-owner`` matches
+packets without a socket owner. A set is named after its spec field, as in ``outbound_excludeCidrs_ipv4``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 ``compare`` simulates one packet against both rule sets, and records every condition that they test. The result holds
 for all packets that meet the same conditions. It then changes one condition at a time, until every combination is
 covered.
+
+Two unsupported matches are the same condition if their text is equal, and two random choices if their probabilities are
+equal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decide from a proxy's reports whether it refuses every header, or can't reach its application."""
+"""Decide from a proxy's reports whether it refuses every header, or can't reach its application.
+
+Three failures in a row make a fault. One is enough if nothing listens at unwrap's ``--to``, or if a proxy that has
+never accepted a header refuses an untrusted sender on loopback.
+"""
 
 from __future__ import annotations
 

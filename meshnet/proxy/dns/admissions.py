@@ -4,6 +4,9 @@ The kernel knows only addresses. The journal tells which must go when a name is 
 others after a flush or a restart. All workers of a namespace and ``apply`` share it, under a lock.
 
 Its first line is random, and changes when the file is rewritten. Each other line is ``EXPIRY KEY ADDRESS NAME``.
+
+The journal is in /run/meshnet/admitted, and the sets are called ``MESHNET_DNS4_…`` and ``MESHNET_DNS6_…``. ``status``,
+``diff`` and ``watch`` ignore their members.
 """
 
 from __future__ import annotations

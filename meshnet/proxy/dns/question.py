@@ -6,6 +6,11 @@ name. The address stands for the name that was asked for, and an alias doesn't a
 If other rules apply to the target, the answer has a TTL of 0, so that no cache reuses the address for the target. A
 query with the DNSSEC OK flag then gets the address without the CNAME records. Recursive resolvers such as Unbound set
 that flag, and would look the target up themselves.
+
+``resolver.arpa`` gets an empty answer, so that the client doesn't discover an encrypted resolver and switch to it. This
+host's own name, unless a rule lists it, gets its real addresses if the client may reach them. The real addresses of a
+name that a rule matches are removed from the additional records of other answers, and an answer to ANY has the
+synthetic ones.
 """
 
 from __future__ import annotations

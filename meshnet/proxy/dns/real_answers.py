@@ -1,4 +1,7 @@
-"""Admit the addresses in a resolver's reply before the client gets it, for ``names: {addresses: real}``."""
+"""Admit the addresses in a resolver's reply before the client gets it, for ``names: {addresses: real}``.
+
+While an answer lasts, the client can also look up the targets of its CNAME records, as caching resolvers do.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ destination. The table is a file, so that several processes share it and it outl
 
 A name's place in the file follows from its hash. If the file is lost, as at a reboot, a cached address therefore leads
 to the same name again or to none. With addresses in sequence, it would lead to whichever name was asked first.
+
+The table has 130,816 places, and refuses its first name when it is about 97% full. After a reboot, the probability that
+a cached address leads to another name is the share of the table that is in use.
 """
 
 from __future__ import annotations

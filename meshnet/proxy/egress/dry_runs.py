@@ -11,6 +11,8 @@ counted or logged, and the table of names stays as it is.
 - ``via``: The worker must choose the upstream's URL, and must have read its password.
 - ``to.interfaces``: The onward socket must be bound to one of the interfaces. A refusal, as while a VPN is down, passes
   with a note.
+
+A dry run can add the policy rule that the client's first real connection would add.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ A call or a game learns its address from one server and gives it to other peers,
 
 If two names have the same address and port, the proxy uses a separate outside port for each, to tell their replies
 apart.
+
+For UDP through SOCKS, meshnet looks a name up through the upstream, and sends to its address. If that fails, the
+upstream gets the name, and meshnet can match replies only by the server's port. Names with the same server port then
+get separate outside ports.
 """
 
 from __future__ import annotations

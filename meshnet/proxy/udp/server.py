@@ -1,4 +1,9 @@
-"""The embedded proxy's UDP listeners, for REDIRECT and TPROXY in both directions."""
+"""The embedded proxy's UDP listeners, for REDIRECT and TPROXY in both directions.
+
+The application sees a peer's own datagrams arrive from another port than the peer's. Answers to the application's
+datagrams arrive from the port that it sent to. If outbound UDP isn't intercepted, this needs the embedded proxy with
+CAP_NET_RAW.
+"""
 
 from __future__ import annotations
 

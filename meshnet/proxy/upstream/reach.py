@@ -2,6 +2,8 @@
 
 Misses only raise a suspicion, which a test of these sites settles. Sites that have worked are kept apart from the
 misses, so a client can't make an upstream look broken by asking for dead sites.
+
+The test needs three known sites, or two if one has worked.
 """
 
 from __future__ import annotations

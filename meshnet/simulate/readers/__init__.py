@@ -16,6 +16,13 @@ A note says when a result relies on one of these assumptions about a script:
 - Next to ``iptables-legacy``, plain ``iptables`` is ``iptables-nft``.
 - An ipset exists if a rule uses it.
 - The tools accept the parts of a rule that meshnet can't simulate. Packets that reach such a rule are undecided.
+
+Listings omit some details. ``iptables -L`` lacks some options of ``hashlimit``, ``osf``, ``quota``, ``rateest``,
+``time`` and ``tos``. ``nft list ruleset`` lacks the options of some iptables extensions, as in ``xt match recent``.
+``nft -j`` 1.0.6 also lacks the devices of ingress and egress chains.
+
+An unknown value is accepted in a comment or a log prefix, which don't affect packets. As a member of an ipset, it makes
+the packets that are tested against that set undecided.
 """
 
 from typing import NamedTuple

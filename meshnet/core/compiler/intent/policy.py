@@ -1,4 +1,9 @@
-"""Compile the one policy of a namespace: each spec's captures for the kernel, and all specs' rules for each proxy."""
+"""Compile the one policy of a namespace: each spec's captures for the kernel, and all specs' rules for each proxy.
+
+If several specs have domain rules for one client, a single proxy answers that client's DNS, and relays and logs its
+connections to domains. meshnet prefers the proxy of a spec with ``action: proxy``. ``status`` still counts each name
+under its own rule.
+"""
 
 from __future__ import annotations
 

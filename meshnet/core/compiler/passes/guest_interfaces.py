@@ -2,6 +2,9 @@
 
 All traffic from an interface in ``interfaces.guest`` is outbound. An entry in ``interfaces.networks`` also lists the
 guests' CIDRs, and only traffic to addresses outside those CIDRs is outbound.
+
+UDP queries are captured inside those CIDRs too, because the resolver is often there. TCP to port 53 stays inbound,
+because it may be meant for a server in the pod.
 """
 
 from __future__ import annotations

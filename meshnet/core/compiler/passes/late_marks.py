@@ -2,6 +2,10 @@
 
 nftables sets them again in a chain that follows the others. iptables has no such place, so it accepts the packet, which
 skips the rules that other programs have after meshnet's. Rules that they have before it are overruled either way.
+
+Until meshnet's iptables rules are first again, an earlier rule that changes local marks, as mwan3's do, defeats
+``proxy.marks``. An earlier ACCEPT makes a rejected connection time out. In the mangle table, it causes a selected
+client's connections through DNAT to be dropped.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The nat table decides what to reject. It sees only a connection's first packet, so replies and open connections are
 unaffected. REJECT only works in the filter table, so the nat rule sets a connection mark for a filter rule to match.
 A packet mark would be unreliable, because processes can set packet marks themselves.
+
+A rejected TCP client gets ECONNREFUSED. Any other gets EPERM from ``send``, and then EHOSTUNREACH (IPv4) or EACCES
+(IPv6).
 """
 
 from __future__ import annotations

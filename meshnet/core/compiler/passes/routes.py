@@ -15,6 +15,14 @@ The routes allow for this behaviour of the kernel:
   away.
 - IPv4 routes are deleted with their link's last address, unless they use a nexthop object. That is deleted with the
   link's carrier.
+
+meshnet uses three marks, all within ``marks.mask``:
+
+- ``marks.inbound`` means "deliver locally". A policy rule sends packets with this mark to ``routing.table``, where
+  every destination is local.
+- ``marks.connection`` remembers the connections that ``outbound.mode: tproxy`` or ``routing.replyMacs`` has selected.
+- ``marks.outbound`` identifies own-pod connections in TPROXY mode. It also identifies the connections that ``otherwise:
+  reject`` blocks.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ If a new backend accepts iptables syntax, subclass ``Xtables`` (``core/kernel/ne
 
 A backend with a different syntax needs a renderer like ``core/render/nftables.py`` and a reconciler like
 ``core/reconciler/nft_reconcile.py``.
+
+``auto`` fails if no installed tool can read the namespace's iptables rules, because they may already intercept traffic.
+With an explicit backend, that is only a warning.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Find out how replies can leave through an interface of the current namespace."""
+"""Find out how replies can leave through an interface of the current namespace.
+
+On Ethernet, replies go to the gateway of a route through that interface in any table, or to the other address of a /30
+or smaller subnet.
+"""
 
 from __future__ import annotations
 

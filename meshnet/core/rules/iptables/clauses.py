@@ -2,6 +2,9 @@
 
 A rule consists of base options, which need no extension (``-s``, ``-d``, ``-i``, ``-o``, ``-p``, ``-f``), and clauses.
 A clause is one ``-m NAME`` or ``-j NAME`` together with its long options.
+
+For a match that iptables 1.8 lacks, all words up to the next ``-m``, ``-j``, ``-g``, ``-p``, ``-s``, ``-d``, ``-i`` or
+``-o`` count as that match's options.
 """
 
 from __future__ import annotations

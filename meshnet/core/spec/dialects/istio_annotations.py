@@ -2,6 +2,9 @@
 
 Pod selection and defaults follow Istio's CNI plugin (istio/istio, cni/pkg/plugin). Annotations are converted to
 istio-iptables options, which ``dialects/istio`` then turns into a Spec.
+
+An unknown ``traffic.sidecar.istio.io/`` annotation gets a warning, and more than 100 of them are an error. A boolean
+variable with an invalid value counts as unset, although the proxy itself may read it as true.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Tailscale accepts a source address from a peer only if it routes that address to the peer. It has no AllowedIPs to read,
 but tailscaled puts those routes in a table of its own, with a default route only while an exit node is selected.
+
+meshnet recognises Tailscale by an interface whose name starts with ``tailscale``. With ``replyInterfaces:
+[tailscale0]`` and no exit node, ``apply`` warns even if only the tailnet's own peers are meant to connect. If
+containers publish ports, that is a common setup, so ``doctor`` makes it a note, which ``-v`` shows.
 """
 
 from __future__ import annotations
